@@ -25,6 +25,7 @@ pub mod reading;
 pub mod redact;
 pub mod retention;
 pub mod retry;
+pub mod step;
 pub mod time;
 pub mod url;
 pub mod verification;

@@ -1,0 +1,78 @@
+//! Steps: HTTP requests that a flow awaits, and the journal of their outcomes.
+
+use bytes::Bytes;
+use http::Method;
+use strum::{EnumString, IntoStaticStr};
+
+use super::event::Header;
+use super::names::DestinationName;
+use super::time::Timestamp;
+
+/// A validated request of a flow. It contains no credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepRequest {
+    /// Destination that supplies the base URL and the credential.
+    pub destination: DestinationName,
+    /// HTTP method.
+    pub method: Method,
+    /// Path and query to append to the base URL: empty, or starting with `/` or `?`. Has no dot segments.
+    pub path: String,
+    /// Value of the `content-type` header, empty if there is none.
+    pub content_type: String,
+    /// Additional request headers.
+    pub headers: Vec<Header>,
+    /// Request body.
+    pub body: Bytes,
+    /// Whether an uncertain attempt ends the step with [`StepErrorKind::Uncertain`] instead of being repeated.
+    pub report_uncertain: bool,
+}
+
+/// The response to a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepResponse {
+    /// HTTP status code.
+    pub status: u16,
+    /// Response headers.
+    pub headers: Vec<Header>,
+    /// Response body.
+    pub body: Bytes,
+}
+
+/// A step that ended without a response for the flow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepError {
+    /// Classification.
+    pub kind: StepErrorKind,
+    /// Human-readable description.
+    pub message: String,
+}
+
+/// Classification of a [`StepError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, EnumString)]
+#[strum(serialize_all = "snake_case")]
+pub enum StepErrorKind {
+    /// The request may or may not have taken effect.
+    Uncertain,
+    /// The attempts are exhausted, or the request cannot be sent.
+    Failed,
+    /// The flow reached its maximum age.
+    Expired,
+    /// An operator cancelled the step.
+    Cancelled,
+    /// The response exceeds the pack's limit.
+    TooLarge,
+}
+
+/// A finished step. A journal lists them in the order in which the flow requested them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JournalEntry {
+    /// The flow's request.
+    pub request: StepRequest,
+    /// The result that the flow receives.
+    pub outcome: Result<StepResponse, StepError>,
+    /// Time at which the outcome was recorded. The guest's clock advances to it.
+    pub finished_at: Timestamp,
+    /// Whether the entry comes from another run of the event. If the flow makes a different request, an inherited entry
+    /// is discarded with all later ones, whereas the flow's own entry proves non-determinism.
+    pub inherited: bool,
+}
