@@ -37,8 +37,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use engine::migrate;
+pub use engine::migrations::MigrationReport;
 pub use engine::readers::PoolWaits;
-pub use engine::schema::{MigrationReport, is_missing};
+pub use engine::schema::is_missing;
 pub use engine::server::DatabaseUrl;
 pub use engine::timeouts::TransactionTimeouts;
 pub use error::StoreError;

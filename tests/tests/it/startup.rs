@@ -74,12 +74,7 @@ async fn add_unknown_migration(harness: &Harness) -> anyhow::Result<()> {
     use sqlx::{ConnectOptions, Connection};
     let file = harness.deployment.host.data.join("forebay.sqlite");
     let mut connection = sqlx::sqlite::SqliteConnectOptions::new().filename(file).connect().await?;
-    sqlx::query(
-        "insert into _sqlx_migrations (version, description, success, checksum, execution_time) \
-         values (999999, 'from the future', true, x'00', 0)",
-    )
-    .execute(&mut connection)
-    .await?;
+    sqlx::query("INSERT INTO schema_migration VALUES (99, 99, 0, 1)").execute(&mut connection).await?;
     Ok(connection.close().await?)
 }
 

@@ -155,7 +155,8 @@ impl Connection<'_> {
     }
 
     /// Executes an unprepared statement without parameters.
-    pub(crate) async fn execute_raw(&mut self, sql: &'static str) -> Result<(), sqlx::Error> {
+    pub(crate) async fn execute_raw(&mut self, sql: &str) -> Result<(), sqlx::Error> {
+        let sql = AssertSqlSafe(sql);
         match self {
             Connection::Sqlite { connection, .. } => sqlx::raw_sql(sql).execute(&mut **connection).await.map(|_| ()),
             Connection::MySql { connection, .. } => sqlx::raw_sql(sql).execute(&mut **connection).await.map(|_| ()),

@@ -12,6 +12,7 @@ pub(super) mod values;
 mod headers;
 
 pub(super) mod file_identity;
+pub(super) mod migrations;
 pub(super) mod probe;
 pub(super) mod readers;
 pub(super) mod schema;
@@ -19,7 +20,7 @@ pub(super) mod sequences;
 pub(super) mod server;
 pub(super) mod timeouts;
 
-use self::schema::MigrationReport;
+use self::migrations::MigrationReport;
 use self::server::DatabaseUrl;
 use crate::error::StoreError;
 use std::path::Path;

@@ -5,11 +5,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sqlx::migrate::{MigrateError, Migrator};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqliteSynchronous};
-use sqlx::{ConnectOptions, Connection};
+use sqlx::{ConnectOptions, Connection as _};
 
 use super::codes::sql;
+use super::connection::Connection;
+use super::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
 use crate::StoreError;
 
 const DATABASE_FILE: &str = "forebay.sqlite";
@@ -40,19 +41,6 @@ const STATEMENTS_MAX: usize = 512;
 
 /// Rows that the driver thread may buffer: enough for a whole claim or feed page.
 const ROW_BUFFER: usize = 1_024;
-
-static MIGRATOR: Migrator = sqlx::migrate!("../../migrations/sqlite");
-
-/// Summary of a [`migrate`](crate::migrate) run.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MigrationReport {
-    /// Schema version before migrating, or 0 for a new store.
-    pub from: i64,
-    /// Schema version after migrating.
-    pub to: i64,
-    /// Version and description of each applied migration, in order.
-    pub applied: Vec<(i64, String)>,
-}
 
 /// Returns `true` if the directory `data` contains no database, or one that was never written to.
 pub fn is_missing(data: &Path) -> bool {
@@ -147,8 +135,11 @@ pub(crate) async fn open(dir: &DataDir, shards: u16) -> Result<SqliteConnection,
 /// Reconnects the writer. Fails if the schema version or shard count has changed.
 pub(crate) async fn reconnect(path: &Path, shards: u16) -> Result<SqliteConnection, sqlx::Error> {
     let mut connection = writer_options(path).create_if_missing(false).connect().await?;
-    let version = version(&mut connection).await?;
-    if version == Version::Forebay(latest(&MIGRATOR)) && count_shards(&mut connection).await? == i64::from(shards) {
+    let is_current = match migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await {
+        Err(MigrationError::Database(error)) => return Err(error),
+        result => result.is_ok_and(|pending| pending.applied.is_empty()),
+    };
+    if is_current && count_shards(&mut connection).await? == i64::from(shards) {
         return Ok(connection);
     }
     Err(sqlx::Error::Protocol(format!("{} was replaced by an incompatible database", path.display())))
@@ -201,48 +192,12 @@ pub(crate) fn reader_options(path: &Path) -> SqliteConnectOptions {
         .pragma("cache_size", "-4096")
 }
 
-/// Schema state of a database file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Version {
-    /// An empty database.
-    New,
-    /// A Forebay database at this schema version.
-    Forebay(i64),
-    /// Another application's database.
-    Foreign,
-}
-
-/// Returns the latest SQLite schema version.
-pub(crate) fn latest_version() -> i64 {
-    latest(&MIGRATOR)
-}
-
-/// Returns the highest migration version in `migrator`.
-pub(crate) fn latest(migrator: &Migrator) -> i64 {
-    migrator.iter().map(|migration| migration.version).max().unwrap_or(0)
-}
-
-async fn version(connection: &mut SqliteConnection) -> Result<Version, sqlx::Error> {
-    let application: i64 = sqlx::query_scalar("PRAGMA application_id").fetch_one(&mut *connection).await?;
-    if application == APPLICATION_ID {
-        let version = "SELECT coalesce(max(version), 0) FROM _sqlx_migrations WHERE success";
-        return Ok(Version::Forebay(sqlx::query_scalar(version).fetch_one(connection).await?));
-    }
-    // An interrupted first migration leaves only the migrator's own table behind.
-    let tables =
-        "SELECT count(*) FROM sqlite_schema WHERE name <> '_sqlx_migrations' AND tbl_name <> '_sqlx_migrations'";
-    let tables: i64 = sqlx::query_scalar(tables).fetch_one(connection).await?;
-    Ok(if application == 0 && tables == 0 { Version::New } else { Version::Foreign })
-}
-
 async fn run_migrations(connection: &mut SqliteConnection, path: &Path) -> Result<MigrationReport, StoreError> {
-    let report = pending_migrations(connection, path).await?;
+    pending_migrations(connection, path).await?;
     quick_check(connection, path).await?;
-    MIGRATOR.run(&mut *connection).await.map_err(|error| match error {
-        MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) => open_error(path, &error),
-        error => corruption_error(path, &error),
-    })?;
-    Ok(report)
+    migrations::run(&mut Connection::sqlite(connection), MIGRATIONS)
+        .await
+        .map_err(|error| migration_error(path, &error))
 }
 
 /// Connects to the database, if it exists, and reports its pending migrations without applying them. Small databases
@@ -263,35 +218,27 @@ pub(crate) async fn inspect(dir: &DataDir) -> Result<Option<(SqliteConnection, M
 
 /// Returns the pending migrations. Fails if the database belongs to another application or a newer binary.
 async fn pending_migrations(connection: &mut SqliteConnection, path: &Path) -> Result<MigrationReport, StoreError> {
-    let from = match version(connection).await.map_err(|error| open_error(path, &error))? {
-        Version::New => 0,
-        Version::Forebay(version) => version,
-        Version::Foreign => {
-            return Err(StoreError::InvalidState(format!(
-                "{} belongs to another program: move it or choose another data directory",
-                path.display()
-            )));
-        }
-    };
-    report(&MIGRATOR, from, &path.display())
+    let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut *connection).await;
+    if ![0, APPLICATION_ID].contains(&application.map_err(|error| open_error(path, &error))?) {
+        return Err(foreign_error(path));
+    }
+    let pending = migrations::pending(&mut Connection::sqlite(connection), MIGRATIONS).await;
+    pending.map_err(|error| migration_error(path, &error))
 }
 
-/// Lists the migrations after version `from`. Fails if `from` is newer than this binary supports.
-pub(crate) fn report(
-    migrator: &Migrator,
-    from: i64,
-    database: &dyn std::fmt::Display,
-) -> Result<MigrationReport, StoreError> {
-    let to = latest(migrator);
-    if from > to {
-        return Err(StoreError::InvalidState(format!(
-            "the schema of {database} has version {from}, but this binary supports versions up to {to}: run the newer \
-             binary, or restore a backup from before the upgrade"
-        )));
+fn migration_error(path: &Path, error: &MigrationError) -> StoreError {
+    match error {
+        MigrationError::Foreign(_) => foreign_error(path),
+        MigrationError::Incompatible { .. } => StoreError::InvalidState(format!("{}: {error}", path.display())),
+        MigrationError::Database(error) => open_error(path, error),
     }
-    let applied = migrator.iter().filter(|migration| migration.version > from);
-    let applied = applied.map(|migration| (migration.version, migration.description.to_string())).collect();
-    Ok(MigrationReport { from, to, applied })
+}
+
+fn foreign_error(path: &Path) -> StoreError {
+    StoreError::InvalidState(format!(
+        "{} belongs to another program: move it or choose another data directory",
+        path.display()
+    ))
 }
 
 /// Runs an integrity check if the database is small. In larger ones, corruption surfaces when a page is read.

@@ -7,15 +7,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use sqlx::migrate::Migrator;
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection};
 use sqlx::{ConnectOptions, Connection as _};
 use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::dialect::{Conflict, Engine};
+use super::migrations::{self, MIGRATIONS, MigrationReport};
 use super::probe::{self, Capabilities, UNPROBED};
-use super::schema::{MigrationReport, latest, report};
 use super::statement::Statement;
 use super::timeouts::TransactionTimeouts;
 use super::values::values;
@@ -33,8 +32,6 @@ const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
     total: Duration::from_secs(60),
     idle: None,
 };
-
-static MIGRATOR: Migrator = sqlx::migrate!("../../migrations/mysql");
 
 static CREATE_SHARDS: Statement = Statement::insert("shard (id, last_seq, epoch, lease_until)", Conflict::Ignore("id"));
 
@@ -118,11 +115,6 @@ impl Server {
         }
         Ok(connection)
     }
-}
-
-/// Returns the latest MySQL schema version.
-pub(crate) fn latest_version() -> i64 {
-    latest(&MIGRATOR)
 }
 
 /// Applies pending migrations to the database at `url`.
@@ -214,31 +206,12 @@ pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
 }
 
 async fn run_migrations(connection: &mut MySqlConnection) -> Result<MigrationReport, StoreError> {
-    let report = pending_migrations(connection).await?;
-    MIGRATOR.run(&mut *connection).await.map_err(|error| migration_error(&error))?;
-    Ok(report)
+    Ok(migrations::run(&mut Connection::MySql { connection, engine: UNPROBED }, MIGRATIONS).await?)
 }
 
 /// Returns the pending migrations. Fails if the database belongs to another application or a newer binary.
 pub(crate) async fn pending_migrations(connection: &mut MySqlConnection) -> Result<MigrationReport, StoreError> {
-    let mut session = Connection::MySql { connection, engine: UNPROBED };
-    let tables = "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()";
-    let names: Vec<String> = session.read_all(tables, values![]).await.map_err(|error| migration_error(&error))?;
-    let version = if names.iter().any(|name| name == "_sqlx_migrations") {
-        let sql = "SELECT CAST(coalesce(max(version), 0) AS SIGNED) FROM _sqlx_migrations WHERE success";
-        session.read_one(sql, values![]).await.map_err(|error| migration_error(&error))?
-    } else if names.is_empty() {
-        0
-    } else {
-        return Err(migration_error(&"found tables of another program"));
-    };
-    report(&MIGRATOR, version, &"the database")
-}
-
-fn migration_error(error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::InvalidState(format!(
-        "failed to migrate the database ({error}): use a dedicated database and a user that can create tables"
-    ))
+    Ok(migrations::pending(&mut Connection::MySql { connection, engine: UNPROBED }, MIGRATIONS).await?)
 }
 
 async fn init_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), StoreError> {

@@ -12,9 +12,9 @@ use forebay_core::model::names::PackName;
 
 use super::coverage::{self, UncoveredEvent};
 use crate::engine::dialect::{Conflict, Engine, is_forbidden, is_missing_object};
+use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
-use crate::engine::{schema, server};
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
@@ -176,9 +176,6 @@ const WRITES: [&str; 5] = [
     "INSERT INTO work_item_counter SELECT * FROM work_item_counter WHERE pack IS NULL",
 ];
 
-/// `success` is false for an interrupted migration.
-const VERSION: &str = "SELECT CAST(coalesce(max(version), 0) AS SIGNED) FROM _sqlx_migrations WHERE success";
-
 const SELECT_WATERMARK: &str = "SELECT ordinal FROM coverage_mark WHERE id = ?";
 
 static UPSERT_WATERMARK: Statement = Statement::insert("coverage_mark (id, ordinal)", Conflict::Set("id", "ordinal"));
@@ -188,14 +185,12 @@ impl Store {
     pub async fn check_claims(&self) -> Result<Option<ClaimBlocker>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let (writes, latest) = match connection.engine() {
-            // Write access to the file was verified when the store was opened.
-            Engine::Sqlite => (&WRITES[..0], schema::latest_version()),
-            Engine::MySql { .. } => (&WRITES[..], server::latest_version()),
-        };
-        let version: i64 = match connection.read_one(VERSION, values![]).await {
-            Ok(version) => version,
-            Err(error) => return classify_error(error),
+        // On SQLite, write access to the file was verified when the store was opened.
+        let writes = if connection.engine() == Engine::Sqlite { &WRITES[..0] } else { &WRITES[..] };
+        let (version, latest) = match migrations::compare(&mut connection, MIGRATIONS).await {
+            Ok(report) => (report.from, report.to),
+            Err(MigrationError::Database(error)) => return classify_error(error),
+            Err(error) => return Ok(Some(ClaimBlocker { kind: ClaimBlockerKind::Schema, message: error.to_string() })),
         };
         if version < latest {
             let message = format!(

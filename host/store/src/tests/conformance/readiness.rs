@@ -30,7 +30,7 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
     for (break_sql, restore_sql) in [
         ("ALTER TABLE lane RENAME COLUMN head TO chief", "ALTER TABLE lane RENAME COLUMN chief TO head"),
         ("ALTER TABLE work_item_counter RENAME TO elsewhere", "ALTER TABLE elsewhere RENAME TO work_item_counter"),
-        ("UPDATE _sqlx_migrations SET success = false", "UPDATE _sqlx_migrations SET success = true"),
+        ("UPDATE schema_migration SET finished = 0", "UPDATE schema_migration SET finished = 1"),
     ] {
         let mut raw = RawConnection::open(&fixture).await;
         raw.execute(break_sql).await;

@@ -1,0 +1,244 @@
+//! Schema migrations for all engines.
+//!
+//! Hosts that start together take turns under a database lock. SQLite and PostgreSQL apply all pending migrations in
+//! one transaction and keep no session state, so a transaction pooler may be in between. The MySQL family commits
+//! every DDL statement, so progress is recorded after each statement and an interrupted migration resumes there.
+//!
+//! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
+//! "Schema changes" in `CONTRIBUTING.md`.
+
+use sqlx::mysql::MySqlDatabaseError;
+
+use super::connection::Connection;
+use super::dialect::Engine;
+use super::values::values;
+use crate::StoreError;
+
+/// One change to the schema, with a script for each engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Migration {
+    pub(crate) version: i64,
+    pub(crate) description: &'static str,
+    /// Schema version of the oldest binary that still works once this migration has started.
+    pub(crate) compatible_from: i64,
+    pub(crate) sqlite: &'static str,
+    pub(crate) mysql: &'static str,
+    pub(crate) postgres: &'static str,
+}
+
+/// The migrations of this binary, in order.
+pub(crate) const MIGRATIONS: &[Migration] = &[Migration {
+    version: 1,
+    description: "schema",
+    compatible_from: 1,
+    sqlite: include_str!("../../../../migrations/sqlite/0001_schema.sql"),
+    mysql: include_str!("../../../../migrations/mysql/0001_schema.sql"),
+    postgres: include_str!("../../../../migrations/postgres/0001_schema.sql"),
+}];
+
+/// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.
+const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
+     compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL)";
+
+/// How one engine migrates.
+struct Dialect {
+    script: fn(&Migration) -> &'static str,
+    list_tables: &'static str,
+    /// Begins a transaction and waits for other migrators. `None` if DDL is not transactional.
+    begin_exclusive: Option<&'static str>,
+}
+
+const SQLITE: Dialect = Dialect {
+    script: |migration| migration.sqlite,
+    list_tables: "SELECT name FROM sqlite_schema WHERE type = 'table'",
+    begin_exclusive: Some("BEGIN IMMEDIATE"),
+};
+
+const MYSQL: Dialect = Dialect {
+    script: |migration| migration.mysql,
+    list_tables: "SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()",
+    begin_exclusive: None,
+};
+
+/// The lock key is ASCII "Fbay". The idle timeout evicts a frozen migrator. The final lock timeout bounds how long
+/// running hosts queue behind DDL that is itself waiting for a table.
+const POSTGRES: Dialect = Dialect {
+    script: |migration| migration.postgres,
+    list_tables: "SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()",
+    begin_exclusive: Some(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; \
+         SET LOCAL idle_in_transaction_session_timeout = '60s'; SELECT pg_advisory_xact_lock(1180852601); \
+         SET LOCAL lock_timeout = '10s'",
+    ),
+};
+
+fn dialect(engine: Engine) -> &'static Dialect {
+    match engine {
+        Engine::Sqlite => &SQLITE,
+        Engine::MySql { .. } => &MYSQL,
+    }
+}
+
+/// Summary of a [`migrate`](crate::migrate) run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MigrationReport {
+    /// Schema version before migrating, or 0 for a new store.
+    pub from: i64,
+    /// Schema version after migrating.
+    pub to: i64,
+    /// Version and description of each applied migration, in order.
+    pub applied: Vec<(i64, String)>,
+}
+
+/// Reason why a database cannot be migrated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MigrationError {
+    #[error("the database contains tables of another program, such as `{0}`: use a dedicated database")]
+    Foreign(String),
+    #[error(
+        "the database schema needs a binary with schema version {required} or later, but this binary supports versions \
+         up to {supported}: run the newer binary, or restore a backup from before the upgrade"
+    )]
+    Incompatible { required: i64, supported: i64 },
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+}
+
+impl From<MigrationError> for StoreError {
+    fn from(error: MigrationError) -> Self {
+        match error {
+            MigrationError::Database(sqlx::Error::Database(error)) => StoreError::InvalidState(format!(
+                "failed to migrate the database ({error}): remove the cause, then run `forebay migrate` as a user that \
+                 can create tables; it resumes where it stopped"
+            )),
+            MigrationError::Database(error) => error.into(),
+            error => StoreError::InvalidState(error.to_string()),
+        }
+    }
+}
+
+/// Compares the recorded history with `migrations`. Fails if there is no history table.
+pub(crate) async fn compare(
+    connection: &mut Connection<'_>,
+    migrations: &[Migration],
+) -> Result<MigrationReport, MigrationError> {
+    let sql = "SELECT coalesce(max(version * finished), 0), coalesce(max(compatible_from), 0) FROM schema_migration";
+    let (version, required): (i64, i64) = connection.read_one(sql, values![]).await?;
+    let supported = migrations.last().map_or(0, |migration| migration.version);
+    if required > supported {
+        return Err(MigrationError::Incompatible { required, supported });
+    }
+    Ok(report(migrations, version))
+}
+
+fn report(migrations: &[Migration], from: i64) -> MigrationReport {
+    let pending = migrations.iter().filter(|migration| migration.version > from);
+    let applied: Vec<_> = pending.map(|migration| (migration.version, migration.description.to_owned())).collect();
+    MigrationReport { from, to: applied.last().map_or(from, |(version, _)| *version), applied }
+}
+
+/// Returns the names of all tables in the database.
+pub(crate) async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, sqlx::Error> {
+    let sql = dialect(connection.engine()).list_tables;
+    connection.read_all(sql, values![]).await
+}
+
+/// Reports what [`run`] would do.
+pub(crate) async fn pending(
+    connection: &mut Connection<'_>,
+    migrations: &[Migration],
+) -> Result<MigrationReport, MigrationError> {
+    let mut tables = tables(connection).await?;
+    if tables.iter().any(|name| name == "schema_migration") {
+        return compare(connection, migrations).await;
+    }
+    tables.pop().map_or_else(|| Ok(report(migrations, 0)), |table| Err(MigrationError::Foreign(table)))
+}
+
+/// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.
+///
+/// After an error the caller must drop the connection, which releases the lock.
+pub(crate) async fn run(
+    connection: &mut Connection<'_>,
+    migrations: &[Migration],
+) -> Result<MigrationReport, MigrationError> {
+    let report = pending(connection, migrations).await?;
+    if report.applied.is_empty() {
+        return Ok(report);
+    }
+    tracing::debug!(from = report.from, to = report.to, "acquiring the migration lock");
+    let dialect = dialect(connection.engine());
+    match dialect.begin_exclusive {
+        Some(begin) => connection.execute_raw(begin).await?,
+        None => lock_session(connection).await?,
+    }
+    connection.execute_raw(CREATE_HISTORY).await?;
+    // Another host may have migrated while this one waited.
+    let report = compare(connection, migrations).await?;
+    for migration in migrations {
+        let Migration { version, description, compatible_from, .. } = *migration;
+        if version <= report.from {
+            continue;
+        }
+        tracing::info!(version, description, "applying schema migration");
+        let progress = format!("SELECT statements FROM schema_migration WHERE version = {version}");
+        let resume_at: Option<i64> = connection.read_optional(&progress, values![]).await?;
+        if resume_at.is_none() {
+            let start = format!("INSERT INTO schema_migration VALUES ({version}, {compatible_from}, 0, 0)");
+            connection.execute_raw(&start).await?;
+        }
+        let script = (dialect.script)(migration);
+        match dialect.begin_exclusive {
+            Some(_) => connection.execute_raw(script).await?,
+            None => apply_stepwise(connection, version, script, resume_at).await?,
+        }
+        connection.execute_raw(&format!("UPDATE schema_migration SET finished = 1 WHERE version = {version}")).await?;
+    }
+    connection.execute_raw(if dialect.begin_exclusive.is_some() { "COMMIT" } else { "DO RELEASE_ALL_LOCKS()" }).await?;
+    Ok(report)
+}
+
+/// Takes the MySQL migration lock. If the client dies, the server holds it until the running statement has ended.
+async fn lock_session(connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+    // The timeouts serve the same purposes as on PostgreSQL.
+    connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
+    // Lock names are server-wide and limited to 64 characters.
+    let lock = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
+    while connection.read_one::<i64>(lock, values![]).await? == 0 {
+        tracing::info!("waiting for another host to finish migrating the schema");
+    }
+    Ok(())
+}
+
+/// Applies a script one statement at a time.
+///
+/// A data change commits together with the record of its completion. DDL commits before that record, so the first
+/// statement of a resumed migration may already have taken effect.
+async fn apply_stepwise(
+    connection: &mut Connection<'_>,
+    version: i64,
+    script: &str,
+    resume_at: Option<i64>,
+) -> Result<(), sqlx::Error> {
+    for (index, statement) in (0_i64..).zip(script.trim_end().split_inclusive(";\n")) {
+        if Some(index) < resume_at {
+            continue;
+        }
+        connection.execute_raw("START TRANSACTION").await?;
+        match connection.execute_raw(statement).await {
+            Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}
+            result => result?,
+        }
+        let record = format!("UPDATE schema_migration SET statements = {} WHERE version = {version}", index + 1);
+        connection.execute_raw(&record).await?;
+        connection.execute_raw("COMMIT").await?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the table (1050), column (1060) or index (1061) to create exists, or if the table (1051), column
+/// or index (1091) to drop does not.
+fn is_already_applied(error: &sqlx::Error) -> bool {
+    let error = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
+    error.is_some_and(|error| [1050, 1051, 1060, 1061, 1091].contains(&error.number()))
+}

@@ -1,0 +1,317 @@
+-- The schema for MySQL, MariaDB and TiDB. ../sqlite/0001_schema.sql documents the tables.
+--
+-- - A statement ends with a semicolon at the end of a line. Statements are applied and recorded one at a time.
+-- - A partial index is emulated with a generated column that is NULL for excluded rows.
+-- - There are no CHECK constraints, which TiDB ignores by default.
+-- - Only TiDB reads the comments that start with `T!`. They scatter the rows of tables with a rising primary key over
+--   16 regions, where they would otherwise all be written to the last one.
+
+CREATE TABLE namespace (
+    name       VARCHAR(63) NOT NULL PRIMARY KEY,
+    created_at BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE pack (
+    name              VARCHAR(63) NOT NULL PRIMARY KEY,
+    active_generation BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE generation (
+    pack             VARCHAR(63) NOT NULL,
+    number           BIGINT NOT NULL,
+    digest           BINARY(32) NOT NULL,
+    installed_at     BIGINT NOT NULL,
+    manifest         MEDIUMTEXT NOT NULL,
+    component_digest BINARY(32) NOT NULL,
+    component_bytes  BIGINT NOT NULL,
+    activated_at     BIGINT,
+    PRIMARY KEY (pack, number),
+    UNIQUE KEY generation_digest (pack, digest)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE component_chunk (
+    digest    BINARY(32) NOT NULL,
+    position  BIGINT NOT NULL,
+    stored_at BIGINT NOT NULL,
+    bytes     LONGBLOB NOT NULL,
+    PRIMARY KEY (digest, position)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE sequence (
+    name VARCHAR(63) NOT NULL PRIMARY KEY,
+    last BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
+
+CREATE TABLE receipt (
+    ordinal       BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    id            BINARY(16) NOT NULL,
+    pack          VARCHAR(63) NOT NULL,
+    generation    BIGINT NOT NULL,
+    received_at   BIGINT NOT NULL,
+    delivery_lane BIGINT NOT NULL DEFAULT 0,
+    content_type  TEXT NOT NULL,
+    headers       MEDIUMBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE event (
+    ordinal        BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    id             BINARY(16) NOT NULL,
+    receipt        BIGINT NOT NULL,
+    namespace      VARCHAR(63) NOT NULL,
+    route          VARCHAR(63) NOT NULL,
+    delivery_key   VARCHAR(512) NOT NULL,
+    source_key     VARCHAR(512),
+    event_type     VARCHAR(128),
+    anomalies      BIGINT NOT NULL DEFAULT 0,
+    replayed_at    BIGINT,
+    payload_digest BINARY(32) NOT NULL,
+    body           LONGBLOB NOT NULL,
+    UNIQUE KEY event_id (id),
+    UNIQUE KEY event_delivery (namespace, route, delivery_key),
+    KEY event_by_receipt (receipt)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE event_duplicate (
+    ordinal     BIGINT NOT NULL,
+    fingerprint BINARY(32) NOT NULL,
+    count       BIGINT NOT NULL,
+    received_at BIGINT NOT NULL,
+    event_type  VARCHAR(128),
+    body        LONGBLOB,
+    PRIMARY KEY (ordinal, fingerprint)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE lane (
+    id           BIGINT NOT NULL PRIMARY KEY,
+    namespace    VARCHAR(63) NOT NULL,
+    pack         VARCHAR(63) NOT NULL,
+    kind         BIGINT NOT NULL,
+    `key`        VARCHAR(576) NOT NULL,
+    head         BIGINT,
+    last_ordinal BIGINT NOT NULL,
+    UNIQUE KEY lane_key (namespace, pack, kind, `key`)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE work_item (
+    ordinal               BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    id                    BINARY(16) NOT NULL,
+    event_id              BINARY(16) NOT NULL,
+    work_type             BIGINT NOT NULL,
+    namespace             VARCHAR(63) NOT NULL,
+    pack                  VARCHAR(63) NOT NULL,
+    generation            BIGINT NOT NULL,
+    state                 BIGINT NOT NULL,
+    queue_class           BIGINT NOT NULL DEFAULT 1,
+    turn                  BIGINT NOT NULL,
+    source_lane_id        BIGINT,
+    delivery_lane_id      BIGINT,
+    lane_ordinal          BIGINT NOT NULL,
+    blockers              BIGINT NOT NULL DEFAULT 0,
+    run_after             BIGINT NOT NULL,
+    lease_token           BINARY(16),
+    epoch                 BIGINT NOT NULL,
+    attempt               BIGINT NOT NULL,
+    failures              BIGINT NOT NULL,
+    created_at            BIGINT NOT NULL,
+    finished_at           BIGINT,
+    ignored               BIGINT NOT NULL,
+    note                  TEXT,
+    failure_class         VARCHAR(63),
+    failure_message       TEXT,
+    output_digest         BINARY(32),
+    replayed_at           BIGINT,
+    replay_of             BINARY(16),
+    replay_event          BIGINT,
+    coalesces             VARCHAR(63),
+    projection_key        VARCHAR(512),
+    projection_active_key VARCHAR(512),
+    action                BIGINT,
+    ready_namespace       VARCHAR(63) AS (CASE WHEN state = 1 THEN namespace ELSE '' END) STORED,
+    waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
+    waiting_delivery      BIGINT AS (CASE WHEN state = 0 THEN delivery_lane_id END) VIRTUAL,
+    handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
+    active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
+    dead_event            BIGINT AS (
+        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal DIV 16) END
+    ) VIRTUAL,
+    retention_key         BIGINT AS (
+        CASE WHEN ordinal < 0 THEN NULL WHEN state = 4 OR (state = 5 AND replayed_at IS NOT NULL) THEN finished_at
+        WHEN state = 5 THEN -finished_at END
+    ) VIRTUAL,
+    UNIQUE KEY work_item_id (id),
+    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_namespace, turn, id),
+    KEY work_item_waiting_source (waiting_source, lane_ordinal),
+    KEY work_item_waiting_delivery (waiting_delivery, lane_ordinal),
+    UNIQUE KEY work_item_child (replay_of),
+    UNIQUE KEY work_item_active_projection (active_projection),
+    UNIQUE KEY work_item_action (handoff_action),
+    KEY work_item_replays (replay_event),
+    KEY work_item_dead (dead_event),
+    KEY work_item_retention (retention_key)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE work_item_read (
+    ordinal BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    total   BIGINT NOT NULL,
+    bytes   BIGINT NOT NULL,
+    records LONGBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE work_item_counter (
+    pack       VARCHAR(63) NOT NULL,
+    work_type  BIGINT NOT NULL,
+    generation BIGINT NOT NULL,
+    state      BIGINT NOT NULL,
+    stripe     BIGINT NOT NULL,
+    count      BIGINT NOT NULL,
+    PRIMARY KEY (pack, work_type, generation, state, stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE coverage_mark (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    ordinal BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE message (
+    ordinal             BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    id                  BINARY(16) NOT NULL,
+    shard               BIGINT NOT NULL,
+    seq                 BIGINT NOT NULL,
+    lane_seq            BIGINT,
+    event_id            BINARY(16) NOT NULL,
+    work_item_id        BINARY(16) NOT NULL,
+    namespace           VARCHAR(63) NOT NULL,
+    destination         VARCHAR(68) NOT NULL,
+    ordering_key        TEXT,
+    state               BIGINT NOT NULL,
+    generation          BIGINT NOT NULL,
+    attempt             BIGINT NOT NULL,
+    due_at              BIGINT NOT NULL,
+    eligible_at         BIGINT NOT NULL,
+    expire_at           BIGINT,
+    bytes               BIGINT NOT NULL,
+    created_at          BIGINT NOT NULL,
+    admitted_at         BIGINT,
+    finished_at         BIGINT,
+    status              BIGINT,
+    error               TEXT,
+    failed_attempts     BIGINT NOT NULL DEFAULT 0,
+    uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
+    success_duration_ms BIGINT,
+    success_response    BLOB,
+    action              TEXT,
+    action_pack         VARCHAR(63),
+    action_generation   BIGINT,
+    queue_class         BIGINT,
+    open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
+    open_seq            BIGINT AS (CASE WHEN state < 4 THEN seq END) VIRTUAL,
+    attention           BIGINT AS (CASE WHEN state IN (3, 7) THEN state END) VIRTUAL,
+    retention_key       BIGINT AS (
+        CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
+    ) VIRTUAL,
+    UNIQUE KEY message_id (id),
+    UNIQUE KEY message_seq (shard, seq),
+    KEY message_open (shard, open_seq),
+    KEY message_publishing (shard, state, id),
+    KEY message_attention (attention, ordinal),
+    KEY message_by_event (event_id),
+    KEY message_actions (action_pack, open_action),
+    KEY message_retention (retention_key)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE message_attempt (
+    ordinal     BIGINT NOT NULL,
+    slot        BIGINT NOT NULL,
+    number      BIGINT NOT NULL,
+    started_at  BIGINT NOT NULL,
+    duration_ms BIGINT,
+    status      BIGINT,
+    error       TEXT,
+    response    BLOB,
+    PRIMARY KEY (ordinal, slot)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE message_payload (
+    ordinal         BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    idempotency_key TEXT NOT NULL,
+    content_type    TEXT NOT NULL,
+    headers         MEDIUMBLOB NOT NULL,
+    body            LONGBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE message_counter (
+    state  BIGINT NOT NULL,
+    stripe BIGINT NOT NULL,
+    count  BIGINT NOT NULL,
+    PRIMARY KEY (state, stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE shard (
+    id          BIGINT NOT NULL PRIMARY KEY,
+    last_seq    BIGINT NOT NULL,
+    owner       BINARY(16),
+    epoch       BIGINT NOT NULL,
+    lease_until BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE shard_trim (
+    shard BIGINT NOT NULL PRIMARY KEY,
+    seq   BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE shard_checkpoint (
+    shard      BIGINT NOT NULL,
+    epoch      BIGINT NOT NULL,
+    number     BIGINT NOT NULL,
+    applied    BIGINT NOT NULL,
+    bytes      BIGINT NOT NULL,
+    digest     BINARY(32) NOT NULL,
+    created_at BIGINT NOT NULL,
+    PRIMARY KEY (shard, epoch, number)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE shard_withdrawal (
+    shard      BIGINT NOT NULL,
+    node       BINARY(16) NOT NULL,
+    until_time BIGINT NOT NULL,
+    reason     TEXT NOT NULL,
+    PRIMARY KEY (shard, node)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE node (
+    id         BINARY(16) NOT NULL PRIMARY KEY,
+    live_until BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE store_identity (
+    id BINARY(16) NOT NULL PRIMARY KEY
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));
+
+CREATE TABLE destination (
+    name       VARCHAR(63) NOT NULL PRIMARY KEY,
+    document   TEXT NOT NULL,
+    version    BIGINT NOT NULL,
+    removed    BIGINT NOT NULL,
+    created_at BIGINT NOT NULL,
+    changed_at BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE destination_head (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    version BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO destination_head (id, version) VALUES (1, 0);
+
+CREATE TABLE destination_gate (
+    destination VARCHAR(68) NOT NULL,
+    namespace   VARCHAR(63) NOT NULL,
+    gate        BIGINT NOT NULL,
+    reason      TEXT,
+    changed_at  BIGINT NOT NULL,
+    PRIMARY KEY (destination, namespace)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -1,0 +1,321 @@
+-- The schema for PostgreSQL. ../sqlite/0001_schema.sql documents the tables.
+--
+-- - Names and keys use the "C" collation: they sort bytewise, and their indexes survive upgrades of the C library.
+-- - Tables whose updates change no indexed column have a low fillfactor, so that those updates are heap-only.
+-- - Queue tables are vacuumed after 1% of their rows have changed (the default is 20%), always including the indexes,
+--   because claims must step over dead index entries. They are not truncated, which takes an exclusive lock.
+
+CREATE TABLE namespace (
+    name       TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    created_at BIGINT NOT NULL
+);
+
+CREATE TABLE pack (
+    name              TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    active_generation BIGINT NOT NULL
+);
+
+CREATE TABLE generation (
+    pack             TEXT COLLATE "C" NOT NULL,
+    number           BIGINT NOT NULL,
+    digest           BYTEA NOT NULL,
+    installed_at     BIGINT NOT NULL,
+    manifest         TEXT NOT NULL,
+    component_digest BYTEA NOT NULL,
+    component_bytes  BIGINT NOT NULL,
+    activated_at     BIGINT,
+    PRIMARY KEY (pack, number),
+    CONSTRAINT generation_digest UNIQUE (pack, digest)
+);
+
+CREATE TABLE component_chunk (
+    digest    BYTEA NOT NULL,
+    position  BIGINT NOT NULL,
+    stored_at BIGINT NOT NULL,
+    bytes     BYTEA NOT NULL,
+    PRIMARY KEY (digest, position)
+);
+
+CREATE TABLE sequence (
+    name TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    last BIGINT NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
+
+CREATE TABLE receipt (
+    ordinal       BIGINT PRIMARY KEY,
+    id            BYTEA NOT NULL,
+    pack          TEXT COLLATE "C" NOT NULL,
+    generation    BIGINT NOT NULL,
+    received_at   BIGINT NOT NULL,
+    delivery_lane BIGINT NOT NULL DEFAULT 0,
+    content_type  TEXT NOT NULL,
+    headers       BYTEA NOT NULL
+);
+
+CREATE TABLE event (
+    ordinal        BIGINT PRIMARY KEY,
+    id             BYTEA NOT NULL,
+    receipt        BIGINT NOT NULL,
+    namespace      TEXT COLLATE "C" NOT NULL,
+    route          TEXT COLLATE "C" NOT NULL,
+    delivery_key   TEXT COLLATE "C" NOT NULL,
+    source_key     TEXT COLLATE "C",
+    event_type     TEXT COLLATE "C",
+    anomalies      BIGINT NOT NULL DEFAULT 0,
+    replayed_at    BIGINT,
+    payload_digest BYTEA NOT NULL,
+    body           BYTEA NOT NULL,
+    CONSTRAINT event_id UNIQUE (id),
+    CONSTRAINT event_delivery UNIQUE (namespace, route, delivery_key)
+);
+
+CREATE INDEX event_by_namespace ON event (namespace, ordinal);
+CREATE INDEX event_by_receipt ON event (receipt);
+
+CREATE TABLE event_duplicate (
+    ordinal     BIGINT NOT NULL,
+    fingerprint BYTEA NOT NULL,
+    count       BIGINT NOT NULL,
+    received_at BIGINT NOT NULL,
+    event_type  TEXT COLLATE "C",
+    body        BYTEA,
+    PRIMARY KEY (ordinal, fingerprint)
+);
+
+CREATE TABLE lane (
+    id           BIGINT PRIMARY KEY,
+    namespace    TEXT COLLATE "C" NOT NULL,
+    pack         TEXT COLLATE "C" NOT NULL,
+    kind         BIGINT NOT NULL,
+    key          TEXT COLLATE "C" NOT NULL,
+    head         BIGINT,
+    last_ordinal BIGINT NOT NULL,
+    CONSTRAINT lane_key UNIQUE (namespace, pack, kind, key)
+) WITH (fillfactor = 70, vacuum_truncate = off);
+
+CREATE TABLE work_item (
+    ordinal               BIGINT PRIMARY KEY,
+    id                    BYTEA NOT NULL,
+    event_id              BYTEA NOT NULL,
+    work_type             BIGINT NOT NULL,
+    namespace             TEXT COLLATE "C" NOT NULL,
+    pack                  TEXT COLLATE "C" NOT NULL,
+    generation            BIGINT NOT NULL,
+    state                 BIGINT NOT NULL,
+    queue_class           BIGINT NOT NULL DEFAULT 1,
+    turn                  BIGINT NOT NULL,
+    source_lane_id        BIGINT,
+    delivery_lane_id      BIGINT,
+    lane_ordinal          BIGINT NOT NULL,
+    blockers              BIGINT NOT NULL DEFAULT 0,
+    run_after             BIGINT NOT NULL,
+    lease_token           BYTEA,
+    epoch                 BIGINT NOT NULL,
+    attempt               BIGINT NOT NULL,
+    failures              BIGINT NOT NULL,
+    created_at            BIGINT NOT NULL,
+    finished_at           BIGINT,
+    ignored               BIGINT NOT NULL,
+    note                  TEXT,
+    failure_class         TEXT COLLATE "C",
+    failure_message       TEXT,
+    output_digest         BYTEA,
+    replayed_at           BIGINT,
+    replay_of             BYTEA,
+    replay_event          BIGINT,
+    coalesces             TEXT COLLATE "C",
+    projection_key        TEXT COLLATE "C",
+    projection_active_key TEXT COLLATE "C",
+    action                BIGINT,
+    ready_namespace       TEXT COLLATE "C" GENERATED ALWAYS AS (
+        CASE WHEN state = 1 THEN namespace ELSE '' END
+    ) STORED,
+    waiting_source        BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN source_lane_id END) STORED,
+    waiting_delivery      BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN delivery_lane_id END) STORED,
+    handoff_action        BIGINT GENERATED ALWAYS AS (CASE WHEN replay_of IS NULL THEN action END) STORED,
+    dead_event            BIGINT GENERATED ALWAYS AS (
+        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
+    ) STORED,
+    retention_key         BIGINT GENERATED ALWAYS AS (
+        CASE WHEN ordinal < 0 THEN NULL WHEN state = 4 OR (state = 5 AND replayed_at IS NOT NULL) THEN finished_at
+        WHEN state = 5 THEN -finished_at END
+    ) STORED,
+    CONSTRAINT work_item_id UNIQUE (id)
+) WITH (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on, vacuum_truncate = off);
+
+CREATE INDEX work_item_claim ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, id)
+WHERE state IN (1, 2, 3);
+CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
+CREATE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
+WHERE waiting_delivery IS NOT NULL;
+CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS NOT NULL;
+CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WHERE projection_active_key IS NOT NULL;
+CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
+CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
+CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
+CREATE INDEX work_item_retention ON work_item (retention_key, ordinal) WHERE retention_key IS NOT NULL;
+
+CREATE TABLE work_item_read (
+    ordinal BIGINT PRIMARY KEY,
+    total   BIGINT NOT NULL,
+    bytes   BIGINT NOT NULL,
+    records BYTEA NOT NULL
+);
+
+CREATE TABLE work_item_counter (
+    pack       TEXT COLLATE "C" NOT NULL,
+    work_type  BIGINT NOT NULL,
+    generation BIGINT NOT NULL,
+    state      BIGINT NOT NULL,
+    stripe     BIGINT NOT NULL,
+    count      BIGINT NOT NULL,
+    PRIMARY KEY (pack, work_type, generation, state, stripe)
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE coverage_mark (
+    id      BIGINT PRIMARY KEY,
+    ordinal BIGINT NOT NULL
+);
+
+CREATE TABLE message (
+    ordinal             BIGINT PRIMARY KEY,
+    id                  BYTEA NOT NULL,
+    shard               BIGINT NOT NULL,
+    seq                 BIGINT NOT NULL,
+    lane_seq            BIGINT,
+    event_id            BYTEA NOT NULL,
+    work_item_id        BYTEA NOT NULL,
+    namespace           TEXT COLLATE "C" NOT NULL,
+    destination         TEXT COLLATE "C" NOT NULL,
+    ordering_key        TEXT,
+    state               BIGINT NOT NULL,
+    generation          BIGINT NOT NULL,
+    attempt             BIGINT NOT NULL,
+    due_at              BIGINT NOT NULL,
+    eligible_at         BIGINT NOT NULL,
+    expire_at           BIGINT,
+    bytes               BIGINT NOT NULL,
+    created_at          BIGINT NOT NULL,
+    admitted_at         BIGINT,
+    finished_at         BIGINT,
+    status              BIGINT,
+    error               TEXT,
+    failed_attempts     BIGINT NOT NULL DEFAULT 0,
+    uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
+    success_duration_ms BIGINT,
+    success_response    BYTEA,
+    action              TEXT,
+    action_pack         TEXT COLLATE "C",
+    action_generation   BIGINT,
+    queue_class         BIGINT,
+    open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
+    retention_key       BIGINT GENERATED ALWAYS AS (
+        CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
+    ) STORED,
+    CONSTRAINT message_id UNIQUE (id),
+    CONSTRAINT message_seq UNIQUE (shard, seq)
+) WITH (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on, vacuum_truncate = off);
+
+CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
+CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
+CREATE INDEX message_attention ON message (state, ordinal) WHERE state IN (3, 7);
+CREATE INDEX message_by_event ON message (event_id);
+CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;
+CREATE INDEX message_retention ON message (retention_key, ordinal) WHERE retention_key IS NOT NULL;
+
+CREATE TABLE message_attempt (
+    ordinal     BIGINT NOT NULL,
+    slot        BIGINT NOT NULL,
+    number      BIGINT NOT NULL,
+    started_at  BIGINT NOT NULL,
+    duration_ms BIGINT,
+    status      BIGINT,
+    error       TEXT,
+    response    BYTEA,
+    PRIMARY KEY (ordinal, slot)
+);
+
+CREATE TABLE message_payload (
+    ordinal         BIGINT PRIMARY KEY,
+    idempotency_key TEXT NOT NULL,
+    content_type    TEXT NOT NULL,
+    headers         BYTEA NOT NULL,
+    body            BYTEA NOT NULL
+);
+
+CREATE TABLE message_counter (
+    state  BIGINT NOT NULL,
+    stripe BIGINT NOT NULL,
+    count  BIGINT NOT NULL,
+    PRIMARY KEY (state, stripe)
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE shard (
+    id          BIGINT PRIMARY KEY,
+    last_seq    BIGINT NOT NULL,
+    owner       BYTEA,
+    epoch       BIGINT NOT NULL,
+    lease_until BIGINT NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE shard_trim (
+    shard BIGINT PRIMARY KEY,
+    seq   BIGINT NOT NULL
+);
+
+CREATE TABLE shard_checkpoint (
+    shard      BIGINT NOT NULL,
+    epoch      BIGINT NOT NULL,
+    number     BIGINT NOT NULL,
+    applied    BIGINT NOT NULL,
+    bytes      BIGINT NOT NULL,
+    digest     BYTEA NOT NULL,
+    created_at BIGINT NOT NULL,
+    PRIMARY KEY (shard, epoch, number)
+);
+
+CREATE TABLE shard_withdrawal (
+    shard      BIGINT NOT NULL,
+    node       BYTEA NOT NULL,
+    until_time BIGINT NOT NULL,
+    reason     TEXT NOT NULL,
+    PRIMARY KEY (shard, node)
+);
+
+CREATE TABLE node (
+    id         BYTEA NOT NULL PRIMARY KEY,
+    live_until BIGINT NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE store_identity (
+    id BYTEA NOT NULL PRIMARY KEY
+);
+
+INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));
+
+CREATE TABLE destination (
+    name       TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    document   TEXT NOT NULL,
+    version    BIGINT NOT NULL,
+    removed    BIGINT NOT NULL,
+    created_at BIGINT NOT NULL,
+    changed_at BIGINT NOT NULL
+);
+
+CREATE TABLE destination_head (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    version BIGINT NOT NULL
+);
+
+INSERT INTO destination_head (id, version) VALUES (1, 0);
+
+CREATE TABLE destination_gate (
+    destination TEXT COLLATE "C" NOT NULL,
+    namespace   TEXT COLLATE "C" NOT NULL,
+    gate        BIGINT NOT NULL,
+    reason      TEXT,
+    changed_at  BIGINT NOT NULL,
+    PRIMARY KEY (destination, namespace)
+);

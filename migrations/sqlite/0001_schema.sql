@@ -1,0 +1,403 @@
+-- The schema for SQLite. This file documents the tables for all engines.
+--
+-- Ids are 16 bytes, digests are 32 bytes and timestamps are Unix milliseconds. `ordinal` is the insertion order. Enum
+-- codes are defined in host/store/src/engine/codes.rs. There are no foreign keys, because related rows are always
+-- written in one transaction.
+
+-- ASCII "Fbay". Identifies the file as a Forebay database.
+PRAGMA application_id = 1180852601;
+
+CREATE TABLE namespace (
+    name       TEXT NOT NULL PRIMARY KEY,
+    created_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+CREATE TABLE pack (
+    name              TEXT NOT NULL PRIMARY KEY,
+    -- 0 if no generation is active.
+    active_generation INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- An installed version of a pack. Its component is stored before this row.
+CREATE TABLE generation (
+    pack             TEXT NOT NULL,
+    number           INTEGER NOT NULL,
+    digest           BLOB NOT NULL,
+    installed_at     INTEGER NOT NULL,
+    manifest         TEXT NOT NULL,
+    component_digest BLOB NOT NULL,
+    component_bytes  INTEGER NOT NULL,
+    -- Time of the last activation, or NULL if the generation was never active.
+    activated_at     INTEGER,
+    PRIMARY KEY (pack, number),
+    UNIQUE (pack, digest)
+) STRICT;
+
+-- Components in chunks, keyed by the SHA-256 of the whole component.
+CREATE TABLE component_chunk (
+    digest    BLOB NOT NULL,
+    position  INTEGER NOT NULL,
+    stored_at INTEGER NOT NULL,
+    bytes     BLOB NOT NULL,
+    PRIMARY KEY (digest, position)
+) STRICT;
+
+-- The last ordinal of the most recent block reserved by any node. Unused on SQLite, which has one writer.
+CREATE TABLE sequence (
+    name TEXT NOT NULL PRIMARY KEY,
+    last INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
+
+-- Request metadata shared by all Events of one delivery.
+CREATE TABLE receipt (
+    ordinal       INTEGER PRIMARY KEY,
+    id            BLOB NOT NULL,
+    pack          TEXT NOT NULL,
+    generation    INTEGER NOT NULL,
+    received_at   INTEGER NOT NULL,
+    -- Whether the Events are ordered in their route's delivery lane.
+    delivery_lane INTEGER NOT NULL DEFAULT 0 CHECK (delivery_lane IN (0, 1)),
+    content_type  TEXT NOT NULL,
+    headers       BLOB NOT NULL
+) STRICT;
+
+CREATE TABLE event (
+    ordinal        INTEGER PRIMARY KEY,
+    id             BLOB NOT NULL,
+    receipt        INTEGER NOT NULL,
+    namespace      TEXT NOT NULL,
+    route          TEXT NOT NULL,
+    delivery_key   TEXT NOT NULL,
+    source_key     TEXT,
+    event_type     TEXT,
+    anomalies      INTEGER NOT NULL DEFAULT 0,
+    -- Only set by the legacy protocol. Read as a fence against replaying again.
+    replayed_at    INTEGER,
+    payload_digest BLOB NOT NULL,
+    -- Last, so that listings do not read its overflow pages.
+    body           BLOB NOT NULL,
+    UNIQUE (id),
+    UNIQUE (namespace, route, delivery_key)
+) STRICT;
+
+CREATE INDEX event_by_namespace ON event (namespace);
+
+-- Used to delete a receipt together with its last Event.
+CREATE INDEX event_by_receipt ON event (receipt);
+
+-- Redeliveries of the Event `ordinal`, grouped by content. Exact duplicates have a fingerprint of zeros.
+CREATE TABLE event_duplicate (
+    ordinal     INTEGER NOT NULL,
+    fingerprint BLOB NOT NULL,
+    count       INTEGER NOT NULL,
+    received_at INTEGER NOT NULL,
+    event_type  TEXT,
+    -- NULL if it equals the Event's.
+    body        BLOB,
+    PRIMARY KEY (ordinal, fingerprint)
+) STRICT;
+
+-- A FIFO queue of WorkItems. Both enqueue and completion update this row.
+CREATE TABLE lane (
+    id           INTEGER PRIMARY KEY,
+    namespace    TEXT NOT NULL,
+    pack         TEXT NOT NULL,
+    -- 1 source, 2 delivery, 3 projection (keyed by `route:source`).
+    kind         INTEGER NOT NULL,
+    key          TEXT NOT NULL,
+    -- Ordinal of the claimable WorkItem, or NULL if the lane is empty.
+    head         INTEGER,
+    -- The last position allocated.
+    last_ordinal INTEGER NOT NULL,
+    UNIQUE (namespace, pack, kind, key)
+) STRICT;
+
+CREATE TABLE work_item (
+    -- The Event's ordinal * 16 + the work type, which makes that pair unique and keeps an Event's items contiguous.
+    -- Replays and actions have -16 * n + the work type, with n from the `replay` sequence.
+    ordinal               INTEGER PRIMARY KEY,
+    id                    BLOB NOT NULL,
+    event_id              BLOB NOT NULL,
+    -- 1 connector_event, 2 workflow_action_apply.
+    work_type             INTEGER NOT NULL CHECK (work_type = ordinal & 15),
+    namespace             TEXT NOT NULL,
+    pack                  TEXT NOT NULL,
+    generation            INTEGER NOT NULL,
+    -- 0 blocked, 1 ready, 2 delayed, 3 processing, 4 done, 5 dead.
+    state                 INTEGER NOT NULL CHECK (state BETWEEN 0 AND 5),
+    -- 0 interactive, 1 default, 2 bulk.
+    queue_class           INTEGER NOT NULL DEFAULT 1 CHECK (queue_class BETWEEN 0 AND 2),
+    -- Sort key for claims: `lane_ordinal` when ready, `run_after` when delayed, the lease expiry when processing.
+    turn                  INTEGER NOT NULL,
+    -- An item can be in two lanes, at the same position in each. It is blocked until it is the head of both.
+    source_lane_id        INTEGER,
+    delivery_lane_id      INTEGER,
+    lane_ordinal          INTEGER NOT NULL,
+    blockers              INTEGER NOT NULL DEFAULT 0 CHECK (blockers BETWEEN 0 AND 2),
+    run_after             INTEGER NOT NULL,
+    lease_token           BLOB,
+    epoch                 INTEGER NOT NULL,
+    attempt               INTEGER NOT NULL,
+    failures              INTEGER NOT NULL,
+    created_at            INTEGER NOT NULL,
+    finished_at           INTEGER,
+    ignored               INTEGER NOT NULL,
+    note                  TEXT,
+    failure_class         TEXT,
+    failure_message       TEXT,
+    -- Hash of the successful run's output.
+    output_digest         BLOB,
+    -- Time at which the item's replay was created.
+    replayed_at           INTEGER,
+    -- For a replay, the parent's id and the Event's ordinal.
+    replay_of             BLOB,
+    replay_event          INTEGER,
+    -- While the item waits, a later one from the same source and this route supersedes it.
+    coalesces             TEXT,
+    -- The source key, if the item is a generation of a projection.
+    projection_key        TEXT,
+    -- Equal to `projection_key` from activation until the item releases its lane. NULL for a queued successor.
+    projection_active_key TEXT,
+    -- Ordinal of the action message that the item applies.
+    action                INTEGER,
+    -- Groups ready rows by namespace in the claim index. Delayed and processing rows stay in time order.
+    ready_namespace       TEXT AS (CASE WHEN state = 1 THEN namespace ELSE '' END) VIRTUAL,
+    waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
+    waiting_delivery      INTEGER AS (CASE WHEN state = 0 THEN delivery_lane_id END) VIRTUAL,
+    handoff_action        INTEGER AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
+    -- The Event's ordinal if the item is dead and has not been replayed.
+    dead_event            INTEGER AS (
+        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
+    ) VIRTUAL,
+    -- The finish time, negated for unhandled failures. Replays and actions are found through their Event.
+    retention_key         INTEGER AS (
+        CASE WHEN ordinal < 0 THEN NULL WHEN state = 4 OR (state = 5 AND replayed_at IS NOT NULL) THEN finished_at
+        WHEN state = 5 THEN -finished_at END
+    ) VIRTUAL,
+    UNIQUE (id)
+) STRICT;
+
+-- Items that are claimable now or once a delay or lease expires. Of a lane, this only contains the head.
+CREATE INDEX work_item_claim ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, id)
+WHERE state IN (1, 2, 3);
+
+-- Blocked items by lane. The first one is the head's successor.
+CREATE UNIQUE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal)
+WHERE waiting_source IS NOT NULL;
+CREATE UNIQUE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
+WHERE waiting_delivery IS NOT NULL;
+
+-- At most one replay per item, one active generation per projection and one handoff per action.
+CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS NOT NULL;
+CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WHERE projection_active_key IS NOT NULL;
+CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
+
+-- For listings and retention.
+CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
+CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
+CREATE INDEX work_item_retention ON work_item (retention_key) WHERE retention_key IS NOT NULL;
+
+-- Reads of a run, keyed by the WorkItem's ordinal, so that it can be re-executed. Runs without reads have no row.
+CREATE TABLE work_item_read (
+    ordinal INTEGER PRIMARY KEY,
+    -- Number of requested keys and total size of their records.
+    total   INTEGER NOT NULL,
+    bytes   INTEGER NOT NULL,
+    -- In the order in which the run received them. Empty if too large to retain.
+    records BLOB NOT NULL
+) STRICT;
+
+-- Row counts by state, updated by every transaction that changes a state. A count is the sum over all stripes, so
+-- that concurrent writers update different rows.
+CREATE TABLE work_item_counter (
+    pack       TEXT NOT NULL,
+    work_type  INTEGER NOT NULL,
+    generation INTEGER NOT NULL,
+    state      INTEGER NOT NULL,
+    stripe     INTEGER NOT NULL,
+    count      INTEGER NOT NULL,
+    PRIMARY KEY (pack, work_type, generation, state, stripe)
+) STRICT, WITHOUT ROWID;
+
+-- Watermark below which every Event was verified to have a WorkItem. The check resumes here after a restart.
+CREATE TABLE coverage_mark (
+    id      INTEGER PRIMARY KEY CHECK (id = 1),
+    ordinal INTEGER NOT NULL
+) STRICT;
+
+-- An outbound message, or an action: a message to the pack's own flow, handed off as a WorkItem when it is due.
+CREATE TABLE message (
+    ordinal             INTEGER PRIMARY KEY,
+    id                  BLOB NOT NULL,
+    shard               INTEGER NOT NULL,
+    -- Position in the shard's feed.
+    seq                 INTEGER NOT NULL,
+    -- Position in an ordered lane, if different from `seq`. A resolved head gets a new `seq` but remains the head.
+    lane_seq            INTEGER,
+    event_id            BLOB NOT NULL,
+    work_item_id        BLOB NOT NULL,
+    namespace           TEXT NOT NULL,
+    -- A destination name, or `flow:<pack>`.
+    destination         TEXT NOT NULL,
+    ordering_key        TEXT,
+    -- 0 scheduled, 1 publishing, 2 retry_wait, 3 uncertain, 4 published, 5 cancelled, 6 expired, 7 dead, 8 handed off.
+    state               INTEGER NOT NULL CHECK (state BETWEEN 0 AND 8),
+    generation          INTEGER NOT NULL,
+    attempt             INTEGER NOT NULL,
+    due_at              INTEGER NOT NULL,
+    eligible_at         INTEGER NOT NULL,
+    expire_at           INTEGER,
+    bytes               INTEGER NOT NULL,
+    created_at          INTEGER NOT NULL,
+    admitted_at         INTEGER,
+    finished_at         INTEGER,
+    status              INTEGER,
+    error               TEXT,
+    -- Number of attempts ever written to message_attempt.
+    failed_attempts     INTEGER NOT NULL DEFAULT 0,
+    -- Number of attempts with an unknown outcome, across all generations of the message.
+    uncertain_attempts  INTEGER NOT NULL DEFAULT 0,
+    -- Log entry of the attempt that succeeded.
+    success_duration_ms INTEGER,
+    success_response    BLOB,
+    -- For an action: its name, and the pack, generation and queue class of the WorkItem that emitted it.
+    action              TEXT,
+    action_pack         TEXT,
+    action_generation   INTEGER,
+    queue_class         INTEGER,
+    -- The generation that the action keeps in use until it is terminal.
+    open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
+    -- The finish time, negated for dead messages.
+    retention_key       INTEGER AS (
+        CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
+    ) VIRTUAL,
+    UNIQUE (id),
+    UNIQUE (shard, seq)
+) STRICT;
+
+-- Keeps the cost of an index rebuild independent of the publishing history.
+CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
+
+-- Finds messages that a crashed owner admitted without recording an outcome.
+CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
+
+-- Uncertain and dead messages, which need an operator's attention.
+CREATE INDEX message_attention ON message (state) WHERE state IN (3, 7);
+
+-- For listings, rollouts and retention.
+CREATE INDEX message_by_event ON message (event_id);
+CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;
+CREATE INDEX message_retention ON message (retention_key) WHERE retention_key IS NOT NULL;
+
+-- Log of unsuccessful attempts, by message ordinal. Slots are reused, which bounds the rows per message.
+CREATE TABLE message_attempt (
+    ordinal     INTEGER NOT NULL,
+    slot        INTEGER NOT NULL,
+    number      INTEGER NOT NULL,
+    started_at  INTEGER NOT NULL,
+    duration_ms INTEGER,
+    status      INTEGER,
+    error       TEXT,
+    response    BLOB,
+    PRIMARY KEY (ordinal, slot)
+) STRICT;
+
+-- Keyed by the message's ordinal. Stored separately so that state changes do not rewrite the body.
+CREATE TABLE message_payload (
+    ordinal         INTEGER PRIMARY KEY,
+    idempotency_key TEXT NOT NULL,
+    content_type    TEXT NOT NULL,
+    headers         BLOB NOT NULL,
+    body            BLOB NOT NULL
+) STRICT;
+
+-- Like work_item_counter.
+CREATE TABLE message_counter (
+    state  INTEGER NOT NULL,
+    stripe INTEGER NOT NULL,
+    count  INTEGER NOT NULL,
+    PRIMARY KEY (state, stripe)
+) STRICT, WITHOUT ROWID;
+
+-- A Delay Shard's feed position and lease. `epoch` fences former owners.
+CREATE TABLE shard (
+    id          INTEGER PRIMARY KEY,
+    last_seq    INTEGER NOT NULL,
+    owner       BLOB,
+    epoch       INTEGER NOT NULL,
+    lease_until INTEGER NOT NULL
+) STRICT;
+
+-- The highest feed sequence number deleted from each shard. A consumer behind it may have missed a terminal state.
+CREATE TABLE shard_trim (
+    shard INTEGER PRIMARY KEY,
+    seq   INTEGER NOT NULL
+) STRICT;
+
+-- Valid checkpoints of shard indexes. Objects that are not recorded here are ignored.
+CREATE TABLE shard_checkpoint (
+    shard      INTEGER NOT NULL,
+    epoch      INTEGER NOT NULL,
+    -- Counts within the owner's epoch.
+    number     INTEGER NOT NULL,
+    applied    INTEGER NOT NULL,
+    bytes      INTEGER NOT NULL,
+    -- Hash of the manifest, which lists the files and their digests.
+    digest     BLOB NOT NULL,
+    created_at INTEGER NOT NULL,
+    PRIMARY KEY (shard, epoch, number)
+) STRICT, WITHOUT ROWID;
+
+-- Shards that a node failed to open. Placement skips that node until `until_time`.
+CREATE TABLE shard_withdrawal (
+    shard      INTEGER NOT NULL,
+    node       BLOB NOT NULL,
+    until_time INTEGER NOT NULL,
+    reason     TEXT NOT NULL,
+    PRIMARY KEY (shard, node)
+) STRICT, WITHOUT ROWID;
+
+-- Heartbeats of the nodes that run the timeline. Only used for shard placement; leases decide ownership.
+CREATE TABLE node (
+    id         BLOB NOT NULL PRIMARY KEY,
+    live_until INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- Unique id of this store. Namespaces its shard checkpoints in the object store.
+CREATE TABLE store_identity (
+    id BLOB NOT NULL PRIMARY KEY
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO store_identity (id) VALUES (randomblob(16));
+
+-- Destinations managed at run time.
+CREATE TABLE destination (
+    name       TEXT NOT NULL PRIMARY KEY,
+    -- JSON with the same keys as the configuration file.
+    document   TEXT NOT NULL,
+    version    INTEGER NOT NULL,
+    -- A destination removed while it has pending messages leaves a tombstone, which preserves their ordering.
+    removed    INTEGER NOT NULL CHECK (removed BETWEEN 0 AND 1),
+    created_at INTEGER NOT NULL,
+    changed_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- The latest version assigned to any destination. Every change locks this row, which serializes changes.
+CREATE TABLE destination_head (
+    id      INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
+    version INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO destination_head (id, version) VALUES (1, 0);
+
+-- Gates that are paused (1) or closed (2). An empty namespace applies the gate to the whole destination.
+CREATE TABLE destination_gate (
+    destination TEXT NOT NULL,
+    namespace   TEXT NOT NULL,
+    gate        INTEGER NOT NULL CHECK (gate BETWEEN 1 AND 2),
+    reason      TEXT,
+    changed_at  INTEGER NOT NULL,
+    PRIMARY KEY (destination, namespace)
+) STRICT, WITHOUT ROWID;
