@@ -97,6 +97,8 @@ const FRAGMENTS: &[(&str, &str)] = &[
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `materialize`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
+    ("join", "{join}"),
+    ("limit", "{limit}"),
 ];
 
 /// Expands `{name}` placeholders in an SQL string at compile time.

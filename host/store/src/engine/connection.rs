@@ -41,7 +41,7 @@ pub(crate) struct Deferred {
 
 impl Deferred {
     fn push(&mut self, sql: &str, values: Values) {
-        self.sql.push_str(sql);
+        self.sql.push_str(&super::dialect::select(Engine::Sqlite, sql));
         self.sql.push(';');
         self.values.append(values);
         self.statements += 1;

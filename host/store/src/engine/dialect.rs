@@ -142,7 +142,7 @@ impl Shape {
             | Shape::Insert { into: columns, .. }
             | Shape::Update { rows: columns, .. }
             | Shape::Delete { key: columns, .. } => count_byte(columns, b',') + 1,
-            Shape::Union { select } => count_byte(select, b'?'),
+            Shape::Union { select } => count_byte(select, b'?') + 1,
         }
     }
 
@@ -209,8 +209,8 @@ impl Shape {
 /// SQLite replans a statement whenever a value is bound to a bare `LIMIT ?`. Using an expression prevents that.
 pub(crate) fn select(engine: Engine, select: &str) -> String {
     match engine {
-        Engine::Sqlite => select.replace("LIMIT ?", "LIMIT ? + 0"),
-        Engine::MySql { .. } => select.replace("CROSS JOIN", "STRAIGHT_JOIN"),
+        Engine::Sqlite => select.replace("{limit}", "LIMIT ? + 0").replace("{join}", "CROSS JOIN"),
+        Engine::MySql { .. } => select.replace("{limit}", "LIMIT ?").replace("{join}", "STRAIGHT_JOIN"),
     }
 }
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use super::connection::Connection;
-use super::dialect::{Conflict, Engine, Lock, Shape, select};
+use super::dialect::{Conflict, Engine, Lock, Shape};
 use super::row::{Columns, Row};
 use super::values::Values;
 
@@ -211,23 +211,6 @@ impl ReadResults {
         decode: impl Fn(&mut Columns<'_>) -> Result<U, sqlx::Error>,
     ) -> Result<Vec<U>, sqlx::Error> {
         self.0[handle.0].iter().flatten().map(|row| row.decode(&decode)).collect()
-    }
-}
-
-/// A query without a parameter batch, rendered once per engine.
-pub(crate) struct Query {
-    template: &'static str,
-    rendered: [OnceLock<&'static str>; Engine::COUNT],
-}
-
-impl Query {
-    pub(crate) const fn new(template: &'static str) -> Self {
-        Self { template, rendered: [const { OnceLock::new() }; Engine::COUNT] }
-    }
-
-    /// Returns the SQL for `engine`.
-    pub(crate) fn sql(&'static self, engine: Engine) -> &'static str {
-        self.rendered[engine.index()].get_or_init(|| select(engine, self.template).leak())
     }
 }
 

@@ -43,15 +43,15 @@ const WORK_ITEMS: i64 = 0;
 
 /// Only covers known work types. The casts are needed because `sum` returns a decimal on MySQL.
 const MISMATCHES: &str = sql!(
-    "SELECT 0, pack, work_type, generation, state, CAST(sum(counted) AS SIGNED), CAST(sum(stored) AS SIGNED) FROM (\
-    SELECT pack, work_type, generation, state, count AS counted, 0 AS stored FROM work_item_counter WHERE work_type IN ({any_work_type}) \
+    "SELECT 0, pack, work_type, generation, state, sum(counted), sum(actual) FROM (\
+    SELECT pack, work_type, generation, state, count AS counted, 0 AS actual FROM work_item_counter WHERE work_type IN ({any_work_type}) \
     UNION ALL SELECT pack, work_type, generation, state, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type}) \
     GROUP BY pack, work_type, generation, state) AS compared \
-    GROUP BY pack, work_type, generation, state HAVING sum(counted) <> sum(stored) \
-    UNION ALL SELECT 1, '', 0, 0, state, CAST(sum(counted) AS SIGNED), CAST(sum(stored) AS SIGNED) FROM (\
-    SELECT state, count AS counted, 0 AS stored FROM message_counter \
+    GROUP BY pack, work_type, generation, state HAVING sum(counted) <> sum(actual) \
+    UNION ALL SELECT 1, '', 0, 0, state, sum(counted), sum(actual) FROM (\
+    SELECT state, count AS counted, 0 AS actual FROM message_counter \
     UNION ALL SELECT state, 0, count(*) FROM message GROUP BY state) AS compared_messages \
-    GROUP BY state HAVING sum(counted) <> sum(stored)"
+    GROUP BY state HAVING sum(counted) <> sum(actual)"
 );
 
 /// Locks all counter rows and the gaps between them.

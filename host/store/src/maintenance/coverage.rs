@@ -85,7 +85,7 @@ const GAP: &str = sql!(
 const UNCOVERED: &str = sql!(
     "SELECT event.ordinal, event.id, event.namespace, event.source_key, receipt.pack, receipt.generation, \
      event.route, receipt.delivery_lane FROM requested \
-     CROSS JOIN event ON event.ordinal = requested.ordinal CROSS JOIN receipt ON receipt.ordinal = event.receipt \
+     {join} event ON event.ordinal = requested.ordinal {join} receipt ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item ON work_item.ordinal = {original_item} WHERE work_item.ordinal IS NULL"
 );
 

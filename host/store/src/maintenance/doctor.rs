@@ -133,7 +133,7 @@ async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, 
 }
 
 async fn server_info(connection: &mut Connection<'_>, env: &Env) -> Result<DatabaseServerInfo, StoreError> {
-    let sql = "SELECT VERSION(), CAST(@@max_allowed_packet AS SIGNED)";
+    let sql = "SELECT VERSION(), @@max_allowed_packet";
     let (version, packet_bytes) = connection.read_one(sql, values![]).await?;
     let before = env.now();
     let database_now = database_now(connection, LeaseClock::Database).await?.unwrap_or(before);

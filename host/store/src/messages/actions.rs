@@ -54,7 +54,7 @@ static LOAD: Statement = Statement::select(
     sql!(
         "SELECT message.ordinal, message.id, message.generation, message.event_id, message.namespace, message.action_pack, \
      message.action_generation, event.ordinal, coalesce(message.queue_class, emitter.queue_class, {default}) FROM requested \
-     CROSS JOIN message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
+     {join} message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
      LEFT JOIN work_item AS emitter ON emitter.id = message.work_item_id"
     ),
 );
@@ -62,14 +62,14 @@ static LOAD: Statement = Statement::select(
 static INPUTS: Statement = Statement::select(
     "(id)",
     "SELECT work_item.id, message.id, message.action, payload.body, message.due_at FROM requested \
-     CROSS JOIN work_item ON work_item.id = requested.id CROSS JOIN message ON message.ordinal = work_item.action \
-     CROSS JOIN message_payload AS payload ON payload.ordinal = message.ordinal",
+     {join} work_item ON work_item.id = requested.id {join} message ON message.ordinal = work_item.action \
+     {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
 
 static SIZES: Statement = Statement::select(
     "(id)",
-    "SELECT work_item.id, message.bytes FROM requested CROSS JOIN work_item ON work_item.id = requested.id \
-     CROSS JOIN message ON message.ordinal = work_item.action",
+    "SELECT work_item.id, message.bytes FROM requested {join} work_item ON work_item.id = requested.id \
+     {join} message ON message.ordinal = work_item.action",
 );
 
 impl Store {

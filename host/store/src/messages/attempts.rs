@@ -10,7 +10,7 @@ use forebay_core::model::time::Timestamp;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 
 /// Number of earliest failures that are kept. They show how an outage began.
@@ -52,12 +52,10 @@ static INSERT: Statement = Statement::insert(
     Conflict::Set("ordinal, slot", "number, started_at, status, error, duration_ms, response"),
 );
 
-static SELECT: Query = Query::new(
-    "SELECT logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response \
-     FROM message CROSS JOIN message_attempt AS logged ON logged.ordinal = message.ordinal WHERE message.id = ? \
+const SELECT: &str = "SELECT logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response \
+     FROM message {join} message_attempt AS logged ON logged.ordinal = message.ordinal WHERE message.id = ? \
      UNION ALL SELECT failed_attempts + 1, admitted_at, status, error, success_duration_ms, success_response \
-     FROM message WHERE id = ? AND success_duration_ms IS NOT NULL",
-);
+     FROM message WHERE id = ? AND success_duration_ms IS NOT NULL";
 
 /// Logs unsuccessful attempts, each given with its message's ordinal.
 pub(super) async fn append(
@@ -83,8 +81,7 @@ pub(super) fn bind_trace(values: &mut Values, trace: Option<AttemptTrace>) {
 
 /// Returns a message's log, oldest first.
 pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<LoggedAttempt>, sqlx::Error> {
-    let sql = SELECT.sql(connection.engine());
-    let mut attempts: Vec<LoggedAttempt> = connection.read_all(sql, values![id, id]).await?;
+    let mut attempts: Vec<LoggedAttempt> = connection.read_all(SELECT, values![id, id]).await?;
     attempts.sort_unstable_by_key(|attempt| attempt.number);
     Ok(attempts)
 }

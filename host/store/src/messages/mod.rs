@@ -19,7 +19,7 @@ pub use self::attempts::{AttemptTrace, LoggedAttempt};
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::{ShardId, Store, StoreError};
 
@@ -169,9 +169,9 @@ impl Store {
         self.read_durable(async |connection| {
             let end = last_seq(connection, shard).await?;
             let engine = connection.engine();
-            let open = engine.pick(&FEED_OPEN_SQLITE, &FEED_OPEN_MYSQL);
-            let query = if nonterminal_only { open } else { &FEED };
-            let entries = connection.read_all(query.sql(engine), values![shard, after, end, rows_max]).await?;
+            let open = engine.pick(FEED_OPEN_SQLITE, FEED_OPEN_MYSQL);
+            let query = if nonterminal_only { open } else { FEED };
+            let entries = connection.read_all(query, values![shard, after, end, rows_max]).await?;
             // Read the trim watermark last, so that it covers every deletion that affected the page.
             let has_gap = after < end && after < trim_watermark(connection, shard).await?;
             Ok(FeedPage { entries, end, has_gap })
@@ -208,8 +208,7 @@ impl Store {
     ) -> Result<Vec<MessageEntry>, StoreError> {
         let after = after.as_ref().map_or(&[][..], |id| id.as_bytes());
         self.read_durable(async |connection| {
-            let sql = PUBLISHING.sql(connection.engine());
-            Ok(connection.read_all(sql, values![shard, after, rows_max]).await?)
+            Ok(connection.read_all(PUBLISHING, values![shard, after, rows_max]).await?)
         })
         .await
     }
@@ -233,43 +232,40 @@ macro_rules! entry_columns {
 }
 pub(super) use entry_columns;
 
-static FEED: Query = Query::new(concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND seq > ? AND seq <= ? ORDER BY seq LIMIT ?"
-));
+const FEED: &str =
+    concat!("SELECT ", entry_columns!(), " FROM message WHERE shard = ? AND seq > ? AND seq <= ? ORDER BY seq {limit}");
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
-static FEED_OPEN_SQLITE: Query = Query::new(sql!(concat!(
+const FEED_OPEN_SQLITE: &str = sql!(concat!(
     "SELECT ",
     entry_columns!(),
-    " FROM message WHERE shard = ? AND seq > ? AND seq <= ? AND state < {message_published} ORDER BY seq LIMIT ?"
-)));
-
-/// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
-static FEED_OPEN_MYSQL: Query = Query::new(concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND open_seq > ? AND open_seq <= ? ORDER BY open_seq LIMIT ?"
+    " FROM message WHERE shard = ? AND seq > ? AND seq <= ? AND state < {message_published} ORDER BY seq {limit}"
 ));
 
-static PUBLISHING: Query = Query::new(sql!(concat!(
+/// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
+const FEED_OPEN_MYSQL: &str = concat!(
     "SELECT ",
     entry_columns!(),
-    " FROM message WHERE shard = ? AND state = {message_publishing} AND id > ? ORDER BY id LIMIT ?"
-)));
+    " FROM message WHERE shard = ? AND open_seq > ? AND open_seq <= ? ORDER BY open_seq {limit}"
+);
+
+const PUBLISHING: &str = sql!(concat!(
+    "SELECT ",
+    entry_columns!(),
+    " FROM message WHERE shard = ? AND state = {message_publishing} AND id > ? ORDER BY id {limit}"
+));
 
 static ENTRIES: Statement = Statement::select(
     "(id)",
-    concat!("SELECT ", entry_columns!(), " FROM requested CROSS JOIN message ON message.id = requested.id"),
+    concat!("SELECT ", entry_columns!(), " FROM requested {join} message ON message.id = requested.id"),
 );
 
 static PAYLOADS: Statement = Statement::select(
     "(id)",
     "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
      message.failed_attempts \
-     FROM requested CROSS JOIN message ON message.id = requested.id \
-     CROSS JOIN message_payload AS payload ON payload.ordinal = message.ordinal",
+     FROM requested {join} message ON message.id = requested.id \
+     {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
 
 async fn last_seq(connection: &mut Connection<'_>, shard: ShardId) -> Result<u64, StoreError> {

@@ -25,7 +25,7 @@ struct SequencedMessage {
 }
 
 static SELECT_EXISTING: Statement =
-    Statement::select("(id)", "SELECT message.id FROM requested CROSS JOIN message ON message.id = requested.id");
+    Statement::select("(id)", "SELECT message.id FROM requested {join} message ON message.id = requested.id");
 
 static INSERT: Statement = Statement::insert(
     "message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, ordering_key, due_at, eligible_at, \

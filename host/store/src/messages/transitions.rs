@@ -87,12 +87,12 @@ static LOAD: Statement = Statement::lock(
      message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
      coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
      message.failed_attempts \
-     FROM requested CROSS JOIN message ON message.id = requested.id",
+     FROM requested {join} message ON message.id = requested.id",
     Lock::Update,
 );
 
 static SHARDS: Statement =
-    Statement::select("(id)", "SELECT message.shard FROM requested CROSS JOIN message ON message.id = requested.id");
+    Statement::select("(id)", "SELECT message.shard FROM requested {join} message ON message.id = requested.id");
 
 /// SQL fragments shared by [`UPDATE`] and [`RESEQUENCE`].
 macro_rules! update_fragment {

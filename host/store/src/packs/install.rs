@@ -66,8 +66,7 @@ const INSERT_GENERATION: &str = "\
     INSERT INTO generation (pack, number, digest, installed_at, manifest, component_digest, component_bytes) \
     VALUES (?, ?, ?, ?, ?, ?, ?)";
 
-const STORED_BYTES: &str =
-    "SELECT CAST(coalesce(sum(length(bytes)), 0) AS SIGNED) FROM component_chunk WHERE digest = ?";
+const STORED_BYTES: &str = "SELECT coalesce(sum(length(bytes)), 0) FROM component_chunk WHERE digest = ?";
 
 const REMOVE_ORPHANS: &str = "\
     DELETE FROM component_chunk WHERE stored_at < ? AND NOT EXISTS \
@@ -89,7 +88,7 @@ static STORE_CHUNK: Statement = Statement::insert(
 
 static LOCK_PACK: Statement = Statement::lock(
     "(name)",
-    "SELECT pack.active_generation FROM requested CROSS JOIN pack ON pack.name = requested.name",
+    "SELECT pack.active_generation FROM requested {join} pack ON pack.name = requested.name",
     Lock::Update,
 );
 

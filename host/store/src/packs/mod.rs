@@ -239,12 +239,12 @@ const GENERATIONS: &str = concat!(
     "SELECT ",
     generation_columns!(),
     " FROM generation JOIN pack ON pack.name = generation.pack WHERE (? IS NULL OR generation.pack = ?) \
-     ORDER BY generation.pack, generation.number DESC LIMIT ?"
+     ORDER BY generation.pack, generation.number DESC {limit}"
 );
 
 /// Counts non-terminal WorkItems by generation and state.
 const UNFINISHED: &str = sql!(
-    "SELECT pack, generation, state, CAST(sum(count) AS SIGNED) FROM work_item_counter WHERE state < {done} AND (? IS NULL OR pack = ?) \
+    "SELECT pack, generation, state, sum(count) FROM work_item_counter WHERE state < {done} AND (? IS NULL OR pack = ?) \
     GROUP BY pack, generation, state"
 );
 

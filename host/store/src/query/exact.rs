@@ -60,9 +60,9 @@ const EXACT: &str = sql!(
     WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.delivery_lane_id) \
     AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type})) AS classified GROUP BY state, claimable \
     UNION ALL SELECT 1, state, 0, count(*) FROM message GROUP BY state \
-    UNION ALL SELECT 2, state, 0, CAST(sum(count) AS SIGNED) FROM work_item_counter WHERE work_type IN ({any_work_type}) \
+    UNION ALL SELECT 2, state, 0, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) \
     GROUP BY state \
-    UNION ALL SELECT 3, state, 0, CAST(sum(count) AS SIGNED) FROM message_counter GROUP BY state \
+    UNION ALL SELECT 3, state, 0, sum(count) FROM message_counter GROUP BY state \
     UNION ALL SELECT 4, {blocked}, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type}) AND state = {blocked} \
     AND projection_key IS NOT NULL AND projection_active_key IS NULL \
     UNION ALL SELECT 5, 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item} \

@@ -16,7 +16,6 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Query;
 use crate::engine::values::{Values, values};
 use crate::messages::entry_columns;
 use crate::work::claim::EVENTS;
@@ -241,16 +240,13 @@ impl Store {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
-        let engine = connection.engine();
-        let mut work_items: Vec<WorkItemDetail> =
-            connection.read_all(WORK_ITEMS_BY_EVENT.sql(engine), values![id]).await?;
+        let mut work_items: Vec<WorkItemDetail> = connection.read_all(WORK_ITEMS_BY_EVENT, values![id]).await?;
         let replays = values![id, EVENT_REPLAYS_MAX];
-        work_items.extend(connection.read_all::<WorkItemDetail>(REPLAYS_BY_EVENT.sql(engine), replays).await?);
+        work_items.extend(connection.read_all::<WorkItemDetail>(REPLAYS_BY_EVENT, replays).await?);
         let messages = values![id, EVENT_MESSAGES_MAX];
-        let messages = connection.read_all(MESSAGES_BY_EVENT.sql(engine), messages).await?;
+        let messages = connection.read_all(MESSAGES_BY_EVENT, messages).await?;
         work_items.sort_by_key(|item| (item.created_at, item.replay_of.is_some(), item.id));
-        let Some((event_type, anomalies, duplicates)) =
-            connection.read_optional(EVENT_INTAKE.sql(engine), values![id]).await?
+        let Some((event_type, anomalies, duplicates)) = connection.read_optional(EVENT_INTAKE, values![id]).await?
         else {
             return Ok(None);
         };
@@ -268,20 +264,19 @@ impl Store {
 
     /// Looks up a WorkItem by id.
     pub async fn work_item(&self, id: WorkItemId) -> Result<Option<WorkItemDetail>, StoreError> {
-        self.find(&WORK_ITEM, values![id]).await
+        self.find(WORK_ITEM, values![id]).await
     }
 
     /// Looks up a message by id.
     pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
-        let Some(detail) = self.find::<MessageDetail>(&MESSAGE, values![id]).await? else { return Ok(None) };
+        let Some(detail) = self.find::<MessageDetail>(MESSAGE, values![id]).await? else { return Ok(None) };
         let attempts = crate::messages::attempts::load(&mut self.reader().await?.connection(), id).await?;
         Ok(Some(MessageDetail { attempts, ..detail }))
     }
 
-    async fn find<T: FromColumns>(&self, query: &'static Query, id: Values) -> Result<Option<T>, StoreError> {
+    async fn find<T: FromColumns>(&self, query: &'static str, id: Values) -> Result<Option<T>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let query = query.sql(connection.engine());
         Ok(connection.read_optional(query, id).await?)
     }
 }
@@ -303,44 +298,42 @@ macro_rules! work_item_query {
     };
 }
 
-static EVENT_INTAKE: Query = Query::new(
-    "SELECT event_type, anomalies, (SELECT CAST(coalesce(sum(count), 0) AS SIGNED) FROM event_duplicate \
-     WHERE event_duplicate.ordinal = event.ordinal) FROM event WHERE id = ?",
-);
+const EVENT_INTAKE: &str = "SELECT event_type, anomalies, (SELECT coalesce(sum(count), 0) FROM event_duplicate \
+     WHERE event_duplicate.ordinal = event.ordinal) FROM event WHERE id = ?";
 
 /// An Event's original WorkItems occupy a contiguous ordinal range.
-static WORK_ITEMS_BY_EVENT: Query = Query::new(sql!(work_item_query!(
-    "event CROSS JOIN work_item ON work_item.ordinal BETWEEN {event_items} \
+const WORK_ITEMS_BY_EVENT: &str = sql!(work_item_query!(
+    "event {join} work_item ON work_item.ordinal BETWEEN {event_items} \
      LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE event.id = ?"
-)));
+));
 
 /// Newest first. Replay ordinals are negative and count down.
-static REPLAYS_BY_EVENT: Query = Query::new(work_item_query!(
-    "event CROSS JOIN work_item ON work_item.replay_event = event.ordinal \
+const REPLAYS_BY_EVENT: &str = work_item_query!(
+    "event {join} work_item ON work_item.replay_event = event.ordinal \
      LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE event.id = ? \
-     ORDER BY work_item.created_at DESC, work_item.ordinal LIMIT ?"
-));
+     ORDER BY work_item.created_at DESC, work_item.ordinal {limit}"
+);
 
-static WORK_ITEM: Query = Query::new(work_item_query!(
-    "work_item CROSS JOIN event ON event.id = work_item.event_id \
+const WORK_ITEM: &str = work_item_query!(
+    "work_item {join} event ON event.id = work_item.event_id \
          LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE work_item.id = ?"
-));
+);
 
-static MESSAGES_BY_EVENT: Query = Query::new(concat!(
+const MESSAGES_BY_EVENT: &str = concat!(
     "SELECT ",
     entry_columns!(),
-    ", message.created_at, message.finished_at FROM message WHERE event_id = ? ORDER BY ordinal LIMIT ?"
-));
+    ", message.created_at, message.finished_at FROM message WHERE event_id = ? ORDER BY ordinal {limit}"
+);
 
-static MESSAGE: Query = Query::new(concat!(
+const MESSAGE: &str = concat!(
     "SELECT ",
     entry_columns!(),
     ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
      message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
      message.failed_attempts, message.action, message.action_pack, message.action_generation, \
      (SELECT work_item.id FROM work_item WHERE work_item.handoff_action = message.ordinal) FROM message \
-     CROSS JOIN message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
-));
+     {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
+);
 
 impl FromColumns for WorkItemDetail {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {

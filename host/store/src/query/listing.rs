@@ -86,7 +86,7 @@ const EVENT_COLUMNS: &str = sql!(
 macro_rules! latest_item_joins {
     ($index_hint:literal) => {
         sql!(concat!(
-            "CROSS JOIN receipt ON receipt.ordinal = event.receipt \
+            "{join} receipt ON receipt.ordinal = event.receipt \
              LEFT JOIN work_item AS original ON original.ordinal = {original_item} LEFT JOIN work_item AS replay ",
             $index_hint,
             " ON original.replayed_at IS NOT NULL AND replay.replay_event = event.ordinal \
@@ -97,7 +97,7 @@ macro_rules! latest_item_joins {
 }
 
 const DEAD_ITEM_JOINS: &str = sql!(
-    "CROSS JOIN event ON event.ordinal = work_item.dead_event CROSS JOIN receipt ON receipt.ordinal = event.receipt \
+    "{join} event ON event.ordinal = work_item.dead_event {join} receipt ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item AS original ON original.ordinal = {original_item}"
 );
 

@@ -103,12 +103,12 @@ const SCOPES: &str = sql!(
 const RANGE: &str = sql!(
     "SELECT id, event_id, namespace, turn, lane_ordinal, attempt, failures FROM work_item \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ? AND queue_class = ? \
-    ORDER BY ready_namespace, turn, id LIMIT ?"
+    ORDER BY ready_namespace, turn, id {limit}"
 );
 
 /// Counts the blocked rows of one work type.
 const BLOCKED: &str = sql!(
-    "SELECT CAST(coalesce(sum(count), 0) AS SIGNED) FROM work_item_counter WHERE pack = ? AND work_type = ? AND state = {blocked}"
+    "SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND work_type = ? AND state = {blocked}"
 );
 
 impl Store {

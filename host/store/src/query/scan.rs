@@ -5,7 +5,6 @@
 
 use crate::StoreError;
 use crate::engine::connection::Connection;
-use crate::engine::dialect::select;
 use crate::engine::row::FromColumns;
 use crate::engine::values::{Value, Values, values};
 
@@ -136,7 +135,7 @@ impl Scan {
     ) -> Result<Vec<T>, sqlx::Error> {
         let (sql, mut values) = self.query(connection, columns, joins, conditions);
         values.push(limit);
-        let sql = select(connection.engine(), &format!("{sql} LIMIT ?"));
+        let sql = format!("{sql} {{limit}}");
         connection.read_all(&sql, values).await
     }
 

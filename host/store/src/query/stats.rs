@@ -28,8 +28,8 @@ const WORK_ITEMS: i64 = 0;
 
 /// The casts are needed because `sum` returns a decimal on MySQL.
 const COUNTERS: &str = sql!(
-    "SELECT 0, state, CAST(sum(count) AS SIGNED) FROM work_item_counter WHERE work_type IN ({any_work_type}) GROUP BY state \
-    UNION ALL SELECT 1, state, CAST(sum(count) AS SIGNED) FROM message_counter GROUP BY state"
+    "SELECT 0, state, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) GROUP BY state \
+    UNION ALL SELECT 1, state, sum(count) FROM message_counter GROUP BY state"
 );
 
 #[cfg(any(test, feature = "test-util"))]
@@ -43,7 +43,7 @@ const OLDEST_UNCERTAIN_SQLITE: &str = sql!(
     "SELECT min(admitted_at) FROM message WHERE state IN ({message_needs_attention}) AND state = {message_uncertain}"
 );
 const OLDEST_UNCERTAIN_MYSQL: &str = sql!(
-    "SELECT min(message.admitted_at) FROM shard CROSS JOIN message ON message.shard = shard.id AND message.state = {message_uncertain}"
+    "SELECT min(message.admitted_at) FROM shard {join} message ON message.shard = shard.id AND message.state = {message_uncertain}"
 );
 
 impl Stats {

@@ -15,22 +15,20 @@ use crate::engine::values::{Values, values};
 use crate::transaction::{Transaction, check_row_count};
 use crate::work::materialize::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
-const EVENTS: &str = "SELECT event.ordinal, event.id, event.receipt FROM requested CROSS JOIN event ON event.ordinal = requested.ordinal";
+const EVENTS: &str =
+    "SELECT event.ordinal, event.id, event.receipt FROM requested {join} event ON event.ordinal = requested.ordinal";
 static SELECT_EVENTS: Statement = Statement::select("(ordinal)", EVENTS);
 static LOCK_EVENTS: Statement = Statement::lock("(ordinal)", EVENTS, Lock::Update);
 
-const ITEMS: &str = concat!(
-    "SELECT ",
-    item_columns!(),
-    " FROM requested CROSS JOIN work_item ON work_item.ordinal = requested.ordinal"
-);
+const ITEMS: &str =
+    concat!("SELECT ", item_columns!(), " FROM requested {join} work_item ON work_item.ordinal = requested.ordinal");
 static SELECT_ITEMS: Statement = Statement::select("(ordinal)", ITEMS);
 static LOCK_ITEMS: Statement = Statement::lock("(ordinal)", ITEMS, Lock::Update);
 
 const REPLAYS: &str = concat!(
     "SELECT ",
     item_columns!(),
-    " FROM requested CROSS JOIN work_item ON work_item.replay_event = requested.ordinal"
+    " FROM requested {join} work_item ON work_item.replay_event = requested.ordinal"
 );
 pub(crate) static SELECT_REPLAYS: Statement = Statement::select("(ordinal)", REPLAYS);
 static LOCK_REPLAYS: Statement = Statement::lock("(ordinal)", REPLAYS, Lock::Update);
@@ -44,7 +42,7 @@ pub(crate) static HAVE_MESSAGES: Statement = Statement::select(
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 static LOCK_MESSAGES: Statement = Statement::lock(
     "(id)",
-    "SELECT message.event_id FROM requested CROSS JOIN message ON message.event_id = requested.id",
+    "SELECT message.event_id FROM requested {join} message ON message.event_id = requested.id",
     Lock::Share,
 );
 
@@ -53,7 +51,7 @@ const NEWEST: &str = "SELECT max(ordinal) FROM event";
 /// Selects the receipts that still have an Event.
 static IN_USE: Statement = Statement::lock(
     "(receipt)",
-    "SELECT event.receipt FROM requested CROSS JOIN event ON event.receipt = requested.receipt",
+    "SELECT event.receipt FROM requested {join} event ON event.receipt = requested.receipt",
     Lock::Share,
 );
 

@@ -23,20 +23,20 @@ const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "SELECT message.ordinal, message.shard, message.seq, message.state, message.finished_at, \
      message.failed_attempts \
-     FROM requested CROSS JOIN message ON message.ordinal = requested.ordinal";
+     FROM requested {join} message ON message.ordinal = requested.ordinal";
 static SELECT_MESSAGES: Statement = Statement::select("(ordinal)", MESSAGES);
 static LOCK_MESSAGES: Statement = Statement::lock("(ordinal)", MESSAGES, Lock::Update);
 
 const ACTION_ITEMS: &str = concat!(
     "SELECT ",
     item_columns!(),
-    " FROM requested CROSS JOIN work_item ON work_item.handoff_action = requested.ordinal"
+    " FROM requested {join} work_item ON work_item.handoff_action = requested.ordinal"
 );
 pub(crate) static SELECT_ACTION_ITEMS: Statement = Statement::select("(ordinal)", ACTION_ITEMS);
 static LOCK_ACTION_ITEMS: Statement = Statement::lock("(ordinal)", ACTION_ITEMS, Lock::Update);
 
 const CHILDREN: &str =
-    concat!("SELECT ", item_columns!(), " FROM requested CROSS JOIN work_item ON work_item.replay_of = requested.id");
+    concat!("SELECT ", item_columns!(), " FROM requested {join} work_item ON work_item.replay_of = requested.id");
 static SELECT_CHILDREN: Statement = Statement::select("(id)", CHILDREN);
 static LOCK_CHILDREN: Statement = Statement::lock("(id)", CHILDREN, Lock::Update);
 

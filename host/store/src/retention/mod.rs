@@ -31,7 +31,7 @@ pub use status::{CategoryStats, EXPIRED_COUNT_MAX, RetentionStats};
 
 use crate::engine::connection::{Connection, database_now};
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::values;
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
@@ -121,31 +121,23 @@ impl RetentionCategory {
         Some(if failed { (-limit, 0) } else { (0, limit) })
     }
 
-    const fn statements(self) -> (&'static Query, &'static Query) {
-        if self.is_message() { (&MESSAGES_AT, &MESSAGES_AFTER) } else { (&EVENTS_AT, &EVENTS_AFTER) }
+    const fn statements(self) -> (&'static str, &'static str) {
+        if self.is_message() { (MESSAGES_AT, MESSAGES_AFTER) } else { (EVENTS_AT, EVENTS_AFTER) }
     }
 }
 
 macro_rules! page {
     ($table:literal, $where:literal, $order:literal) => {
-        Query::new(concat!(
-            "SELECT retention_key, ordinal FROM ",
-            $table,
-            " WHERE ",
-            $where,
-            " ORDER BY ",
-            $order,
-            " LIMIT ?"
-        ))
+        concat!("SELECT retention_key, ordinal FROM ", $table, " WHERE ", $where, " ORDER BY ", $order, " {limit}")
     };
 }
 
 // Resuming from a cursor takes two queries, because MySQL scans far more rows for the combined predicate.
-pub(crate) static EVENTS_AT: Query = page!("work_item", "retention_key = ? AND ordinal > ?", "ordinal");
-pub(crate) static EVENTS_AFTER: Query =
+pub(crate) const EVENTS_AT: &str = page!("work_item", "retention_key = ? AND ordinal > ?", "ordinal");
+pub(crate) const EVENTS_AFTER: &str =
     page!("work_item", "retention_key > ? AND retention_key < ?", "retention_key, ordinal");
-pub(crate) static MESSAGES_AT: Query = page!("message", "retention_key = ? AND ordinal > ?", "ordinal");
-pub(crate) static MESSAGES_AFTER: Query =
+pub(crate) const MESSAGES_AT: &str = page!("message", "retention_key = ? AND ordinal > ?", "ordinal");
+pub(crate) const MESSAGES_AFTER: &str =
     page!("message", "retention_key > ? AND retention_key < ?", "retention_key, ordinal");
 
 impl Store {
@@ -213,17 +205,14 @@ async fn page(
 ) -> Result<Vec<RetentionCursor>, sqlx::Error> {
     let Some((low, high)) = category.key_range(cutoffs) else { return Ok(Vec::new()) };
     let (at_key, after_key) = category.statements();
-    let engine = connection.engine();
     let mut page = Vec::new();
     if let Some(RetentionCursor { key, ordinal }) = from {
-        page = connection.read_all(at_key.sql(engine), values![key, ordinal, PURGE_PAGE_MAX]).await?;
+        page = connection.read_all(at_key, values![key, ordinal, PURGE_PAGE_MAX]).await?;
     }
     let remaining = PURGE_PAGE_MAX.saturating_sub(u32::try_from(page.len()).unwrap_or(u32::MAX));
     if remaining > 0 {
         let low = from.map_or(low, |cursor| cursor.key.max(low));
-        page.extend(
-            connection.read_all::<RetentionCursor>(after_key.sql(engine), values![low, high, remaining]).await?,
-        );
+        page.extend(connection.read_all::<RetentionCursor>(after_key, values![low, high, remaining]).await?);
     }
     Ok(page)
 }

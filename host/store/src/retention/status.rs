@@ -5,7 +5,6 @@ use forebay_core::model::time::Timestamp;
 
 use super::RetentionCategory;
 use crate::engine::connection::{Connection, database_now};
-use crate::engine::statement::Query;
 use crate::engine::values::values;
 use crate::{Store, StoreError};
 
@@ -37,16 +36,16 @@ pub struct CategoryStats {
 
 macro_rules! count_expired {
     ($table:literal) => {
-        Query::new(concat!(
+        concat!(
             "SELECT count(*) FROM (SELECT ordinal FROM ",
             $table,
-            " WHERE retention_key > ? AND retention_key < ? LIMIT ?) AS expired"
-        ))
+            " WHERE retention_key > ? AND retention_key < ? {limit}) AS expired"
+        )
     };
 }
 
-static EXPIRED_EVENTS: Query = count_expired!("work_item");
-static EXPIRED_MESSAGES: Query = count_expired!("message");
+const EXPIRED_EVENTS: &str = count_expired!("work_item");
+const EXPIRED_MESSAGES: &str = count_expired!("message");
 
 /// Dead rows have negated keys, so their oldest has the largest negative key.
 const FIRST_EVENT: &str = "SELECT min(retention_key) FROM work_item WHERE retention_key > 0";
@@ -85,11 +84,11 @@ async fn category_stats(
     policy: &RetentionPeriods,
     now: Timestamp,
 ) -> Result<CategoryStats, sqlx::Error> {
-    let query = if category.is_message() { &EXPIRED_MESSAGES } else { &EXPIRED_EVENTS };
+    let query = if category.is_message() { EXPIRED_MESSAGES } else { EXPIRED_EVENTS };
     let expired = match category.key_range(&policy.cutoffs(now)) {
         Some((low, high)) => {
             let values = values![low, high, EXPIRED_COUNT_MAX];
-            connection.read_one(query.sql(connection.engine()), values).await?
+            connection.read_one(query, values).await?
         }
         None => 0,
     };

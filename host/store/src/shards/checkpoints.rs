@@ -8,7 +8,7 @@ use forebay_core::model::time::Timestamp;
 use super::{LockedShards, ShardId, ShardLease};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
@@ -61,28 +61,22 @@ impl Store {
     pub async fn shard_checkpoints(&self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let sql = BY_SHARD.sql(connection.engine());
-        Ok(connection.read_all(sql, values![shard, LISTED_MAX]).await?)
+        Ok(connection.read_all(BY_SHARD, values![shard, LISTED_MAX]).await?)
     }
 
     /// Returns all checkpoints, by shard and then newest first.
     pub async fn checkpoints(&self) -> Result<Vec<CheckpointRow>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let sql = ALL.sql(connection.engine());
-        Ok(connection.read_all(sql, values![LISTED_MAX]).await?)
+        Ok(connection.read_all(ALL, values![LISTED_MAX]).await?)
     }
 }
 
-static BY_SHARD: Query = Query::new(
-    "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint WHERE shard = ? \
-     ORDER BY epoch DESC, number DESC LIMIT ?",
-);
+const BY_SHARD: &str = "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint WHERE shard = ? \
+     ORDER BY epoch DESC, number DESC {limit}";
 
-static ALL: Query = Query::new(
-    "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint \
-     ORDER BY shard, epoch DESC, number DESC LIMIT ?",
-);
+const ALL: &str = "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint \
+     ORDER BY shard, epoch DESC, number DESC {limit}";
 
 /// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
 static INSERT: Statement = Statement::insert(
@@ -118,8 +112,7 @@ async fn apply_one(
         }
         Change::Clear => 0,
     };
-    let sql = BY_SHARD.sql(tx.connection.engine());
-    let mut rows: Vec<CheckpointRow> = tx.connection.read_all(sql, values![shard, LISTED_MAX]).await?;
+    let mut rows: Vec<CheckpointRow> = tx.connection.read_all(BY_SHARD, values![shard, LISTED_MAX]).await?;
     for row in rows.split_off(rows.len().min(retained_max)) {
         tx.connection.execute(DELETE, values![row.shard, row.epoch, row.number]).await?;
     }

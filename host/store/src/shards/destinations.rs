@@ -14,7 +14,7 @@ use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::shards::ShardId;
 use crate::transaction::{Results, Transaction, check_row_count};
@@ -131,7 +131,7 @@ impl Store {
     async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
         self.read_with_timeout(async |connection| {
             let engine = connection.engine();
-            let sql = engine.pick(&OPEN_SQLITE, &OPEN_MYSQL).sql(engine);
+            let sql = engine.pick(OPEN_SQLITE, OPEN_MYSQL);
             Ok(connection.read_all(sql, values![shard, after, SCAN_PAGE_ROWS]).await?)
         })
         .await
@@ -145,7 +145,7 @@ const VERSION: &str = "SELECT version FROM destination_head WHERE id = 1";
 
 static LOCK_HEAD: Statement = Statement::lock(
     "(id)",
-    "SELECT destination_head.version FROM requested CROSS JOIN destination_head ON destination_head.id = requested.id",
+    "SELECT destination_head.version FROM requested {join} destination_head ON destination_head.id = requested.id",
     Lock::Update,
 );
 
@@ -162,12 +162,12 @@ const UPDATE: &str =
 const DELETE: &str = "DELETE FROM destination WHERE name = ? AND version = ?";
 
 /// The `state` predicate must match the partial index `message_open`.
-static OPEN_SQLITE: Query = Query::new(sql!(
-    "SELECT seq, destination FROM message WHERE shard = ? AND seq > ? AND state < {message_published} ORDER BY seq LIMIT ?"
-));
+const OPEN_SQLITE: &str = sql!(
+    "SELECT seq, destination FROM message WHERE shard = ? AND seq > ? AND state < {message_published} ORDER BY seq {limit}"
+);
 
-static OPEN_MYSQL: Query =
-    Query::new("SELECT open_seq, destination FROM message WHERE shard = ? AND open_seq > ? ORDER BY open_seq LIMIT ?");
+const OPEN_MYSQL: &str =
+    "SELECT open_seq, destination FROM message WHERE shard = ? AND open_seq > ? ORDER BY open_seq {limit}";
 
 /// Loads all destinations, including tombstones. Their number is limited on insert.
 pub(crate) async fn load_all(connection: &mut Connection<'_>) -> Result<Vec<DestinationRow>, sqlx::Error> {

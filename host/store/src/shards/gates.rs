@@ -63,7 +63,7 @@ impl Store {
 }
 
 const GATES: &str = "SELECT destination, namespace, gate, reason, changed_at FROM destination_gate \
-                     ORDER BY destination, namespace LIMIT ?";
+                     ORDER BY destination, namespace {limit}";
 
 const OPEN: &str = "DELETE FROM destination_gate WHERE destination = ? AND namespace = ?";
 

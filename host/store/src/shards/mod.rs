@@ -183,7 +183,7 @@ impl Ownership {
 static LOAD: Statement = Statement::lock(
     "(id)",
     "SELECT shard.id, shard.owner, shard.epoch, shard.lease_until, shard.last_seq \
-     FROM requested CROSS JOIN shard ON shard.id = requested.id",
+     FROM requested {join} shard ON shard.id = requested.id",
     Lock::Update,
 );
 

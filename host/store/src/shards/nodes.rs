@@ -37,7 +37,7 @@ pub(crate) struct Heartbeat {
 
 static UPSERT: Statement = Statement::insert("node (id, live_until)", Conflict::Set("id", "live_until"));
 
-const SELECT_ALL: &str = "SELECT id, live_until FROM node ORDER BY id LIMIT ?";
+const SELECT_ALL: &str = "SELECT id, live_until FROM node ORDER BY id {limit}";
 
 const DELETE: &str = "DELETE FROM node WHERE id = ?";
 

@@ -51,7 +51,7 @@ impl Store {
 
 static INSERT: Statement = Statement::insert("shard_withdrawal (shard, node, until_time, reason)", Conflict::Fail);
 
-const SELECT_ALL: &str = "SELECT shard, node, until_time, reason FROM shard_withdrawal ORDER BY shard, node LIMIT ?";
+const SELECT_ALL: &str = "SELECT shard, node, until_time, reason FROM shard_withdrawal ORDER BY shard, node {limit}";
 
 const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND node = ?";
 

@@ -28,7 +28,7 @@ async fn queue_statements_use_indexes() {
     let statements: [(&str, &str, Expect); 12] = [
         (
             "claim: candidates",
-            claiming::CLAIMABLE.sql(engine),
+            claiming::CLAIMABLE,
             expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],

@@ -14,15 +14,15 @@ use crate::error::StoreError;
 
 static NAMESPACES: Statement = Statement::lock(
     "(name)",
-    "SELECT namespace.name FROM requested CROSS JOIN namespace ON namespace.name = requested.name",
+    "SELECT namespace.name FROM requested {join} namespace ON namespace.name = requested.name",
     Lock::Share,
 );
 
 /// Also locks the pack row, which serializes materialization with activation.
 static GENERATIONS: Statement = Statement::lock(
     "(pack, number)",
-    "SELECT generation.pack, generation.number FROM requested CROSS JOIN pack ON pack.name = requested.pack \
-     CROSS JOIN generation ON generation.pack = requested.pack AND generation.number = requested.number",
+    "SELECT generation.pack, generation.number FROM requested {join} pack ON pack.name = requested.pack \
+     {join} generation ON generation.pack = requested.pack AND generation.number = requested.number",
     Lock::Share,
 );
 

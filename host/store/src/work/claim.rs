@@ -170,7 +170,7 @@ pub(crate) static EVENTS: Statement = Statement::select(
     concat!(
         "SELECT ",
         event_columns!(),
-        " FROM requested CROSS JOIN event ON event.id = requested.id CROSS JOIN receipt ON receipt.ordinal = event.receipt"
+        " FROM requested {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt"
     ),
 );
 
@@ -179,24 +179,24 @@ static SMALL_EVENTS: Statement = Statement::select(
     concat!(
         "SELECT ",
         event_columns!(),
-        " FROM requested CROSS JOIN event ON event.id = requested.id AND length(event.body) <= requested.bytes_max \
-         CROSS JOIN receipt ON receipt.ordinal = event.receipt"
+        " FROM requested {join} event ON event.id = requested.id AND length(event.body) <= requested.bytes_max \
+         {join} receipt ON receipt.ordinal = event.receipt"
     ),
 );
 
 /// SQLite reads a blob's length from the record header without loading the blob.
 static SIZES: Statement = Statement::select(
     "(id)",
-    "SELECT event.id, length(event.body) FROM requested CROSS JOIN event ON event.id = requested.id",
+    "SELECT event.id, length(event.body) FROM requested {join} event ON event.id = requested.id",
 );
 
 /// Sums the counter stripes, and counts expired leases with one short range of the claim index per scope and queue
 /// class. A lease is valid through its last millisecond. The casts are needed because `sum` returns a decimal on MySQL.
 const PROCESSING_ROWS: &str = sql!(
-    "SELECT CAST(coalesce(sum(count), 0) AS SIGNED), (SELECT CAST(coalesce(sum((SELECT count(*) FROM work_item \
+    "SELECT coalesce(sum(count), 0), (SELECT coalesce(sum((SELECT count(*) FROM work_item \
     WHERE work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
     AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = {processing} \
-    AND work_item.queue_class = class.code AND work_item.ready_namespace = '' AND work_item.turn < ?)), 0) AS SIGNED) \
+    AND work_item.queue_class = class.code AND work_item.ready_namespace = '' AND work_item.turn < ?)), 0) \
     FROM (SELECT pack, work_type, generation FROM work_item_counter WHERE pack = ? AND state = {processing} \
     GROUP BY pack, work_type, generation) AS scope \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) \

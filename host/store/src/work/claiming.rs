@@ -21,7 +21,7 @@ use super::fairness::ReadyPages;
 use super::materialize::is_replay;
 use crate::engine::codes::sql;
 use crate::engine::row::FromColumns;
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Scope, Transaction, check_row_count};
 
@@ -33,14 +33,14 @@ const DUE_ROWS_MAX: u32 = 2 * CLAIM_ROWS_MAX;
 pub(crate) const DUE_SQLITE: &str = sql!(
     "UPDATE work_item SET state = {ready}, turn = lane_ordinal WHERE ordinal IN (SELECT ordinal FROM work_item \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = {delayed} AND queue_class = ? \
-    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id LIMIT ? + 0)"
+    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit})"
 );
 
 /// MySQL cannot select from the table being updated, but supports `ORDER BY` and `LIMIT` on the update.
 const DUE_MYSQL: &str = sql!(
     "UPDATE work_item SET state = {ready}, turn = lane_ordinal \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state = {delayed} AND queue_class = ? \
-    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id LIMIT ?"
+    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit}"
 );
 
 /// Restricts a query to one scope, state and class of the claim index.
@@ -67,7 +67,7 @@ macro_rules! range {
             from_range!("{ready}", $class),
             "), namespace) AS last_namespace",
             from_range!("{ready}", $class),
-            " ORDER BY ready_namespace, turn, id LIMIT ?) AS class_range"
+            " ORDER BY ready_namespace, turn, id {limit}) AS class_range"
         )
     };
     ($state:literal, $class:literal) => {
@@ -76,7 +76,7 @@ macro_rules! range {
             candidate_columns!(),
             ", NULL AS last_namespace",
             from_range!($state, $class),
-            " AND ready_namespace = '' AND turn <= ? ORDER BY turn, id LIMIT ?) AS class_range"
+            " AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit}) AS class_range"
         )
     };
 }
@@ -96,13 +96,13 @@ macro_rules! class_ranges {
 
 /// Selects all ranges of one scope, in the order of [`TIERS`]. Uses a single statement because round trips dominate the
 /// cost of a claim.
-pub(crate) static CLAIMABLE: Query = Query::new(sql!(concat!(
+pub(crate) const CLAIMABLE: &str = sql!(concat!(
     class_ranges!("{processing}"),
     " UNION ALL ",
     class_ranges!("{delayed}"),
     " UNION ALL ",
     class_ranges!("{ready}")
-)));
+));
 
 /// Selects one row in any state, with its scope.
 const BY_ID: &str =
@@ -127,7 +127,7 @@ pub(crate) static ACQUIRE: Statement = Statement::update(
 pub(crate) static SELECT_ACQUIRED: Statement = Statement::select(
     "(ordinal, lease_token)",
     sql!(
-        "SELECT work_item.ordinal FROM requested CROSS JOIN work_item ON work_item.ordinal = requested.ordinal \
+        "SELECT work_item.ordinal FROM requested {join} work_item ON work_item.ordinal = requested.ordinal \
      AND work_item.lease_token = requested.lease_token AND work_item.state = {processing}"
     ),
 );
@@ -205,11 +205,10 @@ async fn find_candidates(
     request: &ClaimRequest,
     rows_max: usize,
 ) -> Result<CandidateTiers, sqlx::Error> {
-    let sql = CLAIMABLE.sql(tx.connection.engine());
     let now = tx.time(request.now).as_millis();
     let mut tiers = CandidateTiers::default();
     for scope in scopes(request) {
-        for row in tx.connection.fetch_all(sql, range_params(&scope, request, now, rows_max)).await? {
+        for row in tx.connection.fetch_all(CLAIMABLE, range_params(&scope, request, now, rows_max)).await? {
             let (row, last_namespace) = row.read::<(ClaimableRow, Option<Namespace>)>()?;
             let candidate = row.into_candidate(&scope);
             match candidate.state {

@@ -120,29 +120,28 @@ impl Store {
     }
 }
 
-const UNFINISHED: &str = sql!(
-    "SELECT CAST(coalesce(sum(count), 0) AS SIGNED) FROM work_item_counter WHERE pack = ? AND generation = ? AND state < {done}"
-);
+const UNFINISHED: &str =
+    sql!("SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND generation = ? AND state < {done}");
 
 const HAS_CLAIMABLE: &str = sql!(
     "SELECT EXISTS (SELECT 1 FROM work_item WHERE pack = ? AND work_type IN ({any_work_type}) AND generation = ? AND state IN ({claimable}))"
 );
 
 const PENDING: &str = sql!(
-    "SELECT ordinal FROM work_item WHERE ordinal > ? AND pack = ? AND generation = ? AND state < {done} ORDER BY ordinal LIMIT ?"
+    "SELECT ordinal FROM work_item WHERE ordinal > ? AND pack = ? AND generation = ? AND state < {done} ORDER BY ordinal {limit}"
 );
 
 /// `open_action` is the generation of a non-terminal action, and NULL for all other messages.
 const ACTIONS: &str = "SELECT count(*) FROM message WHERE action_pack = ? AND open_action = ?";
 
 const PENDING_ACTIONS: &str = "\
-    SELECT ordinal, id FROM message WHERE action_pack = ? AND open_action = ? AND ordinal > ? ORDER BY ordinal LIMIT ?";
+    SELECT ordinal, id FROM message WHERE action_pack = ? AND open_action = ? AND ordinal > ? ORDER BY ordinal {limit}";
 
 pub(crate) static LOAD: Statement = Statement::lock(
     "(ordinal)",
     "SELECT work_item.ordinal, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
      work_item.turn, work_item.delivery_lane_id, work_item.source_lane_id, work_item.epoch FROM requested \
-     CROSS JOIN work_item ON work_item.ordinal = requested.ordinal",
+     {join} work_item ON work_item.ordinal = requested.ordinal",
     Lock::Update,
 );
 

@@ -15,7 +15,7 @@ use super::enqueue::NewEvent;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::{Conflict, Engine, Lock};
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{Query, Statement};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 
 /// Fingerprint of exact duplicates.
@@ -29,7 +29,7 @@ const VARIANT_BYTES_MAX: u32 = 1024 * 1024;
 
 static LOCK_EVENTS: Statement = Statement::lock(
     "(ordinal)",
-    "SELECT event.ordinal FROM requested CROSS JOIN event ON event.ordinal = requested.ordinal",
+    "SELECT event.ordinal FROM requested {join} event ON event.ordinal = requested.ordinal",
     Lock::Share,
 );
 
@@ -38,12 +38,10 @@ static UPSERT: Statement = Statement::insert(
     Conflict::Add("ordinal, fingerprint", "count"),
 );
 
-static VARIANTS: Query = Query::new(
-    "SELECT variant.received_at, variant.count, variant.event_type, length(coalesce(variant.body, event.body)), \
+const VARIANTS: &str = "SELECT variant.received_at, variant.count, variant.event_type, length(coalesce(variant.body, event.body)), \
      substr(coalesce(variant.body, event.body), 1, ?) FROM event \
-     CROSS JOIN event_duplicate AS variant ON variant.ordinal = event.ordinal \
-     WHERE event.id = ? AND variant.fingerprint <> ? ORDER BY variant.fingerprint LIMIT ?",
-);
+     {join} event_duplicate AS variant ON variant.ordinal = event.ordinal \
+     WHERE event.id = ? AND variant.fingerprint <> ? ORDER BY variant.fingerprint {limit}";
 
 /// A redelivery that differs from its Event in body or type. It is stored, but not processed.
 #[derive(Debug, Clone)]
@@ -125,9 +123,8 @@ fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
 
 /// Returns up to [`VARIANTS_MAX`] of an Event's variants, oldest first.
 pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, sqlx::Error> {
-    let query = VARIANTS.sql(connection.engine());
     let mut variants: Vec<EventVariant> =
-        connection.read_all(query, values![VARIANT_BYTES_MAX, id, EXACT, VARIANTS_MAX]).await?;
+        connection.read_all(VARIANTS, values![VARIANT_BYTES_MAX, id, EXACT, VARIANTS_MAX]).await?;
     variants.sort_by_key(|variant| variant.received_at);
     Ok(variants)
 }

@@ -40,7 +40,7 @@ const UNKNOWN_BACKLOG: usize = usize::MAX;
 pub(crate) static NAMESPACES_AFTER: Statement = Statement::union(sql!(
     "SELECT ready_namespace FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? \
      AND state IN ({claimable}) AND state = {ready} AND queue_class = ? AND ready_namespace > ? \
-     ORDER BY ready_namespace LIMIT ?"
+     ORDER BY ready_namespace {limit}"
 ));
 
 /// Selects the first ready rows of a namespace.
@@ -49,7 +49,7 @@ pub(crate) static NAMESPACE_ROWS: Statement = Statement::union(sql!(concat!(
     candidate_columns!(),
     ", pack, work_type, generation FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? \
      AND state IN ({claimable}) AND state = {ready} AND queue_class = ? AND ready_namespace = ? \
-     ORDER BY turn, id LIMIT ?"
+     ORDER BY turn, id {limit}"
 )));
 
 /// A range of ready rows in the claim index.

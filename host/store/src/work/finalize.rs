@@ -37,8 +37,8 @@ pub(crate) static LOAD: Statement = Statement::lock(
      work_item.work_type, work_item.generation, work_item.state, work_item.delivery_lane_id, work_item.source_lane_id, work_item.lane_ordinal, \
      work_item.run_after, work_item.lease_token, work_item.epoch, work_item.attempt, work_item.failures, \
      work_item.queue_class, work_item.coalesces, \
-     coalesce((SELECT lane.kind FROM lane WHERE lane.id = work_item.source_lane_id) = {projection_lane}, 0) \
-     FROM requested CROSS JOIN work_item ON work_item.id = requested.id"
+     coalesce((SELECT lane.kind FROM lane WHERE lane.id = work_item.source_lane_id), 0) = {projection_lane} \
+     FROM requested {join} work_item ON work_item.id = requested.id"
     ),
     Lock::Update,
 );
@@ -76,7 +76,7 @@ pub(crate) static SELECT_OWNED: Statement = Statement::select(
     "(id, lease_token, epoch)",
     sql!(
         "SELECT work_item.id, work_item.lease_token, work_item.epoch FROM requested \
-     CROSS JOIN work_item ON work_item.id = requested.id AND work_item.state = {processing} \
+     {join} work_item ON work_item.id = requested.id AND work_item.state = {processing} \
      AND work_item.lease_token = requested.lease_token AND work_item.epoch = requested.epoch"
     ),
 );

@@ -75,7 +75,7 @@ pub(crate) struct LanePosition {
 
 const BY_KEY: &str = "\
     SELECT lane.kind, lane.namespace, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
-    FROM requested CROSS JOIN lane ON lane.namespace = requested.namespace AND lane.pack = requested.pack \
+    FROM requested {join} lane ON lane.namespace = requested.namespace AND lane.pack = requested.pack \
     AND lane.kind = requested.kind AND lane.`key` = requested.`key`";
 
 static SELECT_BY_KEY: Statement = Statement::select("(namespace, pack, kind, `key`)", BY_KEY);
@@ -85,7 +85,7 @@ static LOCK_BY_KEY: Statement = Statement::lock("(namespace, pack, kind, `key`)"
 static LOCK_BY_ID: Statement = Statement::lock(
     "(id)",
     "SELECT lane.kind, lane.namespace, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
-     FROM requested CROSS JOIN lane ON lane.id = requested.id",
+     FROM requested {join} lane ON lane.id = requested.id",
     Lock::Update,
 );
 
@@ -105,7 +105,7 @@ static APPEND: Statement = Statement::update(
 /// Locks lanes and reads their heads.
 static LOCK_HEADS: Statement = Statement::lock(
     "(id)",
-    "SELECT lane.id, lane.head FROM requested CROSS JOIN lane ON lane.id = requested.id",
+    "SELECT lane.id, lane.head FROM requested {join} lane ON lane.id = requested.id",
     Lock::Update,
 );
 
@@ -119,7 +119,7 @@ macro_rules! successors {
             $waiting,
             " = requested.lane_id ORDER BY waiting.lane_ordinal LIMIT 1) FROM requested) \
              SELECT successor.lane_id, work_item.ordinal, work_item.blockers, work_item.pack, work_item.work_type, \
-             work_item.generation FROM successor CROSS JOIN work_item ON work_item.ordinal = successor.ordinal"
+             work_item.generation FROM successor {join} work_item ON work_item.ordinal = successor.ordinal"
         )
     };
 }

@@ -69,15 +69,15 @@ pub(crate) fn ordinal(number: i64, work_type: WorkType) -> i64 {
 static SELECT_EVENTS: Statement = Statement::select(
     "(id)",
     sql!(
-        "SELECT work_item.event_id, first.projection_key IS NOT NULL FROM requested CROSS JOIN work_item ON work_item.id = requested.id \
-     CROSS JOIN event ON event.id = work_item.event_id LEFT JOIN work_item AS first ON first.ordinal = {original_item}"
+        "SELECT work_item.event_id, first.projection_key IS NOT NULL FROM requested {join} work_item ON work_item.id = requested.id \
+     {join} event ON event.id = work_item.event_id LEFT JOIN work_item AS first ON first.ordinal = {original_item}"
     ),
 );
 
 static LOCK_EVENTS: Statement = Statement::lock(
     "(id)",
     "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.delivery_lane FROM requested \
-     CROSS JOIN event ON event.id = requested.id CROSS JOIN receipt ON receipt.ordinal = event.receipt",
+     {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt",
     Lock::Share,
 );
 
@@ -85,13 +85,13 @@ static LOCK_PARENTS: Statement = Statement::lock(
     "(id)",
     "SELECT work_item.id, work_item.ordinal, work_item.event_id, work_item.namespace, work_item.pack, \
      work_item.work_type, work_item.generation, work_item.state, work_item.delivery_lane_id, work_item.source_lane_id, work_item.queue_class, \
-     work_item.action FROM requested CROSS JOIN work_item ON work_item.id = requested.id",
+     work_item.action FROM requested {join} work_item ON work_item.id = requested.id",
     Lock::Update,
 );
 
 static CHILDREN: Statement = Statement::lock(
     "(id)",
-    "SELECT work_item.replay_of, work_item.id FROM requested CROSS JOIN work_item ON work_item.replay_of = requested.id",
+    "SELECT work_item.replay_of, work_item.id FROM requested {join} work_item ON work_item.replay_of = requested.id",
     Lock::Share,
 );
 

@@ -107,7 +107,7 @@ macro_rules! lane_state {
              SELECT front.lane_id, first.ordinal, first.blockers, head.ordinal, first.",
             $other,
             ", other.head, first.pack, first.work_type, first.generation FROM front \
-             CROSS JOIN work_item AS first ON first.ordinal = front.ordinal CROSS JOIN lane ON lane.id = front.lane_id \
+             {join} work_item AS first ON first.ordinal = front.ordinal {join} lane ON lane.id = front.lane_id \
              LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.",
             $lane,
             " = lane.id AND head.state <> {done} AND head.lane_ordinal <= first.lane_ordinal \
