@@ -14,6 +14,9 @@ export FOREBAY_GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 GITEA ?= $(shell command -v gitea || echo $(CARGO_TARGET_DIR)/gitea/bin/gitea)
 export GITEA := $(GITEA)
 
+# .ci/setup installs MySQL here. The `mysqld` on the PATH is usually MariaDB.
+export MYSQLD ?= $(CARGO_TARGET_DIR)/mysql/bin/mysqld
+
 # With TESTS=all, a test fails instead of being skipped when a program that it needs is missing.
 export TESTS ?=
 
@@ -27,7 +30,7 @@ GUESTS := github hello hostile hubspot relay shopify stripe
 
 .PHONY: help
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: setup
 setup: ## Install missing build dependencies (Debian, Ubuntu)
@@ -64,6 +67,12 @@ test-setup:
 test: test-setup guests ## Run all tests
 	cargo test --locked --workspace --no-fail-fast
 	cd guest-examples && cargo test --locked --workspace
+
+.PHONY: test-database
+test-database: export TEST_DATABASE_URL = $(value URL)
+test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database suites against your own server (URL=..)
+	@[ -n "$$TEST_DATABASE_URL" ] || { echo "usage: make test-database URL=postgres://user:password@host/database" >&2; exit 2; }
+	cargo test --locked --workspace --tests --no-fail-fast -- --ignored --test-threads=2 ::on_external
 
 .PHONY: fmt
 fmt: ## Format the code

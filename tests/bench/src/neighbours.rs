@@ -7,7 +7,7 @@ use bytes::Bytes;
 use clap::Args;
 use forebay_core::model::message::NewMessage;
 use forebay_platform::env::Env;
-use forebay_testkit::mariadb::MariaDb;
+use forebay_testkit::database::DatabaseServer;
 use serde::Serialize;
 
 use super::outbound::{Lateness, SinkBehavior, TimelineHarness, message};
@@ -107,7 +107,7 @@ struct Measurement {
 }
 
 async fn measure(
-    server: Option<&MariaDb>,
+    server: Option<&DatabaseServer>,
     args: &Arguments,
     neighbours: Neighbours,
     env: &Env,

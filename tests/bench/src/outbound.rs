@@ -24,7 +24,7 @@ use forebay_delivery::timeline::{
 };
 use forebay_platform::env::{self, Env};
 use forebay_store::{CLAIM_ROWS_MAX, Disposition, Finish, FinishOutcome};
-use forebay_testkit::mariadb::MariaDb;
+use forebay_testkit::database::DatabaseServer;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
@@ -140,7 +140,7 @@ fn due_millis(id: MessageId) -> i64 {
 impl TimelineHarness {
     /// Opens an empty store with the named destinations.
     pub(super) async fn open(
-        server: Option<&MariaDb>,
+        server: Option<&DatabaseServer>,
         destinations: impl IntoIterator<Item = String>,
         in_flight_messages: u32,
         env: &Env,

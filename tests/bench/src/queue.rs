@@ -20,7 +20,7 @@ use forebay_store::{
     ClaimRequest, Delivery, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, LeaseClock,
     NamespaceShares, NewEvent, Store, StoreOptions, TransactionTimeouts,
 };
-use forebay_testkit::mariadb::MariaDb;
+use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -45,6 +45,10 @@ pub(super) enum Database {
     Sqlite,
     /// A temporary MariaDB server with default durability settings
     Mariadb,
+    /// A temporary MySQL server with default durability settings
+    Mysql,
+    /// A temporary PostgreSQL server with default durability settings
+    Postgres,
 }
 
 /// Arguments shared by the benchmarks that open a store.
@@ -71,9 +75,9 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Opens an empty store: a new database on `server` if given, and SQLite otherwise.
-    pub(super) async fn open(server: Option<&MariaDb>, env: &Env) -> anyhow::Result<Self> {
+    pub(super) async fn open(server: Option<&DatabaseServer>, env: &Env) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
-        let url = server.map(MariaDb::create_database).transpose()?;
+        let url = server.map(DatabaseServer::create_database).transpose()?;
         let database_url = url.map(|url| url.parse()).transpose().map_err(anyhow::Error::msg)?;
         let options = StoreOptions {
             data: directory.path().join("data"),
@@ -215,11 +219,14 @@ pub(super) fn done() -> Disposition {
 }
 
 /// Starts a server if the engine needs one.
-pub(super) fn start_server(database: Database) -> anyhow::Result<Option<MariaDb>> {
-    match database {
-        Database::Sqlite => Ok(None),
-        Database::Mariadb => MariaDb::start().map(Some),
-    }
+pub(super) fn start_server(database: Database) -> anyhow::Result<Option<DatabaseServer>> {
+    let product = match database {
+        Database::Sqlite => return Ok(None),
+        Database::Mariadb => Product::MariaDb,
+        Database::Mysql => Product::MySql,
+        Database::Postgres => Product::Postgres,
+    };
+    DatabaseServer::start_with(product, ServerOptions { on_disk: true, ..ServerOptions::default() }).map(Some)
 }
 
 impl Database {
@@ -228,6 +235,8 @@ impl Database {
         match self {
             Self::Sqlite => "SQLite WAL, acknowledged after fsync",
             Self::Mariadb => "MariaDB, innodb_flush_log_at_trx_commit=1, no binary log, buffer pool of 256 MiB",
+            Self::Mysql => "MySQL, innodb_flush_log_at_trx_commit=1, sync_binlog=1, buffer pool of 256 MiB",
+            Self::Postgres => "PostgreSQL, synchronous_commit=on, shared buffers of 128 MiB",
         }
     }
 }

@@ -3,12 +3,15 @@
 //! The host is treated as a black box and driven through its CLI and HTTP interfaces. Signatures are deliberately
 //! reimplemented here, so that a bug in the host cannot cancel itself out in a test.
 
+pub mod database;
 pub mod deployment;
 pub mod github;
 pub mod http;
-pub mod mariadb;
 pub mod optional;
 pub mod process;
 pub mod providers;
+pub mod proxy;
 pub mod receiver;
 pub mod sink;
+
+pub use macro_rules_attribute::apply;

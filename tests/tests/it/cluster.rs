@@ -1,4 +1,4 @@
-//! Chaos test with two nodes on one MariaDB server.
+//! Chaos test with two nodes on one database server.
 //!
 //! While webhooks are delivered and messages cancelled, the test kills nodes, deletes their timeline directories,
 //! pauses them past their leases and kills the database. It then audits the result.
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_platform::env;
-use forebay_testkit::mariadb::MariaDb;
+use forebay_testkit::database::{Backend, DatabaseServer};
+use forebay_testkit::{apply, local_servers};
 use forebay_tests::audit;
 use forebay_tests::canceller::Canceller;
 use forebay_tests::harness::{Harness, seed};
@@ -41,7 +42,7 @@ enum Fault {
 
 /// Two nodes that share a database server and a sink.
 struct Cluster {
-    server: MariaDb,
+    server: DatabaseServer,
     nodes: [Harness; 2],
     /// Shared checkpoint directory.
     _checkpoints: TempDir,
@@ -49,7 +50,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> anyhow::Result<Self> {
-        let server = MariaDb::start()?;
+        let server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
         let checkpoints = TempDir::new()?;
         let settings = format!(
             "[database]\nurl = \"{}\"\n[store]\nshards = 8\n[checkpoints]\ninterval_seconds = 1\ndirectory = \"{}\"\n",
@@ -86,6 +87,7 @@ impl Cluster {
 }
 
 // ADM-3, CLM-1, CLM-3, CLM-5, CLM-6, TL-3, TL-5, TL-6, TL-7
+#[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     let seed = seed();

@@ -1,7 +1,6 @@
 //! Test fixture: a real store in a temporary directory, with the namespace `acme`, the pack `github` and a manual
 //! clock.
 
-pub(crate) mod mariadb;
 mod raw_connection;
 
 pub use self::raw_connection::RawConnection;
@@ -21,6 +20,7 @@ use forebay_core::model::reading::RunRecord;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{Env, ManualClock, SeededEntropy};
+use forebay_testkit::database::Backend;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
@@ -84,6 +84,23 @@ pub fn options(directory: &TempDir) -> StoreOptions {
     }
 }
 
+/// Creates a migrated database on the current test's server, or on MariaDB if the test does not choose one.
+pub fn create_database() -> crate::DatabaseUrl {
+    create_database_url().parse().unwrap()
+}
+
+/// Like [`create_database`], but returns the unparsed URL.
+pub fn create_database_url() -> String {
+    let backend = match Backend::current() {
+        Backend::Sqlite => Backend::MariaDb,
+        server => server,
+    };
+    backend.create_migrated(async |url| {
+        crate::engine::server::migrate(&url.parse().unwrap()).await?;
+        Ok(())
+    })
+}
+
 /// Returns an environment with the given clock and deterministic entropy.
 pub fn env(clock: &Arc<ManualClock>) -> Env {
     node_env(clock, 1)
@@ -124,7 +141,7 @@ impl Fixture {
 
     /// Creates a fixture on a database server, which other nodes can share.
     pub async fn on_server() -> Self {
-        Self::with(|options| options.database_url = Some(mariadb::create_database())).await
+        Self::with(|options| options.database_url = Some(create_database())).await
     }
 
     async fn in_env(env: Env, clock: Arc<ManualClock>, adjust: impl FnOnce(&mut StoreOptions)) -> Self {

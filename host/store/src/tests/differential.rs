@@ -1,4 +1,4 @@
-//! Differential test: runs the same seeded history on both engines and compares their state after every step.
+//! Differential test: runs the same seeded history on SQLite and a server, and compares them after every step.
 //!
 //! Steps refer to rows by list index, so any subsequence of a history is also valid. A failing history is shrunk before
 //! it is printed.
@@ -34,14 +34,14 @@ struct Difference {
 /// Runs `history` on both engines and stops at the first difference.
 async fn run_history(history: &[Step]) -> Result<(), Difference> {
     let mut sqlite = Runner::new(Fixture::new().await).await;
-    let mut mariadb = Runner::new(Fixture::on_server().await).await;
+    let mut server = Runner::new(Fixture::on_server().await).await;
     let mut result = Ok(());
     for (index, step) in history.iter().enumerate() {
-        let (left, right) = (sqlite.apply(step).await, mariadb.apply(step).await);
+        let (left, right) = (sqlite.apply(step).await, server.apply(step).await);
         result = compare(index, "the outcome", &left, &right);
         if result.is_ok() {
             let full = index % FULL_COMPARE_INTERVAL == FULL_COMPARE_INTERVAL - 1 || index + 1 == history.len();
-            let (left, right) = (sqlite.snapshot(full).await, mariadb.snapshot(full).await);
+            let (left, right) = (sqlite.snapshot(full).await, server.snapshot(full).await);
             assert_eq!(left.len(), right.len());
             let mut views = left.iter().zip(&right);
             result = views.try_for_each(|((label, left), (_, right))| compare(index, label, left, right));
@@ -50,9 +50,9 @@ async fn run_history(history: &[Step]) -> Result<(), Difference> {
             break;
         }
         sqlite.fixture.advance(TICK);
-        mariadb.fixture.advance(TICK);
+        server.fixture.advance(TICK);
     }
-    for runner in [sqlite, mariadb] {
+    for runner in [sqlite, server] {
         runner.fixture.assert_counters_match().await;
         runner.fixture.store.close().await;
     }
@@ -63,7 +63,7 @@ fn compare(index: usize, label: &str, left: &str, right: &str) -> Result<(), Dif
     if left == right {
         return Ok(());
     }
-    Err(Difference { steps: index + 1, description: format!("{label}:\n  SQLite:  {left}\n  MariaDB: {right}") })
+    Err(Difference { steps: index + 1, description: format!("{label}:\n  SQLite:  {left}\n  server:  {right}") })
 }
 
 /// Returns the shortest failing history found and its difference.
@@ -95,6 +95,7 @@ fn env_u64(name: &str, default: u64) -> u64 {
 }
 
 // ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
+#[apply(server_engines)]
 #[tokio::test]
 async fn engines_agree_after_every_step() {
     let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", 2);

@@ -3,7 +3,6 @@
 //! A third connection locks the contended rows until both transactions are waiting, which fixes their order. No order
 //! may leave an item blocked forever or let it overtake another.
 
-use crate::testing::mariadb;
 use std::future::Future;
 use std::pin::pin;
 
@@ -40,7 +39,7 @@ async fn two_nodes() -> (Fixture, Fixture) {
 /// Like [`two_nodes`], with a custom lock timeout for the second node.
 async fn two_nodes_with(lock_wait: Duration) -> (Fixture, Fixture) {
     let first = Fixture::with(|options| {
-        options.database_url = Some(mariadb::create_database());
+        options.database_url = Some(create_database());
         let (attempt, total) = (LOCK_WAIT * 2, LOCK_WAIT * 4);
         options.timeouts = TransactionTimeouts { lock_wait: LOCK_WAIT, attempt, total, idle: None };
     })

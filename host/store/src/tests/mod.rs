@@ -3,6 +3,7 @@
 //! The `conformance` suite runs on every engine. The other modules are helpers or engine-specific tests.
 
 mod backlog;
+mod conformance;
 mod contention;
 mod differential;
 mod durability;
@@ -11,8 +12,6 @@ mod lifecycle;
 mod lock_order;
 mod measure;
 mod multi_node;
-mod on_mariadb;
-mod on_sqlite;
 mod plans;
 mod rollout;
 mod timeouts;
@@ -31,14 +30,32 @@ use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState, WorkType};
 use forebay_platform::env::ManualClock;
+use forebay_testkit::database::{self, Backend};
+use forebay_testkit::proxy::Proxy;
+use forebay_testkit::{all_engines, apply, server_engines};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 use super::engine::codes::Coded as _;
 use super::engine::dialect::Engine;
 use super::maintenance::{counters, coverage};
-use super::testing::{CommitFault, Fixture, LEASE, START, done, env, namespace, options, pack};
+use super::testing::{
+    CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, namespace, options, pack,
+};
 use super::*;
+
+/// Creates a fixture on the current test's engine.
+async fn start() -> Fixture {
+    start_with(|_| {}).await
+}
+
+async fn start_with(adjust: impl FnOnce(&mut StoreOptions)) -> Fixture {
+    Fixture::with(|options| {
+        options.database_url = (Backend::current() != Backend::Sqlite).then(create_database);
+        adjust(options);
+    })
+    .await
+}
 
 fn digest(body: &[u8]) -> [u8; 32] {
     Sha256::digest(body).into()

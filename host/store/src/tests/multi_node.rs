@@ -1,6 +1,5 @@
 //! Multiple nodes on one database: exclusive row ownership, conflict retries and use of the database clock.
 
-use crate::testing::mariadb;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use futures_util::future::join_all;
@@ -17,13 +16,14 @@ mod read_timeout;
 
 pub(super) async fn start_node(lease_clock: LeaseClock) -> Fixture {
     Fixture::with(|options| {
-        options.database_url = Some(mariadb::create_database());
+        options.database_url = Some(create_database());
         options.lease_clock = lease_clock;
     })
     .await
 }
 
 // CLM-1
+#[apply(server_engines)]
 #[tokio::test]
 async fn two_nodes_never_claim_same_row() {
     let first = Arc::new(start_node(LeaseClock::Node).await);
@@ -48,6 +48,7 @@ async fn two_nodes_never_claim_same_row() {
 }
 
 // MAT-3, MAT-4, ADM-5
+#[apply(server_engines)]
 #[tokio::test]
 async fn deliveries_are_deduplicated_across_nodes() {
     let first = start_node(LeaseClock::Node).await;
@@ -71,6 +72,7 @@ async fn deliveries_are_deduplicated_across_nodes() {
 }
 
 // MAT-3, MAT-5, MAT-6
+#[apply(server_engines)]
 #[tokio::test]
 async fn stale_snapshot_converges_after_concurrent_repair() {
     // Attempt 0 trusts its snapshot and hits a conflict. Attempt 1 reads the current rows.
@@ -117,6 +119,7 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
 }
 
 // RPL-1
+#[apply(server_engines)]
 #[tokio::test]
 async fn replays_from_two_nodes_create_one_child() {
     let first = start_node(LeaseClock::Node).await;
@@ -140,6 +143,7 @@ async fn replays_from_two_nodes_create_one_child() {
 }
 
 // RET-5: the passes contend on events, messages and shared receipts while deliveries arrive.
+#[apply(server_engines)]
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once() {
     const EVENTS: u64 = 240;
@@ -197,6 +201,7 @@ async fn concurrent_retention_deletes_each_row_once() {
 }
 
 // CLM-5: leases expire by the database clock.
+#[apply(server_engines)]
 #[tokio::test]
 async fn clock_skew_cannot_steal_lease() {
     let first = start_node(LeaseClock::Database).await;
@@ -217,6 +222,7 @@ async fn clock_skew_cannot_steal_lease() {
 }
 
 // RPL-4
+#[apply(server_engines)]
 #[tokio::test]
 async fn position_gives_source_order_across_hosts() {
     let first = start_node(LeaseClock::Node).await;
@@ -231,6 +237,7 @@ async fn position_gives_source_order_across_hosts() {
     assert_eq!(events.iter().map(|event| event.id).collect::<Vec<_>>(), expected);
 }
 
+#[apply(server_engines)]
 #[tokio::test]
 async fn pagination_skips_ordinal_gaps() {
     let first = start_node(LeaseClock::Node).await;
@@ -257,6 +264,7 @@ async fn pagination_skips_ordinal_gaps() {
 }
 
 // RDY-3
+#[apply(server_engines)]
 #[tokio::test]
 async fn live_server_can_be_inspected() {
     let node = start_node(LeaseClock::Node).await;
@@ -268,12 +276,17 @@ async fn live_server_can_be_inspected() {
     assert_eq!((report.schema.applied.as_slice(), report.contents.shards), (&[][..], 2));
     assert_eq!(report.contents.coverage, CoverageGap::default());
     let server = report.server.unwrap();
-    assert!(server.version.contains("MariaDB"), "{server:?}");
-    assert_eq!(server.packet_bytes, 64 * 1024 * 1024);
-    assert_eq!(server.capabilities, Some(ServerCapabilities { shared_locks: true, aborts_idle_transactions: true }));
+    if let Some(product) = Backend::current().product() {
+        assert_eq!(server.version.contains("MariaDB"), product == database::Product::MariaDb, "{server:?}");
+        assert_eq!(server.packet_bytes, node.store.packet_bytes().unwrap());
+        assert_eq!(
+            server.capabilities,
+            Some(ServerCapabilities { shared_locks: true, aborts_idle_transactions: true })
+        );
+    }
     assert!(server.clock_ahead_ms.abs() < 1_000, "the server shares our clock: {server:?}");
 
-    let empty = mariadb::create_database();
+    let empty: DatabaseUrl = Backend::current().create_database().parse().unwrap();
     let Inspection::Found(report) = inspect(directory.path(), Some(&empty), &Env::system()).await.unwrap() else {
         panic!()
     };
@@ -287,36 +300,37 @@ async fn live_server_can_be_inspected() {
 }
 
 // RDY-1
+#[apply(server_engines)]
 #[tokio::test]
 async fn revoked_privilege_is_a_capability_gap() {
-    let owner = start_node(LeaseClock::Node).await;
-    let url = owner.options.database_url.clone().unwrap();
-    let database = url.database();
-    let user = format!("'{database}'@'localhost'");
-    let mut root = RawConnection::open(&owner).await;
-    root.execute(&format!("CREATE USER {user}")).await;
-    let privileges = "SELECT, INSERT, DELETE, CREATE, ALTER, DROP, INDEX";
-    root.execute(&format!("GRANT {privileges} ON `{database}`.* TO {user}")).await;
-    let tables = "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()";
-    let tables: Vec<String> = root.connection().read_all(tables, values![]).await.unwrap();
-    for table in tables {
-        // Table privileges take effect on the next statement, database privileges only on the next connection.
-        root.execute(&format!("GRANT UPDATE ON `{database}`.`{table}` TO {user}")).await;
+    let url = create_database_url();
+    let owner = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    let user = database::name(&url);
+    let (password, drop_user) = match url.starts_with("postgres") {
+        true => ("PASSWORD", format!("DROP OWNED BY {user}; DROP USER {user}")),
+        false => ("IDENTIFIED BY", format!("DROP USER {user}")),
+    };
+    let execute = |sql: &str| database::execute(&url, sql).unwrap();
+    execute(&format!("CREATE USER {user} {password} 'Secret-1'"));
+    // Table privileges take effect on the next statement. A host needs no others once the schema exists.
+    let mut raw = RawConnection::open(&owner).await;
+    for table in crate::engine::migrations::tables(&mut raw.connection()).await.unwrap() {
+        execute(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {user}"));
     }
-    let directory = TempDir::new().unwrap();
-    let (data, database_url) = (directory.path().join("data"), Some(url.with_user(database)));
-    let options = StoreOptions { data, database_url, ..owner.options.clone() };
-    let store = Store::open(options, env(&owner.clock)).await.unwrap();
-    assert_eq!(store.check_claims().await.unwrap(), None);
-    root.execute(&format!("REVOKE UPDATE ON `{database}`.work_item FROM {user}")).await;
-    let blocker = store.check_claims().await.unwrap().unwrap();
+    let restricted = database::with_user(&url, &user, "Secret-1").parse().unwrap();
+    let node = owner.peer_with(0, |options| options.database_url = Some(restricted)).await;
+    assert_eq!(node.store.check_claims().await.unwrap(), None);
+    execute(&format!("REVOKE UPDATE ON work_item FROM {user}"));
+    let blocker = node.store.check_claims().await.unwrap().unwrap();
     assert_eq!(blocker.kind, ClaimBlockerKind::Capability, "{blocker:?}");
-    root.execute(&format!("GRANT UPDATE ON `{database}`.work_item TO {user}")).await;
-    assert_eq!(store.check_claims().await.unwrap(), None);
-    store.close().await;
+    execute(&format!("GRANT UPDATE ON work_item TO {user}"));
+    assert_eq!(node.store.check_claims().await.unwrap(), None);
+    node.store.close().await;
+    execute(&drop_user);
 }
 
 // RDY-3, MAT-6
+#[apply(server_engines)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_racing_redelivery_creates_one_item_each() {
     let node = Arc::new(start_node(LeaseClock::Node).await);
@@ -343,6 +357,7 @@ async fn repair_racing_redelivery_creates_one_item_each() {
 }
 
 // TL-3
+#[apply(server_engines)]
 #[tokio::test]
 async fn only_shared_store_provides_database_time() {
     let embedded = Fixture::new().await;
@@ -360,6 +375,7 @@ async fn only_shared_store_provides_database_time() {
 }
 
 // CLM-3: each row can need two lane IDs, even when the reserved block is nearly exhausted.
+#[apply(server_engines)]
 #[tokio::test]
 async fn sequences_reserve_two_lane_ids_per_row() {
     let fixture = start_node(LeaseClock::Node).await;
@@ -376,6 +392,7 @@ async fn sequences_reserve_two_lane_ids_per_row() {
 }
 
 // TL-3
+#[apply(server_engines)]
 #[tokio::test]
 async fn relative_due_times_use_database_clock() {
     const HOUR: Duration = Duration::from_secs(3_600);
@@ -432,6 +449,7 @@ async fn relative_due_times_use_database_clock() {
     assert_recent(entry(ids[1]).await.eligible_at, before);
 }
 
+#[apply(server_engines)]
 #[tokio::test]
 async fn repair_rolls_back_and_retries_on_deadlock() {
     let fixture = start_node(LeaseClock::Node).await;

@@ -1,13 +1,6 @@
 //! Unresponsive nodes and database servers. Waits must be bounded, and errors must say whether a commit may have
 //! happened.
 
-use crate::testing::mariadb;
-use std::path::PathBuf;
-
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::watch;
-
 use super::*;
 use crate::engine::connection::Connection;
 use crate::engine::server::{Isolation, Server};
@@ -15,13 +8,14 @@ use crate::engine::values::values;
 
 async fn start_with_timeouts(timeouts: TransactionTimeouts) -> Fixture {
     Fixture::with(|options| {
-        options.database_url = Some(mariadb::create_database());
+        options.database_url = Some(create_database());
         options.timeouts = timeouts;
     })
     .await
 }
 
 // CLM-6, WRK-2: simulates a node that hangs while holding lane locks.
+#[apply(server_engines)]
 #[tokio::test]
 async fn locked_lanes_do_not_block_lease_renewal() {
     let lock_wait = Duration::from_secs(1);
@@ -58,6 +52,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
 }
 
 // CLM-3: simulates a node that disappears in the middle of a transaction.
+#[apply(server_engines)]
 #[tokio::test]
 async fn server_aborts_idle_transaction() {
     let second = Duration::from_secs(1);
@@ -77,77 +72,14 @@ async fn server_aborts_idle_transaction() {
     drop(idle_connection);
 }
 
-/// A database proxy that can withhold the server's responses.
-struct Proxy {
-    directory: TempDir,
-    stalled: watch::Sender<bool>,
-    /// If set, responses are withheld starting with the next `COMMIT`.
-    stall_at_commit: watch::Sender<bool>,
-}
-
-impl Proxy {
-    fn start(server: PathBuf) -> Self {
-        let directory = TempDir::new().unwrap();
-        let listener = UnixListener::bind(directory.path().join("socket")).unwrap();
-        let (stalled, stall_at_commit) = (watch::Sender::new(false), watch::Sender::new(false));
-        let (stalled_tx, commit) = (stalled.clone(), stall_at_commit.clone());
-        drop(forebay_platform::env::spawn("proxy", async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let (server, stalled_tx, commit) =
-                    (UnixStream::connect(&server).await.unwrap(), stalled_tx.clone(), commit.clone());
-                drop(forebay_platform::env::spawn("proxied connection", forward(client, server, stalled_tx, commit)));
-            }
-        }));
-        Self { directory, stalled, stall_at_commit }
-    }
-
-    fn socket(&self) -> PathBuf {
-        self.directory.path().join("socket")
-    }
-}
-
-/// Forwards traffic until either side disconnects.
-async fn forward(
-    client: UnixStream,
-    server: UnixStream,
-    stalled: watch::Sender<bool>,
-    stall_at_commit: watch::Sender<bool>,
-) {
-    let (mut from_client, mut to_client) = client.into_split();
-    let (mut from_server, mut to_server) = server.into_split();
-    let mut stalled_rx = stalled.subscribe();
-    let requests = async {
-        let mut bytes = vec![0; 64 * 1024];
-        while let Ok(count @ 1..) = from_client.read(&mut bytes).await {
-            if *stall_at_commit.borrow() && bytes[..count].windows(6).any(|window| window == b"COMMIT") {
-                stalled.send_replace(true);
-            }
-            to_server.write_all(&bytes[..count]).await.unwrap();
-        }
-    };
-    let responses = async {
-        let mut bytes = vec![0; 64 * 1024];
-        while let Ok(count @ 1..) = from_server.read(&mut bytes).await {
-            stalled_rx.wait_for(|stalled| !stalled).await.unwrap();
-            if to_client.write_all(&bytes[..count]).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        () = requests => {}
-        () = responses => {}
-    }
-}
-
 // ADM-3, TL-7: calls time out within the lease duration, and an unacknowledged commit is reported as unknown.
+#[apply(server_engines)]
 #[tokio::test]
 async fn unresponsive_server_times_out_and_recovers() {
-    let url = mariadb::create_database();
-    let proxy = Proxy::start(url.socket());
+    let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
     let second = Duration::from_secs(1);
     let fixture = Fixture::with(|options| {
-        options.database_url = Some(url.with_socket(&proxy.socket()));
+        options.database_url = Some(url.parse().unwrap());
         options.timeouts =
             TransactionTimeouts { lock_wait: second, attempt: second * 3, total: second * 4, idle: None };
     })
@@ -164,24 +96,23 @@ async fn unresponsive_server_times_out_and_recovers() {
     };
     fixture.deliver("d-1", None).await;
 
-    proxy.stalled.send_replace(true);
+    proxy.freeze();
     let (stored, claimed) = tokio::join!(store.enqueue(delivery("d-2")), store.claim(fixture.claim_request(1)));
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
     assert!(matches!(&claimed, Err(StoreError::Unavailable(_))), "{claimed:?}");
     // Reconnecting fails too, which must not be reported as a full queue.
     let stored = store.enqueue(delivery("d-2")).await;
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
-    proxy.stalled.send_replace(false);
+    proxy.thaw();
     assert!(
         matches!(enqueue_with_retry("d-2").await, EnqueueOutcome::Stored { .. }),
         "d-2 should not have been committed"
     );
 
-    proxy.stall_at_commit.send_replace(true);
+    proxy.freeze_after(b"COMMIT");
     let stored = store.enqueue(delivery("d-3")).await;
     assert!(matches!(&stored, Err(StoreError::Unknown(_))), "{stored:?}");
-    proxy.stall_at_commit.send_replace(false);
-    proxy.stalled.send_replace(false);
+    proxy.thaw();
     assert!(
         matches!(enqueue_with_retry("d-3").await, EnqueueOutcome::Duplicate { .. }),
         "d-3 should have been committed"
@@ -190,6 +121,7 @@ async fn unresponsive_server_times_out_and_recovers() {
 }
 
 // ADM-4: an oversized packet would close the connection and fail the whole group.
+#[apply(server_engines)]
 #[tokio::test]
 async fn oversized_packet_is_rejected_before_sending() {
     let fixture = Fixture::on_server().await;
@@ -211,6 +143,7 @@ async fn oversized_packet_is_rejected_before_sending() {
 }
 
 // CLM-3: an item that stays in its lane reads the lane row without locking it.
+#[apply(server_engines)]
 #[tokio::test]
 async fn release_does_not_wait_for_lane_lock() {
     let second = Duration::from_secs(1);

@@ -29,6 +29,7 @@ async fn claim_actions(fixture: &Fixture) -> Vec<ClaimedWorkItem> {
 }
 
 // TL-4, CLM-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn action_is_handed_off_once_as_its_own_work_type() {
     let fixture = start().await;
@@ -63,6 +64,7 @@ async fn action_is_handed_off_once_as_its_own_work_type() {
 }
 
 // TL-4, TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn stale_lease_or_attempt_cannot_hand_off() {
     let fixture = start().await;
@@ -82,6 +84,7 @@ async fn stale_lease_or_attempt_cannot_hand_off() {
     fixture.assert_counters_match().await;
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn duplicate_action_is_not_stored() {
     let fixture = start().await;
@@ -95,6 +98,7 @@ async fn duplicate_action_is_not_stored() {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_action_is_listed_and_replayed_once() {
     let fixture = start().await;
@@ -118,6 +122,7 @@ async fn dead_action_is_listed_and_replayed_once() {
 }
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn pending_action_pins_its_generation() {
     let fixture = start().await;

@@ -15,6 +15,7 @@ fn keys(rows: &[CheckpointRow]) -> Vec<(u64, u64)> {
 }
 
 // TL-2, TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn checkpoints_are_pruned_and_fenced_by_lease() {
     let fixture = start().await;
@@ -42,6 +43,7 @@ async fn checkpoints_are_pruned_and_fenced_by_lease() {
 }
 
 // TL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn store_identity_is_stable_and_unique() {
     let (first, second) = (start().await, start().await);
@@ -51,6 +53,7 @@ async fn store_identity_is_stable_and_unique() {
 }
 
 // TL-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn uncertain_attempts_accumulate_across_generations() {
     let fixture = start().await;

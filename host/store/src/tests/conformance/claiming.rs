@@ -3,6 +3,7 @@
 use super::*;
 
 // CLM-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_claims_do_not_overlap() {
     let fixture = Arc::new(start().await);
@@ -27,6 +28,7 @@ async fn concurrent_claims_do_not_overlap() {
 }
 
 // CLM-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_filters_by_pack_and_generation() {
     let fixture = start().await;
@@ -50,6 +52,7 @@ async fn claim_filters_by_pack_and_generation() {
 }
 
 // CLM-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_filters_by_work_type() {
     let fixture = start().await;
@@ -61,6 +64,7 @@ async fn claim_filters_by_work_type() {
 }
 
 // CLM-1, CLM-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_by_id_applies_normal_eligibility_rules() {
     let fixture = start().await;
@@ -97,6 +101,7 @@ async fn claim_by_id_applies_normal_eligibility_rules() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn heads_are_claimed_in_arrival_order() {
     let fixture = start().await;
@@ -111,6 +116,7 @@ async fn heads_are_claimed_in_arrival_order() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn busy_lane_does_not_starve_new_lane() {
     let fixture = start().await;
@@ -132,6 +138,7 @@ async fn busy_lane_does_not_starve_new_lane() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn lane_order_survives_clock_rollback() {
     let fixture = start().await;
@@ -149,6 +156,7 @@ async fn lane_order_survives_clock_rollback() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn delayed_item_keeps_its_position_once_due() {
     let fixture = start().await;
@@ -165,6 +173,7 @@ async fn delayed_item_keeps_its_position_once_due() {
 }
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn reclaim_fences_previous_owner() {
     let fixture = start().await;
@@ -195,6 +204,7 @@ async fn reclaim_fences_previous_owner() {
 }
 
 // SCH-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn next_claimable_at_ignores_earlier_deadlines() {
     let fixture = start().await;
@@ -216,6 +226,7 @@ async fn next_claimable_at_ignores_earlier_deadlines() {
 }
 
 // PRS-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn stale_only_skips_fresh_rows() {
     let fixture = start().await;
@@ -230,6 +241,7 @@ async fn stale_only_skips_fresh_rows() {
 }
 
 // SCH-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn claimable_work_notifies_subscribers() {
     let fixture = start().await;

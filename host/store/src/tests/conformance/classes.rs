@@ -26,6 +26,7 @@ const BULK: &[QueueClass] = &[QueueClass::Bulk];
 const LATENCY: &[QueueClass] = &[QueueClass::Interactive, QueueClass::Default];
 
 // QCL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn class_filter_covers_fresh_delayed_and_stale_rows() {
     let fixture = start().await;
@@ -49,6 +50,7 @@ async fn class_filter_covers_fresh_delayed_and_stale_rows() {
 }
 
 // QCL-2, CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn preferred_classes_are_claimed_first_in_order() {
     let fixture = start().await;
@@ -64,6 +66,7 @@ async fn preferred_classes_are_claimed_first_in_order() {
 }
 
 // QCL-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn preference_does_not_override_lane_order() {
     let fixture = start().await;
@@ -78,6 +81,7 @@ async fn preference_does_not_override_lane_order() {
 }
 
 // QCL-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn no_preference_claims_in_arrival_order() {
     let fixture = start().await;
@@ -90,6 +94,7 @@ async fn no_preference_claims_in_arrival_order() {
 }
 
 // QCL-4, QCL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn stale_reclaim_ignores_preference() {
     let fixture = start().await;
@@ -105,6 +110,7 @@ async fn stale_reclaim_ignores_preference() {
 }
 
 // PRS-2, PRS-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn processing_count_includes_stale_rows() {
     let fixture = start().await;

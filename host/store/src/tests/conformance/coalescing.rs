@@ -25,6 +25,7 @@ async fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> Fin
 }
 
 // COA-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn finish_claims_latest_and_supersedes_the_rest() {
     let fixture = start().await;
@@ -56,6 +57,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
 }
 
 // COA-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn lost_lease_cannot_claim_successor() {
     let fixture = start().await;
@@ -76,6 +78,7 @@ async fn lost_lease_cannot_claim_successor() {
 }
 
 // COA-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn failed_successor_claim_rolls_back_finish() {
     let fixture = start().await;
@@ -101,6 +104,7 @@ async fn failed_successor_claim_rolls_back_finish() {
 }
 
 // COA-1, CLM-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn failure_does_not_supersede() {
     let fixture = start().await;
@@ -118,6 +122,7 @@ async fn failure_does_not_supersede() {
 }
 
 // COA-2, CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn non_coalescing_item_is_not_superseded_or_overtaken() {
     let fixture = start().await;
@@ -138,6 +143,7 @@ async fn non_coalescing_item_is_not_superseded_or_overtaken() {
 }
 
 // COA-1: routes share source lanes, but their events are not interchangeable.
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_from_other_route_is_not_superseded() {
     let fixture = start().await;
@@ -154,6 +160,7 @@ async fn event_from_other_route_is_not_superseded() {
 }
 
 // QCL-1, RPL-1: another class needs its own executors, and an explicitly requested replay must run.
+#[apply(all_engines)]
 #[tokio::test]
 async fn replays_and_other_classes_are_not_successors() {
     let fixture = start().await;

@@ -53,6 +53,7 @@ const SMALL_BACKLOG: u32 = 1_000;
 const LARGE_BACKLOG: u32 = 200_000;
 
 // CLM-9
+#[apply(all_engines)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
     let measured = BacklogShape::ALL.map(async |shape| {
@@ -79,6 +80,7 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
 }
 
 // CLM-9, QCL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_cost_ignores_backlog_of_other_classes() {
     const BACKLOG: usize = 10_000;
@@ -131,6 +133,7 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
 }
 
 // RET-5: applies to both selecting and deleting candidates.
+#[apply(all_engines)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
     let (small, large) =

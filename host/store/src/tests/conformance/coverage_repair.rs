@@ -27,6 +27,7 @@ async fn add_uncovered_events(fixture: &Fixture, rows: usize) -> Vec<EventId> {
 }
 
 // RDY-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn gap_reports_count_and_oldest_events() {
     let fixture = start().await;
@@ -38,6 +39,7 @@ async fn gap_reports_count_and_oldest_events() {
 }
 
 // RDY-3, MAT-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn repair_creates_only_missing_work_items() {
     let fixture = start().await;
@@ -66,6 +68,7 @@ async fn repair_creates_only_missing_work_items() {
 }
 
 // RDY-3, COA-1, COA-3: the rules come from the generation that admitted the Event.
+#[apply(all_engines)]
 #[tokio::test]
 async fn repair_applies_route_rules() {
     let fixture = start().await;
@@ -104,6 +107,7 @@ async fn repair_applies_route_rules() {
 }
 
 // RDY-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn repair_skips_events_of_missing_generation() {
     let fixture = start().await;

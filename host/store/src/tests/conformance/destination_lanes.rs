@@ -28,6 +28,7 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
 }
 
 // LAN-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn gate_persists_until_opened() {
     let fixture = start().await;
@@ -61,6 +62,7 @@ async fn gate_persists_until_opened() {
 }
 
 // LAN-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     let fixture = start().await;
@@ -84,6 +86,7 @@ async fn redrive_bumps_generation_and_keeps_idempotency_key() {
 }
 
 // TL-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn expired_dead_message_is_not_redriven() {
     let fixture = start().await;
@@ -101,6 +104,7 @@ async fn expired_dead_message_is_not_redriven() {
 }
 
 // TL-6, LAN-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn resolving_uncertain_message_keeps_its_position() {
     for (resolution, state) in [

@@ -24,6 +24,7 @@ async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
 }
 
 // LAN-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn destination_versions_are_checked_and_never_reused() {
     let fixture = start().await;
@@ -57,6 +58,7 @@ async fn destination_versions_are_checked_and_never_reused() {
 }
 
 // LAN-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn destination_count_is_limited() {
     let fixture = start().await;
@@ -70,6 +72,7 @@ async fn destination_count_is_limited() {
 }
 
 // LAN-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn pending_count_excludes_terminal_messages() {
     let fixture = start().await;

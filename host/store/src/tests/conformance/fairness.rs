@@ -21,6 +21,7 @@ fn count(items: &[ClaimedWorkItem], namespace: &str) -> usize {
 }
 
 // CLM-10
+#[apply(all_engines)]
 #[tokio::test]
 async fn quiet_namespace_is_in_next_claim_despite_backlog() {
     let (fixture, shares) = (start().await, NamespaceShares::default());
@@ -35,6 +36,7 @@ async fn quiet_namespace_is_in_next_claim_despite_backlog() {
 }
 
 // CLM-10: Using more queue classes does not increase a share.
+#[apply(all_engines)]
 #[tokio::test]
 async fn shares_follow_weights_at_any_claim_size() {
     let fixture = start().await;
@@ -54,6 +56,7 @@ async fn shares_follow_weights_at_any_claim_size() {
 }
 
 // CLM-10
+#[apply(all_engines)]
 #[tokio::test]
 async fn time_used_without_competition_is_not_held_against_a_namespace() {
     let (fixture, shares) = (start().await, NamespaceShares::default());
@@ -66,6 +69,7 @@ async fn time_used_without_competition_is_not_held_against_a_namespace() {
 }
 
 // CLM-10
+#[apply(all_engines)]
 #[tokio::test]
 async fn search_for_namespaces_continues_across_claims() {
     let (fixture, shares) = (with_namespaces(20, 50).await, NamespaceShares::default());
@@ -77,6 +81,7 @@ async fn search_for_namespaces_continues_across_claims() {
 }
 
 // CLM-10, CLM-3, QCL-1, QCL-2, QCL-4: Each claimer's state is constantly outdated by the other.
+#[apply(all_engines)]
 #[tokio::test]
 async fn random_claims_are_full_and_ordered_within_each_namespace() {
     let fixture = start().await;
@@ -120,6 +125,7 @@ async fn with_namespaces(namespaces: u32, rows: u32) -> Fixture {
 }
 
 // CLM-9, CLM-10
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_cost_is_independent_of_namespaces_and_their_backlogs() {
     for sizes in [[(500, 2), (10_000, 2)], [(3, 300), (3, 5_000)]] {

@@ -3,6 +3,7 @@
 use super::*;
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn finish_applies_once_and_requires_lease() {
     let fixture = start().await;
@@ -22,6 +23,7 @@ async fn finish_applies_once_and_requires_lease() {
 }
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn expired_lease_can_finish_until_reclaimed() {
     let fixture = start().await;
@@ -33,6 +35,7 @@ async fn expired_lease_can_finish_until_reclaimed() {
 }
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn stale_finish_does_not_affect_owner_in_same_group() {
     let fixture = start().await;
@@ -46,6 +49,7 @@ async fn stale_finish_does_not_affect_owner_in_same_group() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn lane_advances_one_head_at_a_time() {
     let fixture = start().await;
@@ -68,6 +72,7 @@ async fn lane_advances_one_head_at_a_time() {
 }
 
 // CLM-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn only_failures_consume_retry_budget() {
     let fixture = start().await;
@@ -94,6 +99,7 @@ async fn only_failures_consume_retry_budget() {
 }
 
 // CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn retrying_head_blocks_lane_unless_it_leaves() {
     for leaves_lane in [false, true] {
@@ -122,6 +128,7 @@ async fn retrying_head_blocks_lane_unless_it_leaves() {
 }
 
 // CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_head_blocks_lane_until_skipped() {
     let fixture = start().await;
@@ -140,6 +147,7 @@ async fn dead_head_blocks_lane_until_skipped() {
 }
 
 // CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_head_leaving_unblocks_lane() {
     let fixture = start().await;
@@ -151,6 +159,7 @@ async fn dead_head_leaving_unblocks_lane() {
 }
 
 // GST-5: a repeated execution emits the same message IDs.
+#[apply(all_engines)]
 #[tokio::test]
 async fn duplicate_messages_are_stored_once() {
     let fixture = start().await;
@@ -167,6 +176,7 @@ async fn duplicate_messages_are_stored_once() {
 }
 
 // CLM-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn renewal_returns_rows_still_owned() {
     let fixture = start().await;

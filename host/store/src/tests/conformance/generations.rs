@@ -10,6 +10,7 @@ const FIRST: GenerationNumber = GenerationNumber(1);
 const SECOND: GenerationNumber = GenerationNumber(2);
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn chunked_component_round_trips() {
     let fixture = start().await;
@@ -23,6 +24,7 @@ async fn chunked_component_round_trips() {
 }
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn installed_generation_is_staged_until_activated() {
     let fixture = start().await;
@@ -40,6 +42,7 @@ async fn installed_generation_is_staged_until_activated() {
 }
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn activation_checks_target_and_expected_generation() {
     let fixture = start().await;
@@ -57,6 +60,7 @@ async fn activation_checks_target_and_expected_generation() {
 }
 
 // MAT-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_activations_lose_no_deliveries() {
     let fixture = start().await;
@@ -77,6 +81,7 @@ async fn concurrent_activations_lose_no_deliveries() {
 }
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn drain_moves_waiting_work_in_order() {
     let fixture = start().await;
@@ -107,6 +112,7 @@ async fn drain_moves_waiting_work_in_order() {
 }
 
 // CLM-5, GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn drain_moves_and_fences_expired_leases() {
     let fixture = start().await;
@@ -124,6 +130,7 @@ async fn drain_moves_and_fences_expired_leases() {
 }
 
 // CLM-8, GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_letter_drain_unblocks_both_lanes() {
     let fixture = start().await;
@@ -140,6 +147,7 @@ async fn dead_letter_drain_unblocks_both_lanes() {
 }
 
 // CLM-8, GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
     let fixture = start().await;
@@ -166,6 +174,7 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
 }
 
 // GST-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn orphaned_chunks_are_removed_after_grace_period() {
     let fixture = start().await;
@@ -190,6 +199,7 @@ async fn orphaned_chunks_are_removed_after_grace_period() {
 }
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn drain_treats_lease_deadline_as_inclusive() {
     let fixture = start().await;
@@ -204,6 +214,7 @@ async fn drain_treats_lease_deadline_as_inclusive() {
 }
 
 // GST-6, STA-1: serving, draining and recounting rely on the rows, not the counters.
+#[apply(all_engines)]
 #[tokio::test]
 async fn counter_drift_does_not_block_work() {
     let fixture = start().await;

@@ -3,6 +3,7 @@
 use super::*;
 
 // CLM-3, COA-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn delivery_lane_serializes_across_sources() {
     let fixture = start().await;
@@ -22,6 +23,7 @@ async fn delivery_lane_serializes_across_sources() {
 }
 
 // CLM-3: delivery lanes are per route, while source lanes are shared between routes.
+#[apply(all_engines)]
 #[tokio::test]
 async fn item_is_blocked_until_head_of_both_lanes() {
     let fixture = start().await;
@@ -45,6 +47,7 @@ async fn item_is_blocked_until_head_of_both_lanes() {
 }
 
 // CLM-3: both lanes become free in one transaction.
+#[apply(all_engines)]
 #[tokio::test]
 async fn both_heads_can_finish_concurrently() {
     let fixture = start().await;
@@ -65,6 +68,7 @@ async fn both_heads_can_finish_concurrently() {
 }
 
 // CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn failed_head_blocks_both_lanes_or_neither() {
     for leaves_lane in [false, true] {
@@ -95,6 +99,7 @@ async fn failed_head_blocks_both_lanes_or_neither() {
 }
 
 // CLM-8, RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_of_dead_head_joins_tail_of_both_lanes() {
     let fixture = start().await;
@@ -114,6 +119,7 @@ async fn replay_of_dead_head_joins_tail_of_both_lanes() {
 }
 
 // CLM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn reclaimed_or_released_item_stays_head() {
     let fixture = start().await;
@@ -130,6 +136,7 @@ async fn reclaimed_or_released_item_stays_head() {
 }
 
 // MAT-5, CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn delivery_lane_preserves_payload_order() {
     let fixture = start().await;

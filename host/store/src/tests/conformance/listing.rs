@@ -29,6 +29,7 @@ async fn all_messages(fixture: &Fixture, filter: &MessageFilter, limit: u32) -> 
     }
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn events_are_paginated_newest_first() {
     let fixture = start().await;
@@ -46,6 +47,7 @@ async fn events_are_paginated_newest_first() {
     assert_eq!((newest.body_bytes, newest.state, newest.attempt), (4, WorkState::Blocked, 0));
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn events_filter_by_namespace_pack_route_and_state() {
     let fixture = start().await;
@@ -82,6 +84,7 @@ async fn events_filter_by_namespace_pack_route_and_state() {
 }
 
 // CLM-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_with_many_dead_actions_is_listed_once() {
     let fixture = start().await;
@@ -119,6 +122,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
 }
 
 // RPL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn events_filter_by_time_type_key_and_failure() {
     let fixture = start().await;
@@ -153,6 +157,7 @@ async fn events_filter_by_time_type_key_and_failure() {
 }
 
 // RPL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn messages_filter_by_time_type_key_and_failure() {
     let fixture = start().await;
@@ -187,6 +192,7 @@ async fn messages_filter_by_time_type_key_and_failure() {
 }
 
 // RPL-5: `make recovery-long` runs this with a million events.
+#[apply(all_engines)]
 #[tokio::test]
 async fn search_pages_read_a_bounded_number_of_rows() {
     let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(45_000, |rows| rows.parse().unwrap());
@@ -228,6 +234,7 @@ async fn search_pages_read_a_bounded_number_of_rows() {
     }
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_detail_includes_work_items_and_messages() {
     let fixture = start().await;
@@ -256,6 +263,7 @@ async fn event_detail_includes_work_items_and_messages() {
     assert!(fixture.store.message(MessageId::from_bytes([9; 16])).await.unwrap().is_none());
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn messages_are_filtered_and_paginated() {
     let fixture = start().await;

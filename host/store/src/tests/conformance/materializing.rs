@@ -28,6 +28,7 @@ fn page<Id>(limit: u32) -> PageRequest<Id> {
 }
 
 // MAT-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn delivery_round_trips() {
     let fixture = start().await;
@@ -58,6 +59,7 @@ async fn delivery_round_trips() {
 }
 
 // ADM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn duplicate_delivery_stores_one_event() {
     let fixture = start().await;
@@ -74,6 +76,7 @@ async fn duplicate_delivery_stores_one_event() {
     assert_eq!(counts(&fixture).await, (1, 1));
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_sizes_returns_body_lengths() {
     let fixture = start().await;
@@ -86,6 +89,7 @@ async fn event_sizes_returns_body_lengths() {
 }
 
 // ADM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn reused_key_creates_event_whose_retries_are_duplicates() {
     let fixture = start().await;
@@ -108,6 +112,7 @@ async fn reused_key_creates_event_whose_retries_are_duplicates() {
 }
 
 // ADM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn variants_are_kept_on_first_event() {
     let fixture = start().await;
@@ -127,6 +132,7 @@ async fn variants_are_kept_on_first_event() {
 }
 
 // ADM-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn redelivery_after_upgrade_is_duplicate() {
     let fixture = start().await;
@@ -139,6 +145,7 @@ async fn redelivery_after_upgrade_is_duplicate() {
 }
 
 // MAT-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn same_key_with_different_source_is_new_event() {
     let fixture = start().await;
@@ -149,6 +156,7 @@ async fn same_key_with_different_source_is_new_event() {
 }
 
 // ADM-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn batch_delivery_preserves_event_order() {
     let fixture = start().await;
@@ -161,6 +169,7 @@ async fn batch_delivery_preserves_event_order() {
 }
 
 // MAT-3, MAT-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_duplicates_store_one_event() {
     let fixture = Arc::new(start().await);
@@ -184,6 +193,7 @@ async fn concurrent_duplicates_store_one_event() {
 }
 
 // MAT-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn partially_duplicate_delivery_stores_new_events() {
     let fixture = start().await;
@@ -201,6 +211,7 @@ async fn partially_duplicate_delivery_stores_new_events() {
 }
 
 // MAT-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn redelivery_repairs_missing_work_item() {
     let fixture = start().await;
@@ -223,6 +234,7 @@ async fn redelivery_repairs_missing_work_item() {
 }
 
 // MAT-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn unknown_namespace_or_generation_is_rejected() {
     let fixture = start().await;
@@ -236,6 +248,7 @@ async fn unknown_namespace_or_generation_is_rejected() {
 }
 
 // MAT-5: deliveries that share a transaction succeed or fail independently.
+#[apply(all_engines)]
 #[tokio::test]
 async fn rejected_delivery_does_not_fail_its_group() {
     let fixture = Arc::new(start().await);
@@ -303,6 +316,7 @@ async fn fill_queue(fixture: &Fixture, length: usize) -> &'static str {
 }
 
 // ADM-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn full_queue_rejects_immediately() {
     let request_limited = start_with(|options| options.queue_requests_max = 4).await;
@@ -312,6 +326,7 @@ async fn full_queue_rejects_immediately() {
 }
 
 // WRK-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn finish_is_accepted_while_delivery_queue_is_full() {
     let fixture = start_with(|options| options.queue_requests_max = 4).await;
@@ -343,6 +358,7 @@ async fn finish_is_accepted_while_delivery_queue_is_full() {
 }
 
 // ADM-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn empty_queue_accepts_oversized_delivery() {
     let fixture = start_with(|options| options.queue_bytes_max = 1_000).await;

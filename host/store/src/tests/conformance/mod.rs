@@ -1,6 +1,6 @@
 //! Conformance suite for all storage engines.
 //!
-//! Each `on_<engine>.rs` file includes this module and provides its `start` and `start_with` functions.
+//! Every test here has the attribute `#[apply(all_engines)]` and gets its store from `start` or `start_with`.
 
 use super::*;
 

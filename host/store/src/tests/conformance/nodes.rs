@@ -3,6 +3,7 @@
 use super::*;
 
 // TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn nodes_are_live_until_they_leave_or_time_out() {
     let fixture = start().await;
@@ -27,6 +28,7 @@ async fn nodes_are_live_until_they_leave_or_time_out() {
 }
 
 // TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn withdrawal_is_reported_until_it_expires() {
     let fixture = start().await;

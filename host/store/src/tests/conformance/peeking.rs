@@ -3,6 +3,7 @@
 use super::*;
 
 // CLM-3, CLM-4, STA-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn peek_shows_claim_order_and_status() {
     let fixture = start().await;
@@ -35,6 +36,7 @@ async fn peek_shows_claim_order_and_status() {
 }
 
 // CLM-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn peek_filters_by_work_type() {
     let fixture = start().await;
@@ -47,6 +49,7 @@ async fn peek_filters_by_work_type() {
     assert_eq!(peeked, QueuePreview { next: Vec::new(), blocked: 0 });
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn new_work_changes_queue_mark() {
     let fixture = start().await;

@@ -31,6 +31,7 @@ const QUEUED: (WorkState, ProjectionStatus) = (WorkState::Blocked, ProjectionSta
 const FINISHED: (WorkState, ProjectionStatus) = (WorkState::Done, ProjectionStatus::Finished);
 
 // COA-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn queued_generation_waits_for_active_one() {
     let fixture = start().await;
@@ -60,6 +61,7 @@ async fn queued_generation_waits_for_active_one() {
 }
 
 // COA-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn burst_keeps_only_latest_generation_queued() {
     let fixture = start().await;
@@ -84,6 +86,7 @@ async fn burst_keeps_only_latest_generation_queued() {
 }
 
 // COA-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn queued_generation_blocks_no_other_route_or_source() {
     let fixture = start().await;
@@ -103,6 +106,7 @@ async fn queued_generation_blocks_no_other_route_or_source() {
 }
 
 // COA-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_without_source_is_not_projected() {
     let fixture = start().await;
@@ -115,6 +119,7 @@ async fn event_without_source_is_not_projected() {
 }
 
 // COA-3, CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_generation_is_active_until_it_leaves_lane() {
     let fixture = start().await;
@@ -135,6 +140,7 @@ async fn dead_generation_is_active_until_it_leaves_lane() {
 }
 
 // COA-3, RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_is_queued_and_never_superseded() {
     let fixture = start().await;
@@ -154,6 +160,7 @@ async fn replay_is_queued_and_never_superseded() {
 }
 
 // COA-3, CLM-1: the claim statement checks activation even if the row is ready.
+#[apply(all_engines)]
 #[tokio::test]
 async fn claim_skips_inactive_generation() {
     let fixture = start().await;
@@ -168,6 +175,7 @@ async fn claim_skips_inactive_generation() {
 }
 
 // COA-3: holds whether the result is lost before or after the commit.
+#[apply(all_engines)]
 #[tokio::test]
 async fn finish_and_successor_activation_are_atomic() {
     for fault in CommitFault::ALL {
@@ -197,6 +205,7 @@ async fn finish_and_successor_activation_are_atomic() {
 }
 
 // COA-3, CLM-5: after a crash, the successor waits for the node that reclaims the active generation.
+#[apply(all_engines)]
 #[tokio::test]
 async fn reclaimed_generation_activates_successor() {
     let fixture = start().await;
@@ -216,6 +225,7 @@ async fn reclaimed_generation_activates_successor() {
 }
 
 // COA-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn sweep_activates_stranded_successor() {
     let fixture = start().await;
@@ -233,6 +243,7 @@ async fn sweep_activates_stranded_successor() {
 }
 
 // COA-3, RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn nested_replay_waits_for_active_generation() {
     let fixture = start().await;
@@ -252,6 +263,7 @@ async fn nested_replay_waits_for_active_generation() {
 }
 
 // COA-3: a replay blocks the lane during retries, just like the original generation.
+#[apply(all_engines)]
 #[tokio::test]
 async fn retrying_replay_stays_in_lane() {
     let fixture = start().await;

@@ -69,6 +69,7 @@ fn shard_assignment_is_stable() {
 }
 
 // TL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn feed_lists_commands_in_commit_order() {
     let fixture = start().await;
@@ -104,6 +105,7 @@ async fn feed_lists_commands_in_commit_order() {
 
 // TL-2: a snapshot can include a transaction but miss an earlier one that it waited for. Reading past the shard's
 // recorded end would skip the earlier one forever.
+#[apply(all_engines)]
 #[tokio::test]
 async fn feed_page_stops_at_recorded_end() {
     let fixture = start().await;
@@ -125,6 +127,7 @@ async fn feed_page_stops_at_recorded_end() {
 }
 
 // TL-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn admission_starts_attempt_and_outcome_finishes_it() {
     let fixture = start().await;
@@ -150,6 +153,7 @@ async fn admission_starts_attempt_and_outcome_finishes_it() {
 }
 
 // TL-4, TL-5: attempt numbers restart after a reschedule, so an outcome must also match the generation.
+#[apply(all_engines)]
 #[tokio::test]
 async fn outcome_from_previous_generation_is_ignored() {
     let fixture = start().await;
@@ -167,6 +171,7 @@ async fn outcome_from_previous_generation_is_ignored() {
 }
 
 // TL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn cancelled_message_is_not_admitted() {
     let fixture = start().await;
@@ -179,6 +184,7 @@ async fn cancelled_message_is_not_admitted() {
 }
 
 // TL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn commands_after_admission_are_too_late() {
     let fixture = start().await;
@@ -208,6 +214,7 @@ async fn uncertain_retry(fixture: &Fixture) -> (MessageId, ShardLease) {
 }
 
 // TL-5, TL-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn uncertain_attempt_prevents_cancel_and_reschedule() {
     let fixture = start().await;
@@ -230,6 +237,7 @@ async fn uncertain_attempt_prevents_cancel_and_reschedule() {
 }
 
 // TL-6, LAN-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn resolving_uncertain_retry_keeps_its_position() {
     for (resolution, state) in [
@@ -261,6 +269,7 @@ async fn resolving_uncertain_retry_keeps_its_position() {
 }
 
 // TL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn cancel_and_admission_race_has_one_winner() {
     let fixture = start().await;
@@ -299,6 +308,7 @@ async fn reacquire(fixture: &Fixture) -> ShardLease {
 }
 
 // TL-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn reschedule_starts_new_generation() {
     let fixture = start().await;
@@ -321,6 +331,7 @@ async fn reschedule_starts_new_generation() {
 }
 
 // TL-6
+#[apply(all_engines)]
 #[tokio::test]
 async fn new_owner_settles_abandoned_attempts() {
     let fixture = start().await;
@@ -344,6 +355,7 @@ async fn new_owner_settles_abandoned_attempts() {
 }
 
 // TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn stale_shard_lease_cannot_admit_or_record() {
     let fixture = start().await;
@@ -371,6 +383,7 @@ async fn stale_shard_lease_cannot_admit_or_record() {
 }
 
 // TL-7, TL-3: with a single node there is no other owner, so a wall clock jump must not fence the lease.
+#[apply(all_engines)]
 #[tokio::test]
 async fn single_node_lease_survives_clock_jump() {
     let fixture = start().await;
@@ -383,6 +396,7 @@ async fn single_node_lease_survives_clock_jump() {
 }
 
 // TL-7
+#[apply(all_engines)]
 #[tokio::test]
 async fn shard_lease_renew_release_and_reacquire() {
     let fixture = start().await;
@@ -405,6 +419,7 @@ async fn expire(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
 }
 
 // TL-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn message_expires_at_deadline() {
     let fixture = start().await;
@@ -422,6 +437,7 @@ async fn message_expires_at_deadline() {
 }
 
 // TL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn feed_growth_notifies_subscribers() {
     let fixture = start().await;
@@ -436,6 +452,7 @@ async fn feed_growth_notifies_subscribers() {
     assert!(feed.has_changed().unwrap());
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     let fixture = start().await;
@@ -466,6 +483,7 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     }
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn custom_idempotency_key_is_scoped_to_the_namespace() {
     let fixture = start().await;

@@ -23,6 +23,7 @@ async fn repair(fixture: &Fixture) -> u64 {
 }
 
 // RDY-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
     let fixture = start_with(|options| options.read_timeout = Duration::from_millis(500)).await;
@@ -50,6 +51,7 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
 }
 
 // RDY-1, RDY-3: covers both new Events and Events that were already scanned.
+#[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_detects_gap_and_repair() {
     let fixture = start().await;
@@ -88,6 +90,7 @@ async fn coverage_scan_detects_gap_and_repair() {
 }
 
 // RDY-1: after a restart, only the rolling rescan revisits the confirmed range.
+#[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_resumes_from_mark() {
     let fixture = start().await;
@@ -118,6 +121,7 @@ async fn coverage_scan_resumes_from_mark() {
 }
 
 // RDY-1: a slow database is scanned in smaller steps without losing progress.
+#[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_step_shrinks_to_minimum() {
     let fixture = start().await;

@@ -7,6 +7,7 @@ fn dead(leaves_lane: bool) -> Disposition {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_creates_one_child_for_same_event() {
     for disposition in [done(vec![]), dead(true)] {
@@ -35,6 +36,7 @@ async fn replay_creates_one_child_for_same_event() {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn replays_can_be_chained() {
     let fixture = start().await;
@@ -55,6 +57,7 @@ async fn replays_can_be_chained() {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn unfinished_item_cannot_be_replayed() {
     let fixture = start().await;
@@ -72,6 +75,7 @@ async fn unfinished_item_cannot_be_replayed() {
 }
 
 // RPL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn legacy_replay_marker_fences_replay() {
     let fixture = start().await;
@@ -86,6 +90,7 @@ async fn legacy_replay_marker_fences_replay() {
 }
 
 // RPL-1, CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_joins_tail_of_lane() {
     let fixture = start().await;
@@ -105,6 +110,7 @@ async fn replay_joins_tail_of_lane() {
 }
 
 // RPL-1, CLM-8
+#[apply(all_engines)]
 #[tokio::test]
 async fn replaying_dead_head_unblocks_lane() {
     let fixture = start().await;
@@ -124,6 +130,7 @@ async fn replaying_dead_head_unblocks_lane() {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn concurrent_replays_create_one_child() {
     let fixture = start().await;
@@ -136,6 +143,7 @@ async fn concurrent_replays_create_one_child() {
     fixture.assert_counters_match().await;
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_is_listed_as_dead_until_replayed() {
     let fixture = start().await;
@@ -164,6 +172,7 @@ async fn event_is_listed_as_dead_until_replayed() {
 }
 
 // RPL-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_ordinals_continue_after_restart() {
     let fixture = start().await;
@@ -178,6 +187,7 @@ async fn replay_ordinals_continue_after_restart() {
 }
 
 // RPL-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn replay_runs_on_active_generation_unless_another_is_named() {
     let fixture = start().await;
@@ -201,6 +211,7 @@ async fn replay_runs_on_active_generation_unless_another_is_named() {
 }
 
 // RPL-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn batch_joins_lane_in_request_order() {
     let fixture = start().await;
@@ -211,6 +222,7 @@ async fn batch_joins_lane_in_request_order() {
     assert_eq!(fixture.drain().await, batch.map(|replay| replay.child));
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_detail_keeps_newest_replays() {
     let fixture = start().await;

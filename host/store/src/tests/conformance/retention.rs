@@ -61,6 +61,7 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
 }
 
 // RET-1, RET-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn event_is_deleted_after_its_messages() {
     let fixture = start().await;
@@ -86,6 +87,7 @@ async fn event_is_deleted_after_its_messages() {
 }
 
 // RET-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn deduplication_ends_when_event_is_deleted() {
     let fixture = start().await;
@@ -110,6 +112,7 @@ async fn deduplication_ends_when_event_is_deleted() {
 }
 
 // RET-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn live_rows_are_never_deleted() {
     let fixture = start().await;
@@ -137,6 +140,7 @@ async fn live_rows_are_never_deleted() {
 }
 
 // RET-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn dead_rows_are_kept_until_replayed_or_expired() {
     let fixture = start().await;
@@ -170,6 +174,7 @@ async fn dead_rows_are_kept_until_replayed_or_expired() {
 }
 
 // RET-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn action_is_deleted_with_its_work_item_and_replays() {
     let fixture = start().await;
@@ -205,6 +210,7 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
 }
 
 // RET-3: holds even if the emitting WorkItem has been deleted.
+#[apply(all_engines)]
 #[tokio::test]
 async fn action_inherits_queue_class_of_emitter() {
     let fixture = start().await;
@@ -225,6 +231,7 @@ async fn action_inherits_queue_class_of_emitter() {
 }
 
 // RET-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn receipt_is_deleted_with_its_last_event() {
     let fixture = start().await;
@@ -245,6 +252,7 @@ async fn receipt_is_deleted_with_its_last_event() {
 }
 
 // RET-3: keeping the newest rows prevents ordinals from being reused after a restart.
+#[apply(all_engines)]
 #[tokio::test]
 async fn newest_rows_are_kept() {
     let fixture = start().await;
@@ -270,6 +278,7 @@ async fn newest_rows_are_kept() {
 }
 
 // RET-4, TL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn feed_reports_gap_below_trim_mark() {
     let fixture = start().await;
@@ -299,6 +308,7 @@ async fn feed_reports_gap_below_trim_mark() {
 }
 
 // RET-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn page_deletion_is_atomic() {
     let fixture = start().await;
@@ -331,6 +341,7 @@ async fn page_deletion_is_atomic() {
 }
 
 // RET-5
+#[apply(all_engines)]
 #[tokio::test]
 async fn pinned_rows_are_skipped_and_reported() {
     let fixture = start().await;
@@ -363,6 +374,7 @@ async fn emit_from_source(fixture: &Fixture, message: NewMessage, source: &str) 
 }
 
 // RET-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn attempt_log_is_deleted_with_its_message() {
     let fixture = start().await;

@@ -266,6 +266,7 @@ const QUEUED: &str = "\
     WHERE work_item.projection_key IS NOT NULL";
 
 // STA-1, STA-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn counters_match_rows_under_random_workload() {
     let mut seen = (BTreeSet::new(), BTreeSet::new());
@@ -297,6 +298,7 @@ async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
 }
 
 // COA-4: includes replays and supersession. Triggers turn any attempt to modify an Event into an error.
+#[apply(all_engines)]
 #[tokio::test]
 async fn events_are_immutable() {
     let mut workload = Workload::new(7).await;
@@ -328,6 +330,7 @@ async fn events_are_immutable() {
 
 // STA-1: a sum can be briefly negative if a snapshot includes a claim but misses the delivery it waited for. Persistent
 // drift shows up in a metric and in the counter check.
+#[apply(all_engines)]
 #[tokio::test]
 async fn negative_counter_is_clamped_and_reported() {
     let recorder = PrometheusBuilder::new().build_recorder();
@@ -354,6 +357,7 @@ async fn negative_counter_is_clamped_and_reported() {
 }
 
 // STA-1: detects errors that cancel out in the totals, such as a count on the wrong generation.
+#[apply(all_engines)]
 #[tokio::test]
 async fn counters_are_compared_per_scope() {
     let fixture = start().await;
@@ -367,6 +371,7 @@ async fn counters_are_compared_per_scope() {
 }
 
 // STA-2: an Event is counted through its WorkItem, or as uncovered if it has none.
+#[apply(all_engines)]
 #[tokio::test]
 async fn covered_and_uncovered_events_are_counted_once() {
     let fixture = start().await;
@@ -393,6 +398,7 @@ async fn covered_and_uncovered_events_are_counted_once() {
 }
 
 // STA-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn stats_ignore_unknown_work_types() {
     let fixture = start().await;
@@ -421,6 +427,7 @@ async fn stats_ignore_unknown_work_types() {
 }
 
 // STA-2: a failed query must not look like an empty store.
+#[apply(all_engines)]
 #[tokio::test]
 async fn stats_propagate_database_errors() {
     let fixture = start().await;
@@ -434,6 +441,7 @@ async fn stats_propagate_database_errors() {
     assert_eq!(fixture.store.stats().await.unwrap().work_items[&WorkState::Ready], 1);
 }
 
+#[apply(all_engines)]
 #[tokio::test]
 async fn empty_store_reports_zero_for_every_state() {
     let stats = start().await.store.stats().await.unwrap();
@@ -443,6 +451,7 @@ async fn empty_store_reports_zero_for_every_state() {
 }
 
 // OBS-1
+#[apply(all_engines)]
 #[tokio::test]
 async fn oldest_uncertain_tracks_unresolved_messages() {
     let fixture = start().await;

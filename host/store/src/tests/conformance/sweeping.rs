@@ -24,6 +24,7 @@ async fn corrupt(fixture: &Fixture, statements: &[&str]) {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn sweep_leaves_healthy_lanes_unchanged() {
     let fixture = start().await;
@@ -49,6 +50,7 @@ async fn sweep_leaves_healthy_lanes_unchanged() {
 }
 
 // CLM-3
+#[apply(all_engines)]
 #[tokio::test]
 async fn sweep_restores_missing_head() {
     for corruption in [
@@ -74,6 +76,7 @@ async fn sweep_restores_missing_head() {
 }
 
 // CLM-3: an item that heads one lane and waits in another must become ready once the other is free.
+#[apply(all_engines)]
 #[tokio::test]
 async fn sweep_recounts_blockers() {
     let fixture = start().await;
@@ -86,6 +89,7 @@ async fn sweep_recounts_blockers() {
 }
 
 // CLM-9
+#[apply(all_engines)]
 #[tokio::test]
 async fn sweep_is_bounded_and_wraps_around() {
     let fixture = start().await;
@@ -103,6 +107,7 @@ async fn sweep_is_bounded_and_wraps_around() {
 }
 
 // CLM-3: a blocked row with zero blockers makes its predecessor's finish fail until a sweep repairs it.
+#[apply(all_engines)]
 #[tokio::test]
 async fn corrupt_blocker_count_affects_only_its_lane() {
     let fixture = start().await;

@@ -48,6 +48,7 @@ where
 }
 
 // MAT-5, ADM-4
+#[apply(all_engines)]
 #[tokio::test]
 async fn unstorable_delivery_does_not_fail_its_group() {
     let fixture = Arc::new(start().await);
@@ -98,6 +99,7 @@ async fn unstorable_delivery_does_not_fail_its_group() {
 }
 
 // GST-4: the caller keeps its lease and can finish the item with another disposition.
+#[apply(all_engines)]
 #[tokio::test]
 async fn unstorable_finish_does_not_fail_its_group() {
     let fixture = Arc::new(start().await);
@@ -154,6 +156,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
 }
 
 // TL-2
+#[apply(all_engines)]
 #[tokio::test]
 async fn panic_rolls_back_transaction_and_store_recovers() {
     let fixture = start().await;

@@ -1,0 +1,182 @@
+//! Runs one test body on several engines.
+//!
+//! `#[apply(all_engines)]` above `#[tokio::test]` turns the test `name` into `name::on_sqlite`, `name::on_postgres`
+//! and so on. The body is compiled once and finds its engine with [`Backend::current`].
+
+use std::cell::{Cell, RefCell};
+use std::sync::LazyLock;
+
+use super::shared::SharedServer;
+use super::{PgBouncer, Product, block_on, with_address};
+use crate::optional::skip_test;
+
+thread_local! {
+    static CURRENT: Cell<Backend> = const { Cell::new(Backend::Sqlite) };
+    /// Databases created by the running test.
+    static DATABASES: RefCell<Vec<(Backend, String)>> = const { RefCell::new(Vec::new()) };
+}
+
+static MARIADB: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MariaDb));
+static MYSQL: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MySql));
+static POSTGRES: LazyLock<SharedServer> = LazyLock::new(|| start(Product::Postgres));
+static PGBOUNCER: LazyLock<PgBouncer> = LazyLock::new(|| {
+    PgBouncer::start(POSTGRES.server.as_ref().expect("the server is local")).expect("failed to start PgBouncer")
+});
+static EXTERNAL: LazyLock<SharedServer> = LazyLock::new(|| {
+    SharedServer::external(std::env::var("TEST_DATABASE_URL").expect("run this test with `make test-database URL=..`"))
+});
+
+fn start(product: Product) -> SharedServer {
+    SharedServer::start(product).expect("failed to start the database server")
+}
+
+/// The database that a test runs on. Servers start on first use and stop when the process exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    /// The embedded database.
+    Sqlite,
+    /// MariaDB.
+    MariaDb,
+    /// MySQL.
+    MySql,
+    /// The TiDB dialect, on a MySQL server.
+    Tidb,
+    /// PostgreSQL.
+    Postgres,
+    /// PostgreSQL behind PgBouncer in transaction pooling mode.
+    PgBouncer,
+    /// The server at `TEST_DATABASE_URL`.
+    External,
+}
+
+impl Backend {
+    /// Returns the backend of the test on this thread, which is SQLite for an ordinary test.
+    pub fn current() -> Self {
+        CURRENT.get()
+    }
+
+    /// Returns the server that the harness starts for this backend, if any.
+    pub fn product(self) -> Option<Product> {
+        match self {
+            Self::Sqlite | Self::External => None,
+            Self::MariaDb => Some(Product::MariaDb),
+            Self::MySql | Self::Tidb => Some(Product::MySql),
+            Self::Postgres | Self::PgBouncer => Some(Product::Postgres),
+        }
+    }
+
+    /// Creates an empty database that lasts until the end of the test. Returns its URL.
+    pub fn create_database(self) -> String {
+        self.lease(self.server().create(""))
+    }
+
+    /// Like [`Backend::create_database`], with the contents that `migrate` creates at the URL that it is given.
+    ///
+    /// The result is cached, so all calls in a process must pass the same function.
+    pub fn create_migrated(self, migrate: impl AsyncFn(&str) -> anyhow::Result<()> + Sync) -> String {
+        self.lease(self.server().create_migrated(&|url| block_on(async || migrate(url).await)))
+    }
+
+    /// Runs `test` on this backend, unless the comma-separated list in `ENGINES` leaves it out.
+    pub fn run(self, test: fn()) {
+        let is_listed = |list: String| list.split(',').any(|name| name.eq_ignore_ascii_case(&format!("{self:?}")));
+        if !std::env::var("ENGINES").ok().filter(|list| !list.is_empty()).is_none_or(is_listed) {
+            return;
+        }
+        if !self.product().is_none_or(Product::is_installed) || self == Self::PgBouncer && !PgBouncer::is_installed() {
+            return skip_test(&format!("the server for {self:?} is not installed"));
+        }
+        CURRENT.set(self);
+        let result = std::panic::catch_unwind(test);
+        CURRENT.set(Self::Sqlite);
+        // The test's runtime is gone, and with it all connections.
+        for (backend, name) in DATABASES.take() {
+            let server = backend.server();
+            let released = if result.is_ok() { server.release(name) } else { server.drop_database(&name) };
+            released.expect("failed to release a test database");
+        }
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    }
+
+    fn server(self) -> &'static SharedServer {
+        match self {
+            Self::Sqlite => panic!("SQLite has no server"),
+            Self::MariaDb => &MARIADB,
+            Self::MySql | Self::Tidb => &MYSQL,
+            Self::Postgres | Self::PgBouncer => &POSTGRES,
+            Self::External => &EXTERNAL,
+        }
+    }
+
+    fn lease(self, name: anyhow::Result<String>) -> String {
+        let name = name.expect("failed to create a database");
+        let url = self.server().url(&name);
+        DATABASES.with_borrow_mut(|databases| databases.push((self, name)));
+        match self {
+            Self::Tidb => format!("{url}?dialect=tidb"),
+            Self::PgBouncer => with_address(&url, PGBOUNCER.address()),
+            _ => url,
+        }
+    }
+}
+
+/// Runs a test on every [`Backend`].
+#[macro_export]
+macro_rules! all_engines {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
+             on_pgbouncer PgBouncer, #[ignore = "make test-database"] on_external External] $($test)*
+        }
+    };
+}
+
+/// Runs a test on each [`Product`] and on the external server.
+#[macro_export]
+macro_rules! server_engines {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres,
+             #[ignore = "make test-database"] on_external External] $($test)*
+        }
+    };
+}
+
+/// Runs a test on each [`Product`]. For tests that kill or reconfigure a server of their own.
+#[macro_export]
+macro_rules! local_servers {
+    ($($test:tt)*) => {
+        $crate::on_backends! { [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres] $($test)* }
+    };
+}
+
+/// Expands a `#[tokio::test]` function into a module with one test for each listed backend.
+#[macro_export]
+macro_rules! on_backends {
+    ($backends:tt #[tokio::test] $($test:tt)*) => {
+        $crate::on_backends! { $backends #[tokio::test(flavor = "current_thread")] $($test)* }
+    };
+    ($backends:tt #[tokio::test $runtime:tt] async fn $name:ident() -> $result:ty $body:block) => {
+        $crate::on_backends! {
+            $backends #[tokio::test $runtime] async fn $name() {
+                async fn fallible() -> $result $body
+                fallible().await.unwrap();
+            }
+        }
+    };
+    ([$($(#[$attribute:meta])* $test:ident $backend:ident),*] #[tokio::test $runtime:tt]
+     async fn $name:ident() { $($body:tt)* }) => {
+        #[tokio::main $runtime]
+        async fn $name() { $($body)* }
+
+        mod $name {
+            $(
+                #[test]
+                $(#[$attribute])*
+                fn $test() {
+                    $crate::database::Backend::$backend.run(super::$name);
+                }
+            )*
+        }
+    };
+}

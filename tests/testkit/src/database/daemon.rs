@@ -1,0 +1,124 @@
+//! Server processes and directories that do not outlive the test process, even if it is killed.
+//!
+//! Each is guarded by a shell that cleans up when its stdin closes. The shell has its own process group, so that it
+//! survives Ctrl-C.
+
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use tempfile::TempDir;
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Owner of servers that refuse to run as root.
+const NOBODY: u32 = 65_534;
+
+const TMPFS: &str = "/dev/shm";
+/// Free space below which tmpfs is not used. Containers often have only 64 MiB.
+const TMPFS_BYTES_MIN: u64 = 6 << 30;
+
+const STOP_SCRIPT: &str = r#"signal=$1; shift; "$@" & read -r _; kill -s "$signal" $!; wait"#;
+/// Retries once, because the server may still have been writing.
+const REMOVE_SCRIPT: &str = r#"read -r _; rm -rf "$1" || { sleep 5; rm -rf "$1"; }"#;
+
+/// A guard shell. Dropping it waits for the cleanup.
+pub(super) struct Guard(Child);
+
+impl Guard {
+    fn spawn(command: &mut Command) -> anyhow::Result<Self> {
+        Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn()?))
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        // Waiting closes stdin first.
+        let _ = self.0.wait();
+    }
+}
+
+/// The temporary directory of a server, and the user that the server runs as.
+pub(super) struct Home {
+    pub(super) path: PathBuf,
+    user: Option<u32>,
+    _cleanup: Guard,
+}
+
+impl Home {
+    pub(super) fn new(parent: &Path) -> anyhow::Result<Self> {
+        let path = TempDir::with_prefix_in("forebay-database-", parent)?.keep();
+        let mut remove = Command::new("sh");
+        let cleanup = Guard::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
+        Ok(Self { path, user: None, _cleanup: cleanup })
+    }
+
+    /// Like [`Home::new`], for a server that refuses to run as root.
+    pub(super) fn unprivileged(parent: &Path) -> anyhow::Result<Self> {
+        let home = Self { user: rustix::process::geteuid().is_root().then_some(NOBODY), ..Self::new(parent)? };
+        std::os::unix::fs::chown(&home.path, home.user, home.user)?;
+        Ok(home)
+    }
+
+    /// Writes a file that only the server's user can read.
+    pub(super) fn write(&self, name: &str, contents: &str) -> anyhow::Result<()> {
+        let path = self.path.join(name);
+        std::fs::write(&path, contents)?;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        Ok(std::os::unix::fs::chown(&path, self.user, self.user)?)
+    }
+
+    /// Runs a program to completion.
+    pub(super) fn run(&self, program: &Path, arguments: &[String]) -> anyhow::Result<()> {
+        let output = self.command(program).args(arguments).output();
+        let output = output.with_context(|| format!("running {}", program.display()))?;
+        ensure!(output.status.success(), "{} failed: {}", program.display(), String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    /// Starts a server and waits until it answers queries at `url`. Dropping the guard sends it `signal`.
+    pub(super) fn serve(&self, program: &Path, arguments: &[String], signal: &str, url: &str) -> anyhow::Result<Guard> {
+        let log = self.path.join("log");
+        let mut command = self.command(Path::new("/bin/sh"));
+        command.args(["-c", STOP_SCRIPT, "sh", signal]).arg(program).args(arguments);
+        let guard = Guard::spawn(command.stderr(std::fs::File::options().create(true).append(true).open(&log)?))?;
+        let mut waited = Duration::ZERO;
+        while let Err(error) = super::execute(url, "SELECT 1") {
+            if waited > START_TIMEOUT {
+                bail!("{} did not start ({error}):\n{}", program.display(), std::fs::read_to_string(&log)?);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+            waited += POLL_INTERVAL;
+        }
+        Ok(guard)
+    }
+
+    fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        // On startup, MariaDB deletes the temporary tables of all servers that share its temporary directory.
+        command.current_dir(&self.path).env("TMPDIR", &self.path).env("LC_ALL", "C");
+        if let Some(user) = self.user {
+            command.uid(user).gid(user);
+        }
+        command
+    }
+}
+
+/// Returns a directory on tmpfs if there is enough space, and the default temporary directory otherwise.
+pub(super) fn fast_temp_dir() -> PathBuf {
+    let has_space = rustix::fs::statvfs(TMPFS).is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= TMPFS_BYTES_MIN);
+    if has_space { TMPFS.into() } else { std::env::temp_dir() }
+}
+
+/// Searches `PATH` and the directories where Debian installs servers.
+pub(super) fn find_binary(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let postgres = versions.map(|version| version.path().join("bin")).filter(|dir| dir.join(name).is_file()).max();
+    let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/local/sbin".into()]).chain(postgres);
+    dirs.map(|dir| dir.join(name)).find(|file| file.is_file())
+}

@@ -1,0 +1,47 @@
+//! PgBouncer in transaction pooling mode.
+
+use std::net::SocketAddr;
+
+use anyhow::Context;
+
+use super::daemon::{Guard, Home, fast_temp_dir, find_binary};
+use super::server::{DatabaseServer, SCRAM_VERIFIER, USER};
+use crate::process::free_address;
+
+/// A running PgBouncer, stopped on drop.
+pub struct PgBouncer {
+    address: SocketAddr,
+    _process: Guard,
+    _home: Home,
+}
+
+impl PgBouncer {
+    /// Returns whether PgBouncer is installed.
+    pub fn is_installed() -> bool {
+        find_binary("pgbouncer").is_some()
+    }
+
+    /// Starts a pooler for all databases of a PostgreSQL server.
+    pub fn start(server: &DatabaseServer) -> anyhow::Result<Self> {
+        let binary = find_binary("pgbouncer").context("PgBouncer is not installed: run `.ci/setup tests`")?;
+        let (home, address) = (Home::unprivileged(&fast_temp_dir())?, free_address()?);
+        // Round robin moves clients between server connections, which exposes any reliance on session state.
+        let config = format!(
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\n\
+             unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\n\
+             server_round_robin = 1\nmax_client_conn = 900\nignore_startup_parameters = extra_float_digits\n",
+            server.address().port(),
+            address.port(),
+        );
+        home.write("pgbouncer.ini", &config)?;
+        home.write("users", &format!("\"{USER}\" \"{SCRAM_VERIFIER}\"\n"))?;
+        let url = super::with_address(&server.url("postgres"), address);
+        let process = home.serve(&binary, &["pgbouncer.ini".to_owned()], "KILL", &url)?;
+        Ok(Self { address, _process: process, _home: home })
+    }
+
+    /// Returns the listen address.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+}

@@ -1,0 +1,213 @@
+//! MariaDB, MySQL and PostgreSQL servers with default settings, except for capacity.
+//!
+//! Clients connect over TCP as an ordinary user with a password. The superuser connects through a Unix socket.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::Context;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use super::daemon::{Guard, Home, fast_temp_dir, find_binary};
+use crate::process::free_address;
+
+pub(super) const USER: &str = "forebay";
+const PASSWORD: &str = "test-password";
+/// [`PASSWORD`] hashed with 2 iterations. The usual 4,096 would dominate the run time of unoptimized tests.
+pub(super) const SCRAM_VERIFIER: &str = "SCRAM-SHA-256$2:Zm9yZWJheS10ZXN0LWtpdA==$\
+     j3A2m02q4BazjLBNXt9JMVOT/JXEEkU1o055HoJonOA=:O7PY+QdiJm69qiKs0Q9y68Eas7KL3gUWeA1Uc+rDA8U=";
+
+/// A database server product.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Product {
+    /// MariaDB.
+    MariaDb,
+    /// MySQL. The environment variable `MYSQLD` names its binary, because MariaDB also installs a `mysqld`.
+    MySql,
+    /// PostgreSQL.
+    Postgres,
+}
+
+impl Product {
+    /// Returns whether the product is installed.
+    pub fn is_installed(self) -> bool {
+        self.binary().is_ok()
+    }
+
+    fn binary(self) -> anyhow::Result<PathBuf> {
+        let binary = match self {
+            Self::MariaDb => find_binary("mariadbd"),
+            Self::MySql => std::env::var_os("MYSQLD").map(PathBuf::from).filter(|path| path.is_file()),
+            Self::Postgres => find_binary("postgres"),
+        };
+        binary.with_context(|| format!("{self:?} is not installed: run `.ci/setup tests`"))
+    }
+}
+
+/// Options for [`DatabaseServer::start_with`].
+#[derive(Debug, Clone, Default)]
+pub struct ServerOptions {
+    /// Offers TLS, with a certificate for `localhost` issued by [`DatabaseServer::ca_file`].
+    pub tls: bool,
+    /// Keeps the data in the default temporary directory instead of tmpfs, so that commits have their real cost.
+    pub on_disk: bool,
+    /// Additional settings, each of the form `--name=value`.
+    pub arguments: Vec<String>,
+}
+
+/// A running server, stopped on drop.
+pub struct DatabaseServer {
+    product: Product,
+    options: ServerOptions,
+    address: SocketAddr,
+    databases: AtomicU32,
+    process: Option<Guard>,
+    home: Home,
+}
+
+impl DatabaseServer {
+    /// Starts an empty server and waits until it accepts queries.
+    pub fn start(product: Product) -> anyhow::Result<Self> {
+        Self::start_with(product, ServerOptions::default())
+    }
+
+    /// Like [`DatabaseServer::start`], with options.
+    pub fn start_with(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
+        let mut server = Self::prepare(product, options)?;
+        server.initialize()?;
+        server.launch()?;
+        server.execute(&match product {
+            Product::Postgres => format!("CREATE USER {USER} PASSWORD '{SCRAM_VERIFIER}'"),
+            _ => format!("CREATE USER {USER} IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON `forebay%`.* TO {USER}"),
+        })?;
+        Ok(server)
+    }
+
+    /// Returns the TCP address.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the PEM certificate of the authority that issued the server's certificate.
+    pub fn ca_file(&self) -> PathBuf {
+        self.home.path.join("ca.pem")
+    }
+
+    /// Creates an empty database. Returns its URL.
+    pub fn create_database(&self) -> anyhow::Result<String> {
+        let name = format!("forebay_{}", self.databases.fetch_add(1, Ordering::Relaxed));
+        self.execute(&match self.product {
+            Product::Postgres => format!("CREATE DATABASE {name} OWNER {USER}"),
+            _ => format!("CREATE DATABASE {name}"),
+        })?;
+        Ok(self.url(&name))
+    }
+
+    /// Executes `sql` as the superuser.
+    pub fn execute(&self, sql: &str) -> anyhow::Result<()> {
+        super::execute(&self.superuser_url(), sql)
+    }
+
+    /// Kills the server and restarts it, which runs crash recovery.
+    pub fn kill_and_restart(&mut self) -> anyhow::Result<()> {
+        self.process = None;
+        self.launch()
+    }
+
+    /// Kills the server and returns a new primary with a copy of its data. This server comes back read-only.
+    pub fn fail_over(&mut self) -> anyhow::Result<Self> {
+        self.process = None;
+        let mut primary = Self::prepare(self.product, self.options.clone())?;
+        primary.home.run(Path::new("cp"), &self.expand("-a ~/data data"))?;
+        primary.launch()?;
+        match self.product {
+            Product::Postgres => self.home.write("data/standby.signal", "")?,
+            _ => self.options.arguments.push("--read-only".to_owned()),
+        }
+        self.launch()?;
+        Ok(primary)
+    }
+
+    pub(super) fn url(&self, database: &str) -> String {
+        let scheme = if self.product == Product::Postgres { "postgres" } else { "mysql" };
+        format!("{scheme}://{USER}:{PASSWORD}@{}/{database}", self.address)
+    }
+
+    fn superuser_url(&self) -> String {
+        let (home, port) = (self.home.path.display(), self.address.port());
+        match self.product {
+            Product::Postgres => format!("postgres://root@localhost:{port}/postgres?host={home}&sslmode=disable"),
+            _ => format!("mysql://root@localhost?socket={home}/socket&ssl-mode=disabled"),
+        }
+    }
+
+    fn prepare(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
+        let parent = if options.on_disk { std::env::temp_dir() } else { fast_temp_dir() };
+        let home = if product == Product::Postgres { Home::unprivileged(&parent)? } else { Home::new(&parent)? };
+        if options.tls {
+            write_certificates(&home)?;
+        }
+        Ok(Self { product, options, address: free_address()?, databases: AtomicU32::new(0), process: None, home })
+    }
+
+    fn initialize(&self) -> anyhow::Result<()> {
+        let (program, arguments) = match self.product {
+            Product::MariaDb => (
+                find_binary("mariadb-install-db").context("MariaDB is not installed: run `.ci/setup tests`")?,
+                "--no-defaults --datadir=~/data --auth-root-authentication-method=normal --skip-test-db",
+            ),
+            Product::MySql => (self.product.binary()?, "--no-defaults --datadir=~/data --initialize-insecure"),
+            Product::Postgres => (
+                self.product.binary()?.with_file_name("initdb"),
+                "--pgdata=~/data --username=root --auth-local=trust --auth-host=scram-sha-256 --encoding=UTF8 --no-sync",
+            ),
+        };
+        self.home.run(&program, &self.expand(arguments))
+    }
+
+    fn launch(&mut self) -> anyhow::Result<()> {
+        // `--user` permits running as root and is ignored for other users.
+        const MYSQL_FAMILY: &str = "--no-defaults --user=root --datadir=~/data --socket=~/socket --pid-file=~/pid \
+             --bind-address=127.0.0.1 --skip-name-resolve --max-allowed-packet=64M --innodb-buffer-pool-size=256M";
+        let (base, tls, signal) = match self.product {
+            // SIGQUIT is PostgreSQL's crash: unlike SIGKILL it also ends the backends and frees the shared memory.
+            Product::Postgres => (
+                "-D ~/data -k ~/ -h 127.0.0.1",
+                "--ssl=on --ssl-cert-file=~/server.pem --ssl-key-file=~/server.key",
+                "QUIT",
+            ),
+            _ => (MYSQL_FAMILY, "--ssl-ca=~/ca.pem --ssl-cert=~/server.pem --ssl-key=~/server.key", "KILL"),
+        };
+        let specific = match self.product {
+            // A large event must fit in the redo log.
+            Product::MariaDb => "--innodb-log-file-size=256M",
+            Product::MySql if self.options.tls => "--mysqlx=off",
+            Product::MySql => "--mysqlx=off --tls-version=",
+            Product::Postgres => "",
+        };
+        let (tls, port) = (if self.options.tls { tls } else { "" }, self.address.port());
+        let mut arguments = self.expand(&format!("{base} {specific} {tls} --port={port} --max-connections=1000"));
+        arguments.extend_from_slice(&self.options.arguments);
+        self.process = Some(self.home.serve(&self.product.binary()?, &arguments, signal, &self.superuser_url())?);
+        Ok(())
+    }
+
+    /// Splits a command line, and replaces `~` with the server's directory.
+    fn expand(&self, arguments: &str) -> Vec<String> {
+        let home = self.home.path.to_string_lossy();
+        arguments.split_whitespace().map(|argument| argument.replace('~', &home)).collect()
+    }
+}
+
+fn write_certificates(home: &Home) -> anyhow::Result<()> {
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    authority.distinguished_name.push(DnType::CommonName, "Forebay test authority");
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
+    let key = KeyPair::generate()?;
+    let certificate = CertificateParams::new(["localhost".to_owned()])?.signed_by(&key, &authority)?;
+    home.write("ca.pem", &authority.pem())?;
+    home.write("server.pem", &certificate.pem())?;
+    home.write("server.key", &key.serialize_pem())
+}
