@@ -2,7 +2,7 @@
 --
 -- - A statement ends with a semicolon at the end of a line. Statements are applied and recorded one at a time.
 -- - A partial index is emulated with a generated column that is NULL for excluded rows.
--- - There are no CHECK constraints, which TiDB ignores by default.
+-- - Nothing relies on CHECK constraints, which TiDB ignores by default.
 -- - Only TiDB reads the comments that start with `T!`. They scatter the rows of tables with a rising primary key over
 --   16 regions, where they would otherwise all be written to the last one.
 
@@ -117,6 +117,7 @@ CREATE TABLE work_item (
     created_at            BIGINT NOT NULL,
     finished_at           BIGINT,
     ignored               BIGINT NOT NULL,
+    mirror                BIGINT NOT NULL DEFAULT 0,
     note                  TEXT,
     failure_class         VARCHAR(63),
     failure_message       TEXT,
@@ -314,4 +315,50 @@ CREATE TABLE destination_gate (
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, namespace)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE cutover (
+    pack     VARCHAR(63) NOT NULL PRIMARY KEY,
+    mode     VARCHAR(16) NOT NULL,
+    lease_ms BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE legacy_event (
+    ordinal         BIGINT NOT NULL PRIMARY KEY,
+    id              VARCHAR(36) NOT NULL,
+    pack            VARCHAR(63) NOT NULL,
+    namespace       VARCHAR(63) NOT NULL,
+    route           VARCHAR(63) NOT NULL,
+    delivery_key    VARCHAR(512) NOT NULL,
+    source_key      VARCHAR(512),
+    event_type      VARCHAR(128),
+    received_at     BIGINT NOT NULL,
+    status          VARCHAR(16) NOT NULL DEFAULT 'pending',
+    attempts        BIGINT NOT NULL DEFAULT 0,
+    retry_at        BIGINT NOT NULL DEFAULT 0,
+    claimed_by      VARCHAR(255),
+    claimed_at      BIGINT,
+    error           MEDIUMTEXT,
+    execution_owner VARCHAR(16) NOT NULL DEFAULT 'event',
+    mirror          VARCHAR(16) NOT NULL,
+    queue_class     BIGINT NOT NULL,
+    delivery_lane   BIGINT NOT NULL,
+    coalesces       VARCHAR(63),
+    projection_lane VARCHAR(576),
+    content_type    MEDIUMTEXT NOT NULL,
+    headers         MEDIUMTEXT NOT NULL,
+    body            LONGBLOB NOT NULL,
+    KEY legacy_event_poll (pack, status, received_at, ordinal),
+    KEY legacy_event_mirror (mirror, pack, received_at, ordinal),
+    KEY legacy_event_source (source_key, status, received_at),
+    CONSTRAINT legacy_event_status
+        CHECK (status IN ('pending', 'processing', 'failed', 'processed', 'skipped', 'dead')),
+    CONSTRAINT legacy_event_fence CHECK (execution_owner = 'event' OR status = 'skipped')
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE scheduler_lease (
+    pack        VARCHAR(63) NOT NULL PRIMARY KEY,
+    owner       BINARY(16) NOT NULL,
+    fence       BIGINT NOT NULL,
+    lease_until BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

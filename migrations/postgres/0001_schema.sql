@@ -118,6 +118,7 @@ CREATE TABLE work_item (
     created_at            BIGINT NOT NULL,
     finished_at           BIGINT,
     ignored               BIGINT NOT NULL,
+    mirror                BIGINT NOT NULL DEFAULT 0,
     note                  TEXT,
     failure_class         TEXT COLLATE "C",
     failure_message       TEXT,
@@ -318,4 +319,51 @@ CREATE TABLE destination_gate (
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, namespace)
+);
+
+CREATE TABLE cutover (
+    pack     TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    mode     TEXT COLLATE "C" NOT NULL,
+    lease_ms BIGINT NOT NULL
+);
+
+CREATE TABLE legacy_event (
+    ordinal         BIGINT NOT NULL PRIMARY KEY,
+    id              TEXT COLLATE "C" NOT NULL,
+    pack            TEXT COLLATE "C" NOT NULL,
+    namespace       TEXT COLLATE "C" NOT NULL,
+    route           TEXT COLLATE "C" NOT NULL,
+    delivery_key    TEXT COLLATE "C" NOT NULL,
+    source_key      TEXT COLLATE "C",
+    event_type      TEXT COLLATE "C",
+    received_at     BIGINT NOT NULL,
+    status          TEXT COLLATE "C" NOT NULL DEFAULT 'pending',
+    attempts        BIGINT NOT NULL DEFAULT 0,
+    retry_at        BIGINT NOT NULL DEFAULT 0,
+    claimed_by      TEXT COLLATE "C",
+    claimed_at      BIGINT,
+    error           TEXT,
+    execution_owner TEXT COLLATE "C" NOT NULL DEFAULT 'event',
+    mirror          TEXT COLLATE "C" NOT NULL,
+    queue_class     BIGINT NOT NULL,
+    delivery_lane   BIGINT NOT NULL,
+    coalesces       TEXT COLLATE "C",
+    projection_lane TEXT COLLATE "C",
+    content_type    TEXT NOT NULL,
+    headers         TEXT NOT NULL,
+    body            BYTEA NOT NULL,
+    CONSTRAINT legacy_event_status
+        CHECK (status IN ('pending', 'processing', 'failed', 'processed', 'skipped', 'dead')),
+    CONSTRAINT legacy_event_fence CHECK (execution_owner = 'event' OR status = 'skipped')
+);
+
+CREATE INDEX legacy_event_poll ON legacy_event (pack, status, received_at, ordinal);
+CREATE INDEX legacy_event_mirror ON legacy_event (mirror, pack, received_at, ordinal);
+CREATE INDEX legacy_event_source ON legacy_event (source_key, status, received_at);
+
+CREATE TABLE scheduler_lease (
+    pack        TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    owner       BYTEA NOT NULL,
+    fence       BIGINT NOT NULL,
+    lease_until BIGINT NOT NULL
 );

@@ -144,6 +144,8 @@ CREATE TABLE work_item (
     created_at            INTEGER NOT NULL,
     finished_at           INTEGER,
     ignored               INTEGER NOT NULL,
+    -- 1 if the Event has a row in `legacy_event`, which then decides whether this item may run.
+    mirror                INTEGER NOT NULL DEFAULT 0,
     note                  TEXT,
     failure_class         TEXT,
     failure_message       TEXT,
@@ -401,3 +403,58 @@ CREATE TABLE destination_gate (
     changed_at  INTEGER NOT NULL,
     PRIMARY KEY (destination, namespace)
 ) STRICT, WITHOUT ROWID;
+
+-- The next three tables belong to host/store/src/compat. They are empty unless a pack has had legacy workers.
+
+CREATE TABLE cutover (
+    pack     TEXT NOT NULL PRIMARY KEY,
+    -- native, legacy, mixed or draining. A pack without a row is native.
+    mode     TEXT NOT NULL,
+    -- How long a legacy worker's lease lasts after `claimed_at`.
+    lease_ms INTEGER NOT NULL
+) STRICT;
+
+-- The part of an Event that legacy workers read and write. See docs/reference/legacy-workers.md.
+CREATE TABLE legacy_event (
+    ordinal         INTEGER NOT NULL PRIMARY KEY,
+    id              TEXT NOT NULL,
+    pack            TEXT NOT NULL,
+    namespace       TEXT NOT NULL,
+    route           TEXT NOT NULL,
+    delivery_key    TEXT NOT NULL,
+    source_key      TEXT,
+    event_type      TEXT,
+    received_at     INTEGER NOT NULL,
+    status          TEXT NOT NULL DEFAULT 'pending',
+    attempts        INTEGER NOT NULL DEFAULT 0,
+    retry_at        INTEGER NOT NULL DEFAULT 0,
+    claimed_by      TEXT,
+    claimed_at      INTEGER,
+    error           TEXT,
+    execution_owner TEXT NOT NULL DEFAULT 'event',
+    -- The Event's WorkItem: none, open (either side may still run the Event) or closed (transferred or converged).
+    mirror          TEXT NOT NULL,
+    -- The route's rules at admission. `projection_lane` is a lane key.
+    queue_class     INTEGER NOT NULL,
+    delivery_lane   INTEGER NOT NULL,
+    coalesces       TEXT,
+    projection_lane TEXT,
+    content_type    TEXT NOT NULL,
+    headers         TEXT NOT NULL,
+    body            BLOB NOT NULL,
+    CONSTRAINT legacy_event_status
+        CHECK (status IN ('pending', 'processing', 'failed', 'processed', 'skipped', 'dead')),
+    CONSTRAINT legacy_event_fence CHECK (execution_owner = 'event' OR status = 'skipped')
+) STRICT;
+
+CREATE INDEX legacy_event_poll ON legacy_event (pack, status, received_at, ordinal);
+CREATE INDEX legacy_event_mirror ON legacy_event (mirror, pack, received_at, ordinal);
+CREATE INDEX legacy_event_source ON legacy_event (source_key, status, received_at);
+
+-- Elects one claimer per pack among custom claim services that do not use distributed claims.
+CREATE TABLE scheduler_lease (
+    pack        TEXT NOT NULL PRIMARY KEY,
+    owner       BLOB NOT NULL,
+    fence       INTEGER NOT NULL,
+    lease_until INTEGER NOT NULL
+) STRICT;

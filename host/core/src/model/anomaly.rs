@@ -26,6 +26,8 @@ pub enum Anomaly {
     ContentTypeTruncated,
     /// The request has a `Content-Encoding`. The body is stored without decoding it.
     ContentEncoded,
+    /// The JSON around the event list is too large to keep as companion context.
+    CompanionTooLarge,
 }
 
 impl Anomaly {

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Elements are never re-serialized. Each is a slice of the body, preserving numbers, member order and whitespace.
-//! - Nothing is dropped. Whatever cannot be split becomes one flagged event (ADM-7).
+//! - No element is dropped. Whatever cannot be split becomes one flagged event (ADM-7).
 
 use std::fmt;
 
@@ -18,6 +18,20 @@ use super::pointer::{Target, strip_bom};
 /// Maximum number of elements that become separate events. Bounds the size of a request's transaction.
 const ELEMENTS_MAX: usize = 5_000;
 
+/// Name of the header under which events carry their companion context.
+pub(super) const COMPANION_HEADER: &str = "forebay-companion";
+
+/// Maximum size of the companion context, which is loaded with each event of the request.
+pub(super) const COMPANION_BYTES_MAX: usize = 16 * 1_024;
+
+/// The contents of a request body.
+pub(super) struct Split {
+    /// The events, in order. There is always at least one.
+    pub(super) parts: Vec<Part>,
+    /// The document around the event list, in which the list is empty. `None` if there is nothing around it.
+    pub(super) companion: Option<Bytes>,
+}
+
 /// The body of one event.
 pub(super) struct Part {
     pub(super) body: Bytes,
@@ -25,15 +39,16 @@ pub(super) struct Part {
     pub(super) anomaly: Option<Anomaly>,
 }
 
-/// Returns the events in `body`, in order. There is always at least one.
-pub(super) fn split(body: Bytes, list: Option<&EventList>) -> Vec<Part> {
-    let Some(list) = list else { return vec![Part { body, extent: Extent::Request, anomaly: None }] };
-    split_list(&body, list)
-        .unwrap_or_else(|anomaly| vec![Part { body, extent: Extent::Unsplit, anomaly: Some(anomaly) }])
+/// Splits `body` at the route's event list, if it has one.
+pub(super) fn split(body: Bytes, list: Option<&EventList>) -> Split {
+    let whole = |body, extent, anomaly| Split { parts: vec![Part { body, extent, anomaly }], companion: None };
+    let Some(list) = list else { return whole(body, Extent::Request, None) };
+    split_list(&body, list).unwrap_or_else(|anomaly| whole(body, Extent::Unsplit, Some(anomaly)))
 }
 
-fn split_list(body: &Bytes, list: &EventList) -> Result<Vec<Part>, Anomaly> {
+fn split_list(body: &Bytes, list: &EventList) -> Result<Split, Anomaly> {
     let mut value: &RawValue = serde_json::from_slice(strip_bom(body)).map_err(|_| Anomaly::BodyNotJson)?;
+    let document = value.get();
     let mut target = Target::new(&list.pointer);
     while !target.is_resolved() {
         let child = PointerStep(target).deserialize(&mut serde_json::Deserializer::from_str(value.get()));
@@ -51,7 +66,9 @@ fn split_list(body: &Bytes, list: &EventList) -> Result<Vec<Part>, Anomaly> {
         let anomaly = (position >= list.events_max as usize).then_some(Anomaly::TooManyEvents);
         Part { body: body.slice_ref(element.as_bytes()), extent: Extent::Element(position), anomaly }
     };
-    Ok(elements.into_iter().map(RawValue::get).enumerate().map(part).collect())
+    let (before, rest) = document.split_at(array.as_ptr().addr() - document.as_ptr().addr());
+    let companion = (!before.is_empty()).then(|| format!("{before}[]{}", &rest[array.len()..]).into());
+    Ok(Split { parts: elements.into_iter().map(RawValue::get).enumerate().map(part).collect(), companion })
 }
 
 /// Follows one pointer token, yielding the child value and the rest of the pointer.

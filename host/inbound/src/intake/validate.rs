@@ -20,7 +20,7 @@ use super::handshake;
 use super::response::HandshakeReply;
 use super::response::Rejection;
 use super::routes::RouteEntry;
-use super::split::{Part, split};
+use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
 use super::verify::{SignedRequest, verify};
 use super::{form, keys};
 
@@ -94,7 +94,8 @@ impl Submission {
         let truncated = (content_type.len() > CONTENT_TYPE_BYTES_MAX).then_some(Anomaly::ContentTypeTruncated);
         content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
         let encoded = is_encoded(&headers).then_some(Anomaly::ContentEncoded);
-        let parts = split(body, route.event_list.as_ref());
+        let Split { parts, mut companion } = split(body, route.event_list.as_ref());
+        let oversized = companion.take_if(|json| json.len() > COMPANION_BYTES_MAX).map(|_| Anomaly::CompanionTooLarge);
         let mut events = Vec::with_capacity(parts.len());
         for (position, Part { body, extent, anomaly }) in parts.into_iter().enumerate() {
             let keys = keys::extract(route, &headers, &body, extent);
@@ -106,7 +107,14 @@ impl Submission {
                 source_key: keys.source,
                 queue_class: keys.queue_class,
                 event_type: keys.event_type,
-                anomalies: keys.anomalies.iter().chain(anomaly).chain(truncated).chain(encoded).collect(),
+                anomalies: keys
+                    .anomalies
+                    .iter()
+                    .chain(anomaly)
+                    .chain(truncated)
+                    .chain(encoded)
+                    .chain(oversized)
+                    .collect(),
                 payload_digest: Sha256::digest(&body).into(),
                 body,
             });
@@ -118,7 +126,7 @@ impl Submission {
             generation: entry.generation,
             route: route.path.clone(),
             content_type,
-            headers: retained_headers(route, &headers),
+            headers: retained_headers(route, &headers, companion),
             received_at: now,
             ordering: route.ordering,
             coalescing: route.coalescing,
@@ -166,11 +174,14 @@ fn is_encoded(headers: &HeaderMap) -> bool {
     headers.get_all(CONTENT_ENCODING).iter().any(|value| !value.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
-/// Returns the headers listed in the route's `keep_headers`, in arrival order.
-fn retained_headers(route: &Route, headers: &HeaderMap) -> Vec<Header> {
+/// Returns the headers listed in the route's `keep_headers`, in arrival order, and then the companion context.
+///
+/// Only the body is signed, so a request cannot supply the companion context as a header.
+fn retained_headers(route: &Route, headers: &HeaderMap, companion: Option<Bytes>) -> Vec<Header> {
     headers
         .iter()
-        .filter(|(name, _)| route.keep_headers.contains(name))
+        .filter(|(name, _)| route.keep_headers.contains(name) && name.as_str() != COMPANION_HEADER)
         .map(|(name, value)| Header { name: name.as_str().to_owned(), value: Bytes::copy_from_slice(value.as_bytes()) })
+        .chain(companion.map(|value| Header { name: COMPANION_HEADER.to_owned(), value }))
         .collect()
 }

@@ -6,7 +6,7 @@ fn list(pointer: &str, events_max: u32) -> EventList {
 
 fn elements(body: &str, pointer: &str) -> Result<Vec<String>, Anomaly> {
     let split = split_list(&Bytes::copy_from_slice(body.as_bytes()), &list(pointer, 3))?;
-    Ok(split.iter().map(|element| String::from_utf8(element.body.to_vec()).unwrap()).collect())
+    Ok(split.parts.iter().map(|element| String::from_utf8(element.body.to_vec()).unwrap()).collect())
 }
 
 fn ok_strings<const N: usize>(elements: [&str; N]) -> Result<Vec<String>, Anomaly> {
@@ -39,7 +39,7 @@ fn missing_or_invalid_event_list_is_an_anomaly() {
 #[test]
 fn remainder_of_huge_list_is_one_event() {
     let body = format!(r#"{{"e":[{} 2, [3] ],"after":4}}"#, "1,".repeat(ELEMENTS_MAX));
-    let parts = split(body.into(), Some(&list("/e", 3)));
+    let parts = split(body.into(), Some(&list("/e", 3))).parts;
     assert_eq!((parts[2].anomaly, parts[3].anomaly), (None, Some(Anomaly::TooManyEvents)));
     let [rest] = &parts[ELEMENTS_MAX..] else { panic!("{} parts", parts.len()) };
     assert_eq!((&rest.body[..], rest.anomaly), (&b"[2, [3] ]"[..], Some(Anomaly::BatchRemainder)));

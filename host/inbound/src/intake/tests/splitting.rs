@@ -90,3 +90,16 @@ async fn header_key_is_suffixed_with_event_position() {
     let keys: Vec<_> = oldest_first(&harness).await.into_iter().map(|event| event.delivery_key).collect();
     assert_eq!(keys, ["r-1#0", "r-1#1"]);
 }
+
+// COA-5
+#[tokio::test]
+async fn elements_carry_the_rest_of_the_body_as_companion_context() {
+    let harness = start(pointer("/id")).await;
+    send(&harness, r#"{"account":7,"events":[{"id":"a"},{"id":"b"}], "page":1}"#).await;
+    send(&harness, &json!({"events": [{"id": "c"}], "padding": "x".repeat(16_384)}).to_string()).await;
+    let companion =
+        |event: Event| Some(event.headers.into_iter().find(|header| header.name == "forebay-companion")?.value);
+    let companions: Vec<_> = oldest_first(&harness).await.into_iter().map(companion).collect();
+    let expected = Some(bytes::Bytes::from(r#"{"account":7,"events":[], "page":1}"#));
+    assert_eq!(companions, [expected.clone(), expected, None]);
+}
