@@ -292,21 +292,32 @@ CREATE TABLE store_identity (
 
 INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));
 
-CREATE TABLE destination (
-    name       VARCHAR(63) NOT NULL PRIMARY KEY,
-    document   TEXT NOT NULL,
+CREATE TABLE resource (
+    kind       VARCHAR(63) NOT NULL,
+    namespace  VARCHAR(63) NOT NULL,
+    name       VARCHAR(63) NOT NULL,
+    document   MEDIUMTEXT NOT NULL,
     version    BIGINT NOT NULL,
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
-    changed_at BIGINT NOT NULL
+    changed_at BIGINT NOT NULL,
+    PRIMARY KEY (kind, namespace, name),
+    KEY resource_by_version (version)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE destination_head (
-    id      BIGINT NOT NULL PRIMARY KEY,
-    version BIGINT NOT NULL
+CREATE TABLE resource_head (
+    id             BIGINT NOT NULL PRIMARY KEY,
+    version        BIGINT NOT NULL,
+    purged_version BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-INSERT INTO destination_head (id, version) VALUES (1, 0);
+INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+CREATE TABLE rate_bucket (
+    id         VARCHAR(127) NOT NULL PRIMARY KEY,
+    debt       BIGINT NOT NULL,
+    updated_at BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE destination_gate (
     destination VARCHAR(68) NOT NULL,

@@ -296,21 +296,33 @@ CREATE TABLE store_identity (
 
 INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));
 
-CREATE TABLE destination (
-    name       TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+CREATE TABLE resource (
+    kind       TEXT COLLATE "C" NOT NULL,
+    namespace  TEXT COLLATE "C" NOT NULL,
+    name       TEXT COLLATE "C" NOT NULL,
     document   TEXT NOT NULL,
     version    BIGINT NOT NULL,
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
-    changed_at BIGINT NOT NULL
+    changed_at BIGINT NOT NULL,
+    PRIMARY KEY (kind, namespace, name)
 );
 
-CREATE TABLE destination_head (
-    id      BIGINT NOT NULL PRIMARY KEY,
-    version BIGINT NOT NULL
+CREATE INDEX resource_by_version ON resource (version);
+
+CREATE TABLE resource_head (
+    id             BIGINT NOT NULL PRIMARY KEY,
+    version        BIGINT NOT NULL,
+    purged_version BIGINT NOT NULL
 );
 
-INSERT INTO destination_head (id, version) VALUES (1, 0);
+INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+CREATE TABLE rate_bucket (
+    id         TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    debt       BIGINT NOT NULL,
+    updated_at BIGINT NOT NULL
+);
 
 CREATE TABLE destination_gate (
     destination TEXT COLLATE "C" NOT NULL,

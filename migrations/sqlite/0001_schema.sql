@@ -374,25 +374,41 @@ CREATE TABLE store_identity (
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));
 
--- Destinations managed at run time.
-CREATE TABLE destination (
-    name       TEXT NOT NULL PRIMARY KEY,
-    -- JSON with the same keys as the configuration file.
+-- Configuration managed at run time: destinations, credentials, bindings and pack settings.
+CREATE TABLE resource (
+    kind       TEXT NOT NULL,
+    -- Empty if the resource belongs to no namespace.
+    namespace  TEXT NOT NULL,
+    name       TEXT NOT NULL,
+    -- JSON. Secret fields are encrypted.
     document   TEXT NOT NULL,
     version    INTEGER NOT NULL,
     -- A destination removed while it has pending messages leaves a tombstone, which preserves their ordering.
-    removed    INTEGER NOT NULL CHECK (removed BETWEEN 0 AND 1),
+    removed    INTEGER NOT NULL,
     created_at INTEGER NOT NULL,
-    changed_at INTEGER NOT NULL
+    changed_at INTEGER NOT NULL,
+    PRIMARY KEY (kind, namespace, name)
 ) STRICT, WITHOUT ROWID;
 
--- The latest version assigned to any destination. Every change locks this row, which serializes changes.
-CREATE TABLE destination_head (
-    id      INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
-    version INTEGER NOT NULL
+CREATE INDEX resource_by_version ON resource (version);
+
+-- The versions of the latest change and the latest deletion. Every change locks this row, which serializes changes.
+CREATE TABLE resource_head (
+    id             INTEGER NOT NULL PRIMARY KEY,
+    version        INTEGER NOT NULL,
+    purged_version INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
-INSERT INTO destination_head (id, version) VALUES (1, 0);
+INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+-- Leaky buckets of rate limits.
+CREATE TABLE rate_bucket (
+    -- `namespace/destination`, or `destination` for the limit over all namespaces.
+    id         TEXT NOT NULL PRIMARY KEY,
+    -- Reserved requests that had not drained at `updated_at`, in billionths.
+    debt       INTEGER NOT NULL,
+    updated_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
 
 -- Gates that are paused (1) or closed (2). An empty namespace applies the gate to the whole destination.
 CREATE TABLE destination_gate (

@@ -140,7 +140,7 @@ impl DestinationRegistry {
     }
 
     async fn poll_loop(self, publisher: Option<Publisher>, stop: CancellationToken) {
-        let mut changes = self.shared.deps.store.subscribe_destinations();
+        let mut changes = self.shared.deps.store.subscribe_resources();
         while !stop.is_cancelled() {
             changes.mark_unchanged();
             if let Err(error) = self.refresh(publisher.as_ref()).await {
@@ -268,7 +268,7 @@ impl DestinationRegistry {
     async fn refresh(&self, publisher: Option<&Publisher>) -> Result<(), StoreError> {
         let store = &self.shared.deps.store;
         let mut poll_state = self.shared.poll_state.lock().await;
-        let version = store.destinations_version().await?;
+        let version = store.resources_since(poll_state.version.unwrap_or(0)).await?.version;
         let is_new = poll_state.version != Some(version);
         if is_new || !poll_state.confirmed {
             let rows = store.destinations().await?;

@@ -16,6 +16,8 @@ mod error;
 
 mod messages;
 mod packs;
+mod rate_limits;
+mod resources;
 mod retention;
 mod shards;
 mod transaction;
@@ -68,15 +70,15 @@ pub use query::peek::{ClaimStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem, Queue
 pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::Stats;
+pub use rate_limits::RateReservation;
+pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome};
 pub use retention::{
     CategoryStats, DeletedRows, EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor,
     RetentionStats,
 };
 pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
-pub use shards::destinations::{
-    DestinationChange, DestinationChangeOutcome, DestinationOp, DestinationRow, PENDING_COUNT_MAX, PendingCount,
-};
+pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount};
 pub use shards::gates::{GateChange, GateOrigin, GateRow};
 pub use shards::nodes::{Membership, NODES_MAX};
 pub use shards::withdrawals::Withdrawal;
@@ -195,6 +197,11 @@ impl Store {
         Ok(Self { writer, readers, shards, lease_clock, packet_bytes: Some(server.packet_bytes()) })
     }
 
+    /// Returns `true` if this is the embedded SQLite store, which no other host can share.
+    pub fn is_embedded(&self) -> bool {
+        self.packet_bytes().is_none()
+    }
+
     /// Returns the server's packet limit, or `None` on SQLite. A row's largest value plus [`PACKET_MARGIN_BYTES`] must
     /// fit in a packet.
     pub fn packet_bytes(&self) -> Option<u64> {
@@ -226,9 +233,9 @@ impl Store {
         self.writer.notifiers.gates.subscribe()
     }
 
-    /// Subscribes to destination changes committed by this host.
-    pub fn subscribe_destinations(&self) -> watch::Receiver<u64> {
-        self.writer.notifiers.destinations.subscribe()
+    /// Subscribes to resource changes committed by this host.
+    pub fn subscribe_resources(&self) -> watch::Receiver<u64> {
+        self.writer.notifiers.resources.subscribe()
     }
 
     /// Checks that the database is reachable through both the reader pool and the writer.

@@ -14,9 +14,9 @@ use crate::work::replay::Replay;
 use crate::writer::Control;
 use crate::{
     ActivateOutcome, Admission, AdmissionRequest, CancelOutcome, CheckpointRow, ClaimRequest, CoverageScan,
-    DRAIN_ROWS_MAX, Delivery, DestinationChange, DestinationChangeOutcome, DrainProgress, DrainTarget, EnqueueOutcome,
-    Finish, FinishOutcome, GateChange, InstallMode, InstallOutcome, Membership, OutcomeRecord, PurgePage,
-    RedriveOutcome, Renewal, ReplayOutcome, RescheduleOutcome, Resolution, ResolveOutcome, RetentionCategory,
+    DRAIN_ROWS_MAX, Delivery, DrainProgress, DrainTarget, EnqueueOutcome, Finish, FinishOutcome, GateChange,
+    InstallMode, InstallOutcome, Membership, OutcomeRecord, PurgePage, RateReservation, RedriveOutcome, Renewal,
+    ReplayOutcome, RescheduleOutcome, Resolution, ResolveOutcome, ResourceChange, ResourceOutcome, RetentionCategory,
     RetentionCursor, ShardId, ShardLease, Store, StoreError, Sweep, SweepCursor,
 };
 use bytes::Bytes;
@@ -323,9 +323,14 @@ impl Store {
         self.writer.control(|reply| Control::SetGate(change, reply)).await
     }
 
-    /// Changes a destination. Other hosts see the change within a second.
-    pub async fn change_destination(&self, change: DestinationChange) -> Result<DestinationChangeOutcome, StoreError> {
-        self.writer.control(|reply| Control::ChangeDestination(change, reply)).await
+    /// Changes a resource.
+    pub async fn change_resource(&self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
+        self.writer.control(|reply| Control::ChangeResource(change, reply)).await
+    }
+
+    /// Reserves requests under rate limits, and returns how long each reservation must wait before it is used.
+    pub async fn reserve_rates(&self, reservations: Vec<RateReservation>) -> Result<Vec<Duration>, StoreError> {
+        self.writer.control(|reply| Control::ReserveRates(reservations, reply)).await
     }
 
     /// Scans the next page of expired rows in `category` and deletes the unreferenced ones in one transaction.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::destination_lane::Ordering;
 use super::message::UncertainPolicy;
-use super::names::{DestinationName, SecretName};
+use super::names::{CredentialName, DestinationName, SecretName};
+use super::rate_limit::RateLimit;
 use super::retry::RetryPolicy;
 
 /// Maximum number of destinations created through the API, including removed ones that still have messages.
@@ -99,6 +100,8 @@ pub struct Destination {
     pub url: http::Uri,
     /// Name of the signing secret, which may have several values during a rotation.
     pub secret: Option<SecretName>,
+    /// Credential and rate limits.
+    pub access: AccessPolicy,
     /// Total timeout of one attempt: DNS, connect, TLS, response head and body.
     pub deadline: Duration,
     /// Backoff and attempt limit.
@@ -113,6 +116,19 @@ pub struct Destination {
     pub limits: LaneLimits,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
+}
+
+/// What a request to a destination needs before it may be sent. A namespace's binding can override it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AccessPolicy {
+    /// Credential to send, looked up in the sender's namespace.
+    pub credential: Option<CredentialName>,
+    /// Whether a namespace without that credential uses the shared one of the same name.
+    pub allow_shared_credential: bool,
+    /// Limit for each namespace.
+    pub rate_limit: Option<RateLimit>,
+    /// Limit for all namespaces together.
+    pub total_rate_limit: Option<RateLimit>,
 }
 
 /// Omits the URL's path and query, which may contain a token.
@@ -173,7 +189,8 @@ impl Destination {
     pub fn new(name: DestinationName, url: http::Uri) -> Self {
         let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
         let (secret, deadline, permanent_statuses) = (None, DEFAULT_DEADLINE, Vec::new());
-        Self { name, url, secret, deadline, retry, uncertain, permanent_statuses, ordering, limits, weight }
+        let access = AccessPolicy::default();
+        Self { name, url, secret, access, deadline, retry, uncertain, permanent_statuses, ordering, limits, weight }
     }
 
     /// Returns the delivery policy.

@@ -21,6 +21,7 @@ pub mod message;
 pub mod names;
 pub mod pack;
 pub mod queue;
+pub mod rate_limit;
 pub mod reading;
 pub mod redact;
 pub mod retention;

@@ -34,6 +34,13 @@ fn check_secret_name(text: &str) -> Result<(), &'static str> {
     check_name(text)
 }
 
+fn check_credential_name(text: &str) -> Result<(), &'static str> {
+    if may_be_credential(text) {
+        return Err("it looks like a token; store the token with `forebay credential set NAME`, and use that name");
+    }
+    check_name(text)
+}
+
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $kind:literal) => {
         name!($(#[$doc])* $name, $kind, check_name);
@@ -88,6 +95,10 @@ name!(
 name!(
     /// Name of a pack's batch reader.
     ReaderName, "reader"
+);
+name!(
+    /// Name of a stored credential, unique within its namespace.
+    CredentialName, "credential", check_credential_name
 );
 name!(
     /// Name of an operator-provided secret.

@@ -102,6 +102,87 @@ pub fn parse(text: &str) -> Result<Uri, UrlError> {
     Ok(url)
 }
 
+/// Reason why a guest's path is invalid. Messages never quote the path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PathError {
+    /// The path is an absolute URL, or lacks its leading slash.
+    #[error("the path must start with a single `/`: it is appended to the destination's base URL")]
+    NotRelative,
+    /// The path contains a character that must be escaped, or is too long.
+    #[error("the path is not valid in a URL: percent-encode spaces, `#`, `\\` and non-ASCII characters")]
+    Malformed,
+    /// The path contains a dot segment.
+    #[error("the path must not leave the destination's base URL: remove `.` and `..` segments")]
+    Traversal,
+    /// The query sets a parameter that the operator has fixed.
+    #[error("the query must not repeat a parameter of the destination's base URL")]
+    ReservedParameter,
+}
+
+/// Checks that a guest's path and query stay below any base URL. An empty path refers to the base URL itself.
+pub fn check_path(path_and_query: &str) -> Result<(), PathError> {
+    let (path, _) = split_query(path_and_query);
+    if !(path.is_empty() || path.starts_with('/')) || path.starts_with("//") {
+        return Err(PathError::NotRelative);
+    }
+    if !path_and_query.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') || path.contains('\\') {
+        return Err(PathError::Malformed);
+    }
+    // Servers and proxies variously decode before normalizing, split at backslashes, and drop `;parameters`.
+    let decoded = decode_fully(path);
+    let is_dots = |segment: &[u8]| {
+        let name = segment.split(|byte| b";?#\0".contains(byte)).next().unwrap_or_default();
+        matches!(name.trim_ascii(), b"." | b"..")
+    };
+    if decoded.split(|byte| b"/\\".contains(byte)).any(is_dots) { Err(PathError::Traversal) } else { Ok(()) }
+}
+
+/// Appends a guest's path and query to `base`, keeping the base's own path and query.
+pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
+    if path_and_query.is_empty() {
+        return Ok(base.clone());
+    }
+    check_path(path_and_query)?;
+    let ((path, query), base_query) = (split_query(path_and_query), base.query().unwrap_or_default());
+    if parameter_names(base_query).any(|fixed| parameter_names(query).any(|name| name.eq_ignore_ascii_case(&fixed))) {
+        return Err(PathError::ReservedParameter);
+    }
+    let prefix = if path.is_empty() { base.path() } else { base.path().trim_end_matches('/') };
+    let joined = match (base_query, query) {
+        ("", "") => format!("{prefix}{path}"),
+        (query, "") | ("", query) => format!("{prefix}{path}?{query}"),
+        _ => format!("{prefix}{path}?{base_query}&{query}"),
+    };
+    let mut parts = base.clone().into_parts();
+    parts.path_and_query = Some(joined.parse().map_err(|_| PathError::Malformed)?);
+    Uri::from_parts(parts).map_err(|_| PathError::Malformed)
+}
+
+fn split_query(path_and_query: &str) -> (&str, &str) {
+    path_and_query.split_once('?').unwrap_or((path_and_query, ""))
+}
+
+fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
+    let names = query.split(['&', ';']).filter_map(|pair| pair.split('=').next());
+    names.filter(|name| !name.is_empty()).map(decode_fully)
+}
+
+/// Percent-decodes `text` until no escape is left, in linear time.
+fn decode_fully(text: &str) -> Vec<u8> {
+    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let mut decoded = Vec::with_capacity(text.len());
+    for byte in text.bytes() {
+        decoded.push(byte);
+        while let [.., b'%', high, low] = decoded[..]
+            && let (Some(high), Some(low)) = (digit(high), digit(low))
+        {
+            decoded.truncate(decoded.len() - 3);
+            decoded.push(high * 16 + low);
+        }
+    }
+    decoded
+}
+
 /// Checks DNS name syntax, allowing underscores. The last label must not be numeric, because some resolvers would treat
 /// the name as an IPv4 address.
 fn is_dns_name(text: &str) -> bool {
@@ -132,6 +213,36 @@ mod tests {
             assert_eq!(host(&format!("https://{name}/x")), Ok(Host::Name(name.to_owned())));
         }
         assert_eq!(host("https://HOOKS.Example/"), Ok(Host::Name("hooks.example".to_owned())));
+    }
+
+    #[test]
+    fn join_keeps_the_base_path_and_query() {
+        for (base, path, expected) in [
+            ("/", "/v1?x=1", "/v1?x=1"),
+            ("/api/", "", "/api/"),
+            ("/api/", "?x=..", "/api/?x=.."),
+            ("/api/", "/group%2Fproject/a...b/.github", "/api/group%2Fproject/a...b/.github"),
+            ("/api?account=1", "/v1?x=1", "/api/v1?account=1&x=1"),
+        ] {
+            let base = parse(&format!("https://a.example{base}")).unwrap();
+            assert_eq!(join(&base, path).unwrap().to_string(), format!("https://a.example{expected}"));
+        }
+    }
+
+    // CRD-3
+    #[test]
+    fn path_cannot_leave_the_base_url() {
+        let base = parse("https://a.example/api?account=1").unwrap();
+        for (error, paths) in [
+            (PathError::NotRelative, &["https://b.example/", "//b.example", "@b.example", "-admin", ".."][..]),
+            (PathError::Malformed, &["/a b", "/a\r\nx: y", "/a#b", "/..\\a", "/．．/a"]),
+            (PathError::Traversal, &["/..", "/a/../..", "/%2e%2E/a", "/..%2fa", "/%252e./a", "/..;/a", "/..%5ca"]),
+            (PathError::ReservedParameter, &["/a?account=2", "?x&%41ccount=2"]),
+        ] {
+            for path in paths {
+                assert_eq!(join(&base, path), Err(error), "{path}");
+            }
+        }
     }
 
     #[test]

@@ -2,11 +2,13 @@
 //!
 //! The same rules apply to `[destinations.NAME]` tables and to destinations set through the admin API.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use forebay_core::model::destination::{
-    DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DESTINATION_SHARE_DIVISOR, Destination, LaneLimits,
+    AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DESTINATION_SHARE_DIVISOR, Destination, LaneLimits,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::UncertainPolicy;
@@ -41,6 +43,16 @@ section! {
         /// Name of the secret used to sign messages (Standard Webhooks). If unset, messages are unsigned.
         #[schemars(length(min = 1))]
         secret: Option<String> = None,
+        /// Name of the credential to send, as stored by `forebay credential set`. Each namespace uses its own, and its
+        /// requests wait until it has one.
+        credential: Option<String> = None,
+        /// Whether a namespace without its own credential uses the shared credential of the same name.
+        allow_shared_credential: bool = false,
+        /// Request rate of each namespace across all hosts, such as `100/10s` or `5000/h burst 50`. Messages, steps and
+        /// batch reads all count. If unset, there is no limit.
+        rate_limit: Option<String> = None,
+        /// Like `rate_limit`, but for all namespaces together.
+        total_rate_limit: Option<String> = None,
         /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 100, max = 300_000))]
@@ -126,11 +138,18 @@ impl RawDestination {
         if let Err(reason) = check_byte_share(self.in_flight_bytes, limits.bytes) {
             report.reject(&path("in_flight_mib"), reason);
         }
+        let access = AccessPolicy {
+            credential: parse_key(self.credential.as_deref(), &path("credential"), report),
+            allow_shared_credential: self.allow_shared_credential,
+            rate_limit: parse_key(self.rate_limit.as_deref(), &path("rate_limit"), report),
+            total_rate_limit: parse_key(self.total_rate_limit.as_deref(), &path("total_rate_limit"), report),
+        };
         let retry = RetryPolicy::outlasting_outage(self.retry_initial, self.retry_max);
         Some(Destination {
             name: parsed_name.ok()?,
             url: url.ok()??,
             secret: secret.ok()?,
+            access,
             deadline: self.deadline,
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
             uncertain: self.uncertain,
@@ -226,6 +245,10 @@ fn check_byte_share(bytes: usize, in_flight_max: usize) -> Result<(), String> {
 fn parse_statuses(entries: &[String]) -> Result<Vec<u16>, String> {
     let parse = |entry: &String| entry.parse().ok().filter(|status| (300..=599).contains(status));
     entries.iter().map(|entry| parse(entry).ok_or_else(|| entry.clone())).collect()
+}
+
+fn parse_key<T: FromStr<Err: Display>>(text: Option<&str>, path: &str, report: &mut Report) -> Option<T> {
+    text?.parse::<T>().map_err(|error| report.reject(path, format_args!("is invalid: {error}"))).ok()
 }
 
 fn parse_url(text: &str) -> Result<http::Uri, String> {

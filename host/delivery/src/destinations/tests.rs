@@ -1,7 +1,7 @@
 use std::sync::atomic::{self, AtomicU32};
 
 use forebay_store::testing::{Fixture, namespace};
-use forebay_store::{DestinationChange, DestinationChangeOutcome, DestinationOp};
+use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
 
 use super::*;
 
@@ -40,21 +40,21 @@ impl Harness {
         Self { registry: DestinationRegistry::open(deps).await.unwrap(), fixture }
     }
 
-    async fn change(&self, name: &str, operation: DestinationOp) {
+    async fn change(&self, name: &str, operation: ResourceOp) {
         self.write(name, operation).await;
         self.registry.refresh(None).await.unwrap();
     }
 
     /// Writes a change to the store without refreshing the registry.
-    async fn write(&self, name: &str, operation: DestinationOp) {
+    async fn write(&self, name: &str, operation: ResourceOp) {
         let change =
             DestinationChange { name: name.parse().unwrap(), op: operation, expected: None, now: self.fixture.now() };
         let result = self.fixture.store.change_destination(change).await.unwrap();
-        assert!(matches!(result, DestinationChangeOutcome::Applied(_)), "{result:?}");
+        assert!(matches!(result, ResourceOutcome::Applied(_)), "{result:?}");
     }
 
     async fn set(&self, name: &str, document: &str) {
-        self.change(name, DestinationOp::Set(document.to_owned())).await;
+        self.change(name, ResourceOp::Set(document.to_owned())).await;
     }
 
     fn names(&self) -> Vec<String> {
@@ -87,10 +87,10 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     assert!(warnings[3].contains("pack `github` emits to unknown destination `none`"), "{warnings:?}");
 
     // A removed destination keeps its ordering until it is forgotten.
-    harness.change("crm", DestinationOp::Remove).await;
+    harness.change("crm", ResourceOp::Remove).await;
     assert_eq!(harness.names(), ["fixed"]);
     assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::Exact);
-    harness.change("crm", DestinationOp::Purge).await;
+    harness.change("crm", ResourceOp::Purge).await;
     assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::None);
 }
 
@@ -135,7 +135,7 @@ async fn invalid_destination_keeps_its_ordering() {
     assert_eq!(order(), Ordering::Hashed { domains: 3 }, "the ordering applies despite unknown keys");
     harness.set("log", r#"{"url":"https://log.example/","ordering":"future_option"}"#).await;
     assert_eq!(order(), Ordering::Hashed { domains: 3 }, "an unknown ordering is ignored");
-    harness.change("log", DestinationOp::Remove).await;
+    harness.change("log", ResourceOp::Remove).await;
     assert_eq!(order(), Ordering::Hashed { domains: 3 });
 }
 
@@ -145,7 +145,7 @@ async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     let harness = Harness::open().await;
     let (mut changes, stop) = (harness.registry.subscribe(), CancellationToken::new());
     let document = r#"{"url":"https://crm.example/"}"#;
-    harness.write("crm", DestinationOp::Set(document.to_owned())).await;
+    harness.write("crm", ResourceOp::Set(document.to_owned())).await;
     harness.registry.shared.injected_panics.store(env::PANICS_MAX - 1, atomic::Ordering::SeqCst);
     let poller = harness.registry.clone().run_supervised(None, stop.clone(), Duration::ZERO);
     let poller = env::spawn("destination poller", poller);
@@ -156,7 +156,7 @@ async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     );
 
     harness.registry.shared.injected_panics.store(u32::MAX, atomic::Ordering::SeqCst);
-    harness.write("erp", DestinationOp::Set(document.to_owned())).await;
+    harness.write("erp", ResourceOp::Set(document.to_owned())).await;
     poller.await.unwrap();
     assert_eq!(harness.names(), ["crm", "fixed"]);
     let error = harness.registry.readiness_error().expect("readiness should report the disabled task");

@@ -14,12 +14,12 @@
 //! - Deleting a file revokes its secrets within [`RECHECK_AFTER`]. There is no fallback to cached values.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cap_std::fs::{Dir, MetadataExt};
+use cap_std::fs::{Dir, MetadataExt, OpenOptions, OpenOptionsExt};
 use forebay_core::model::names::{Namespace, PackName, SecretName};
 use parking_lot::Mutex;
 
@@ -33,6 +33,9 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Maximum number of secrets per file. Each adds one HMAC over the body to a failed verification.
 pub const SECRETS_PER_FILE_MAX: usize = 8;
+
+/// File with the keys that encrypt stored credentials. Its dot keeps it out of reach of routes, destinations and packs.
+pub const ENCRYPTION_KEY_FILE: &str = "credentials.key";
 
 /// The world-readable permission bit.
 const READABLE_BY_OTHERS: u32 = 0o004;
@@ -169,6 +172,21 @@ impl Secrets {
         name: &SecretName,
     ) -> Result<Arc<[Secret]>, SecretError> {
         self.lookup(CacheKey { namespace: namespace.clone(), pack: Some(pack.clone()), name: name.clone() })
+    }
+
+    /// Reads [`ENCRYPTION_KEY_FILE`], without caching. Returns `None` if it does not exist.
+    pub fn encryption_keys(&self) -> Result<Option<Arc<[Secret]>>, SecretError> {
+        Ok(self.shared.read_file(ENCRYPTION_KEY_FILE)?.map(|file| file.secrets))
+    }
+
+    /// Durably creates [`ENCRYPTION_KEY_FILE`]. Never overwrites it.
+    pub fn create_encryption_key(&self, key: &str) -> io::Result<()> {
+        let directory = &self.shared.directory;
+        let mut file =
+            directory.open_with(ENCRYPTION_KEY_FILE, OpenOptions::new().write(true).create_new(true).mode(0o600))?;
+        file.write_all(format!("{key}\n").as_bytes())?;
+        file.sync_all()?;
+        directory.open(".")?.sync_all()
     }
 
     fn lookup(&self, key: CacheKey) -> Result<Arc<[Secret]>, SecretError> {

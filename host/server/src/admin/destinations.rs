@@ -6,9 +6,7 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use forebay_core::model::names::DestinationName;
 use forebay_delivery::publish::Publisher;
-use forebay_store::{
-    DestinationChange, DestinationChangeOutcome, DestinationOp, DestinationRow, PENDING_COUNT_MAX, PendingCount,
-};
+use forebay_store::{DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount, ResourceOp, ResourceOutcome};
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
@@ -107,7 +105,7 @@ async fn set(
         }
     }
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
-    let version = change(deps, &name, DestinationOp::Set(document), expected).await?;
+    let version = change(deps, &name, ResourceOp::Set(document), expected).await?;
     tracing::info!(destination = %name, version, "destination set by operator");
     let entry = find(&registry, &name).await?.ok_or_else(|| not_found(&name))?;
     Ok(Json(wire::DestinationUpdated { destination: entry.into(), notes }))
@@ -130,9 +128,9 @@ pub(super) async fn remove(
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.truncated);
     let operation = match (has_pending, row.removed) {
-        (false, _) => DestinationOp::Purge,
+        (false, _) => ResourceOp::Purge,
         (true, true) => return Err(not_found(&name)),
-        (true, false) if keep_pending => DestinationOp::Remove,
+        (true, false) if keep_pending => ResourceOp::Remove,
         (true, false) => {
             return Err(ApiError::MessagesPending(format!(
                 "{} for `{name}`: wait for delivery, cancel them, or pass pending=wait (--pending wait) to keep them until the \
@@ -166,20 +164,18 @@ async fn find_row(registry: &DestinationRegistry, name: &DestinationName) -> Res
 async fn change(
     deps: &AdminDeps,
     name: &DestinationName,
-    operation: DestinationOp,
+    operation: ResourceOp,
     expected: u64,
 ) -> Result<u64, ApiError> {
     let change = DestinationChange { name: name.clone(), op: operation, expected: Some(expected), now: deps.env.now() };
     match deps.store.change_destination(change).await? {
-        DestinationChangeOutcome::Applied(version) => Ok(version),
-        DestinationChangeOutcome::Stale(0) => {
-            Err(ApiError::VersionConflict(format!("destination `{name}` is not set")))
-        }
-        DestinationChangeOutcome::Stale(version) => {
+        ResourceOutcome::Applied(version) => Ok(version),
+        ResourceOutcome::Stale(0) => Err(ApiError::VersionConflict(format!("destination `{name}` is not set"))),
+        ResourceOutcome::Stale(version) => {
             Err(ApiError::VersionConflict(format!("destination `{name}` is now at version {version}")))
         }
-        DestinationChangeOutcome::NotFound => Err(not_found(name)),
-        DestinationChangeOutcome::TooMany => Err(ApiError::TooManyDestinations),
+        ResourceOutcome::NotFound => Err(not_found(name)),
+        ResourceOutcome::TooMany => Err(ApiError::TooManyDestinations),
     }
 }
 

@@ -79,7 +79,7 @@ pub(crate) struct Transaction<'c> {
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a destination changed.
-    pub(crate) destinations_changed: bool,
+    pub(crate) resources_changed: bool,
     work_items: BTreeMap<(Scope, WorkState), i64>,
     messages: BTreeMap<MessageState, i64>,
 }
@@ -103,7 +103,7 @@ impl<'c> Transaction<'c> {
             work_changed: false,
             feed_changed: false,
             gates_changed: false,
-            destinations_changed: false,
+            resources_changed: false,
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
         }

@@ -215,7 +215,7 @@ impl Task {
             work: tx.work_changed,
             feed: tx.feed_changed,
             gates: tx.gates_changed,
-            destinations: tx.destinations_changed,
+            resources: tx.resources_changed,
         };
         let Transaction { mut connection, sequences, authority, .. } = tx;
         if let Err(error) = result {

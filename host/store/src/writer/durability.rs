@@ -39,13 +39,13 @@ pub(crate) struct Notifiers {
     /// Signalled when a gate has changed.
     pub(crate) gates: watch::Sender<u64>,
     /// Signalled when a destination has changed.
-    pub(crate) destinations: watch::Sender<u64>,
+    pub(crate) resources: watch::Sender<u64>,
 }
 
 impl Notifiers {
     pub(crate) fn new() -> Self {
-        let [work, feed, gates, destinations] = std::array::from_fn(|_| watch::Sender::new(0));
-        Self { work, feed, gates, destinations }
+        let [work, feed, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
+        Self { work, feed, gates, resources }
     }
 
     fn notify(&self, changes: Changes) {
@@ -53,7 +53,7 @@ impl Notifiers {
             (changes.work, &self.work),
             (changes.feed, &self.feed),
             (changes.gates, &self.gates),
-            (changes.destinations, &self.destinations),
+            (changes.resources, &self.resources),
         ];
         for (_, sender) in senders.into_iter().filter(|(changed, _)| *changed) {
             sender.send_modify(|changes| *changes += 1);
@@ -67,7 +67,7 @@ pub(crate) struct Changes {
     pub(crate) work: bool,
     pub(crate) feed: bool,
     pub(crate) gates: bool,
-    pub(crate) destinations: bool,
+    pub(crate) resources: bool,
 }
 
 /// A committed or failed transaction whose callers are waiting for their replies.

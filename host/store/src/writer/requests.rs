@@ -1,6 +1,7 @@
 //! The writer's request types, and the order in which a transaction applies them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::names::Namespace;
@@ -17,9 +18,10 @@ use crate::messages::{
 };
 use crate::packs::install::{self, Activation, Chunk, Installation};
 use crate::packs::{ActivateOutcome, InstallOutcome};
+use crate::rate_limits::{self, RateReservation};
+use crate::resources::{self, ResourceChange, ResourceOutcome};
 use crate::retention::{self, DeletedRows, PurgeRequest};
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
-use crate::shards::destinations::{self, DestinationChange, DestinationChangeOutcome};
 use crate::shards::gates::{self, GateChange};
 use crate::shards::nodes::{self, Heartbeat, Membership};
 use crate::shards::withdrawals::{self, Withdraw};
@@ -224,7 +226,8 @@ requests! {
     redrives: Redrive(Redrive) => Vec<RedriveOutcome>, rows |request| request.ids.len();
     resolutions: Resolve(Resolve) => ResolveOutcome;
     gates: SetGate(GateChange) => ();
-    destinations: ChangeDestination(DestinationChange) => DestinationChangeOutcome;
+    resources: ChangeResource(ResourceChange) => ResourceOutcome;
+    rates: ReserveRates(Vec<RateReservation>) => Vec<Duration>, rows |batch| batch.len();
     purges: Purge(PurgeRequest) => DeletedRows, rows |request| request.rows();
     expiries: Expire(OwnerRequest<AdmissionRequest>) => Vec<bool>, rows |request| request.items.len();
     admissions: Admit(OwnerRequest<AdmissionRequest>) => Vec<Admission>, rows |request| request.items.len();
@@ -272,7 +275,8 @@ impl Batches {
         self.withdrawals.results = withdrawals::apply(tx, self.withdrawals.requests(retry)).await?;
         self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
-        self.destinations.results = destinations::apply(tx, self.destinations.requests(retry)).await?;
+        self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
+        self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
         self.deliveries.results = materialize::apply(tx, self.deliveries.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));

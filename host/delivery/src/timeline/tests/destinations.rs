@@ -1,23 +1,23 @@
 //! Tests for creating, updating and removing destinations at runtime.
 
 use forebay_core::lanes::BlockReason;
-use forebay_store::{DestinationChange, DestinationChangeOutcome, DestinationOp};
+use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
 use serde_json::{Value, json};
 
 use super::*;
 
 impl Harness {
-    async fn change_destination(&self, name: &str, request: DestinationOp) {
+    async fn change_destination(&self, name: &str, request: ResourceOp) {
         let change = DestinationChange { name: name.parse().unwrap(), op: request, expected: None, now: self.now() };
         let result = self.store.change_destination(change).await.unwrap();
-        assert!(matches!(result, DestinationChangeOutcome::Applied(_)), "{result:?}");
+        assert!(matches!(result, ResourceOutcome::Applied(_)), "{result:?}");
     }
 
     /// Creates or updates a destination that targets the receiver's `path`, with additional `settings`.
     async fn set_destination(&self, name: &str, path: &str, settings: Value) {
         let mut document = json!({ "url": format!("http://{}/{path}", self.receiver.address) });
         document.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
-        self.change_destination(name, DestinationOp::Set(document.to_string())).await;
+        self.change_destination(name, ResourceOp::Set(document.to_string())).await;
     }
 
     fn keyed(&self, destination: &str, key: &str) -> NewMessage {
@@ -59,7 +59,7 @@ async fn messages_wait_while_destination_is_undefined() {
         assert_eq!(harness.entry(*id).await.attempt, 1, "waiting should not consume attempts");
     }
 
-    harness.change_destination("late", DestinationOp::Remove).await;
+    harness.change_destination("late", ResourceOp::Remove).await;
     wait_until(async || !node.timeline.can_deliver_to(&"late".parse().unwrap())).await;
     let second = harness.emit_one("late", harness.now()).await;
     harness.wait_for_block_reason(&node, second, BlockReason::Capability).await;
@@ -143,7 +143,7 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
     harness.wait_for_block_reason(&node, ids[1], BlockReason::OrderingHead).await;
 
     // A removed destination keeps its ordering, so new messages join the existing lanes.
-    harness.change_destination("ordered", DestinationOp::Remove).await;
+    harness.change_destination("ordered", ResourceOp::Remove).await;
     wait_until(async || !node.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
     let last = harness.emit_one("ok", harness.now()).await;
     assert_eq!(harness.receiver.next().await, last);
@@ -282,7 +282,7 @@ async fn destination_changes_reach_every_node() {
     sent.sort_unstable();
     assert_eq!(harness.receiver.next_sorted(2).await, sent);
     for name in &names {
-        harness.change_destination(name, DestinationOp::Remove).await;
+        harness.change_destination(name, ResourceOp::Remove).await;
     }
     wait_until(async || {
         let is_removed =

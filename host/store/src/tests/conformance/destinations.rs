@@ -3,20 +3,15 @@
 use forebay_core::model::destination::API_DESTINATIONS_MAX;
 
 use super::*;
-use crate::{DestinationChange, DestinationChangeOutcome, DestinationOp, DestinationRow, PendingCount};
+use crate::{DestinationChange, DestinationRow, PendingCount, RateReservation, ResourceOp, ResourceOutcome};
 
-async fn change(
-    fixture: &Fixture,
-    name: &str,
-    operation: DestinationOp,
-    expected: Option<u64>,
-) -> DestinationChangeOutcome {
+async fn change(fixture: &Fixture, name: &str, operation: ResourceOp, expected: Option<u64>) -> ResourceOutcome {
     let change = DestinationChange { name: name.parse().unwrap(), op: operation, expected, now: fixture.now() };
     fixture.store.change_destination(change).await.unwrap()
 }
 
-fn set(document: &str) -> DestinationOp {
-    DestinationOp::Set(document.to_owned())
+fn set(document: &str) -> ResourceOp {
+    ResourceOp::Set(document.to_owned())
 }
 
 async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
@@ -28,33 +23,33 @@ async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
 #[tokio::test]
 async fn destination_versions_are_checked_and_never_reused() {
     let fixture = start().await;
-    let mut changes = fixture.store.subscribe_destinations();
-    assert_eq!(fixture.store.destinations_version().await.unwrap(), 0);
-    assert_eq!(change(&fixture, "crm", set("{}"), Some(3)).await, DestinationChangeOutcome::Stale(0));
-    assert_eq!(change(&fixture, "crm", DestinationOp::Remove, None).await, DestinationChangeOutcome::NotFound);
+    let mut changes = fixture.store.subscribe_resources();
+    assert_eq!(fixture.store.resources_since(0).await.unwrap().version, 0);
+    assert_eq!(change(&fixture, "crm", set("{}"), Some(3)).await, ResourceOutcome::Stale(0));
+    assert_eq!(change(&fixture, "crm", ResourceOp::Remove, None).await, ResourceOutcome::NotFound);
     assert!(!changes.has_changed().unwrap(), "rejected changes must not notify");
-    assert_eq!(change(&fixture, "crm", set("{\"a\":1}"), Some(0)).await, DestinationChangeOutcome::Applied(1));
+    assert_eq!(change(&fixture, "crm", set("{\"a\":1}"), Some(0)).await, ResourceOutcome::Applied(1));
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
     fixture.advance(Duration::from_secs(5));
-    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, DestinationChangeOutcome::Stale(1));
-    assert_eq!(change(&fixture, "crm", DestinationOp::Purge, Some(2)).await, DestinationChangeOutcome::Stale(1));
-    assert_eq!(change(&fixture, "erp", set("{}"), None).await, DestinationChangeOutcome::Applied(2));
-    assert_eq!(change(&fixture, "crm", set("{\"a\":2}"), Some(1)).await, DestinationChangeOutcome::Applied(3));
+    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, ResourceOutcome::Stale(1));
+    assert_eq!(change(&fixture, "crm", ResourceOp::Purge, Some(2)).await, ResourceOutcome::Stale(1));
+    assert_eq!(change(&fixture, "erp", set("{}"), None).await, ResourceOutcome::Applied(2));
+    assert_eq!(change(&fixture, "crm", set("{\"a\":2}"), Some(1)).await, ResourceOutcome::Applied(3));
     let crm = row(&fixture, "crm").await.unwrap();
     assert_eq!((crm.document.as_str(), crm.version, crm.removed), ("{\"a\":2}", 3, false));
     assert_eq!((crm.created_at, crm.changed_at), (START, fixture.now()));
 
     // Removal leaves a tombstone for pending messages. Version checks treat the destination as absent.
-    assert_eq!(change(&fixture, "crm", DestinationOp::Remove, Some(3)).await, DestinationChangeOutcome::Applied(4));
+    assert_eq!(change(&fixture, "crm", ResourceOp::Remove, Some(3)).await, ResourceOutcome::Applied(4));
     assert!(row(&fixture, "crm").await.unwrap().removed);
-    assert_eq!(change(&fixture, "crm", set("{}"), Some(4)).await, DestinationChangeOutcome::Stale(0));
-    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, DestinationChangeOutcome::Applied(5));
+    assert_eq!(change(&fixture, "crm", set("{}"), Some(4)).await, ResourceOutcome::Stale(0));
+    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, ResourceOutcome::Applied(5));
     assert!(!row(&fixture, "crm").await.unwrap().removed);
-    assert_eq!(change(&fixture, "crm", DestinationOp::Purge, None).await, DestinationChangeOutcome::Applied(6));
+    assert_eq!(change(&fixture, "crm", ResourceOp::Purge, None).await, ResourceOutcome::Applied(6));
     assert_eq!(row(&fixture, "crm").await, None);
-    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, DestinationChangeOutcome::Applied(7));
-    assert_eq!(fixture.store.destinations_version().await.unwrap(), 7);
+    assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, ResourceOutcome::Applied(7));
+    assert_eq!(fixture.store.resources_since(0).await.unwrap().version, 7);
 }
 
 // LAN-6
@@ -64,10 +59,10 @@ async fn destination_count_is_limited() {
     let fixture = start().await;
     for number in 0..API_DESTINATIONS_MAX {
         let changed = change(&fixture, &format!("to-{number}"), set("{}"), None).await;
-        assert_eq!(changed, DestinationChangeOutcome::Applied(number as u64 + 1));
+        assert_eq!(changed, ResourceOutcome::Applied(number as u64 + 1));
     }
-    assert_eq!(change(&fixture, "one-more", set("{}"), None).await, DestinationChangeOutcome::TooMany);
-    assert!(matches!(change(&fixture, "to-7", set("{}"), None).await, DestinationChangeOutcome::Applied(_)));
+    assert_eq!(change(&fixture, "one-more", set("{}"), None).await, ResourceOutcome::TooMany);
+    assert!(matches!(change(&fixture, "to-7", set("{}"), None).await, ResourceOutcome::Applied(_)));
     assert_eq!(fixture.store.destinations().await.unwrap().len(), API_DESTINATIONS_MAX);
 }
 
@@ -84,4 +79,43 @@ async fn pending_count_excludes_terminal_messages() {
     assert_eq!(pending("crm").await, PendingCount { messages: 2, truncated: false });
     assert_eq!(pending("erp").await, PendingCount { messages: 1, truncated: false });
     assert_eq!(pending("none").await, PendingCount { messages: 0, truncated: false });
+}
+
+// CRD-8
+#[apply(all_engines)]
+#[tokio::test]
+async fn resource_deltas_contain_only_changes() {
+    let fixture = start().await;
+    let since = async |version| {
+        let delta = fixture.store.resources_since(version).await.unwrap();
+        let names: Vec<String> = delta.changed.into_iter().map(|resource| resource.key.name).collect();
+        (delta.version, names.concat(), delta.remaining.map(|keys| keys.len()))
+    };
+    for name in ["a", "b", "c", "a"] {
+        change(&fixture, name, set("{}"), None).await;
+    }
+    assert_eq!(since(0).await, (4, "bca".into(), None));
+    assert_eq!(since(3).await, (4, "a".into(), None));
+    change(&fixture, "b", ResourceOp::Purge, None).await;
+    assert_eq!(since(4).await, (5, String::new(), Some(2)));
+    assert_eq!(since(5).await, (5, String::new(), None));
+    assert_eq!(since(9).await, (5, "ca".into(), Some(2)), "a follower that is ahead starts over");
+}
+
+// CRD-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn rate_reservations_queue_per_bucket() {
+    let fixture = start().await;
+    let reservation = |namespace: &str| RateReservation {
+        destination: "crm".parse().unwrap(),
+        namespace: namespace.parse().ok(),
+        limit: "1/s".parse().unwrap(),
+        requests: 1,
+        now: fixture.now(),
+    };
+    for expected in [[0, 0, 1, 0], [2, 1, 3, 1]] {
+        let waits = fixture.store.reserve_rates(["a", "b", "a", ""].map(reservation).into()).await.unwrap();
+        assert_eq!(waits, expected.map(std::time::Duration::from_secs));
+    }
 }

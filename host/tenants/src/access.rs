@@ -1,0 +1,175 @@
+//! Decides whether a namespace may call a destination now, at which base URL and with which credential.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use forebay_core::model::destination::Destination;
+use forebay_core::model::names::Namespace;
+use http::{HeaderMap, HeaderValue, Uri};
+use metrics::counter;
+
+use crate::credentials::{ActiveCredential, CredentialId};
+use crate::rate_limiter::Limits;
+use crate::{TenantError, Tenants, Traffic};
+
+/// Longest hold, and thus the delay before a held request notices an operator's change.
+const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Shorter secrets are not masked, because they would also match ordinary data.
+const MASKED_BYTES_MIN: usize = 12;
+
+/// Permission for one request. The default adds nothing to it.
+#[derive(Clone, Default)]
+pub struct Access {
+    url: Option<Uri>,
+    credential: Option<Arc<ActiveCredential>>,
+    /// Whether a `401` should replace the access token.
+    is_renewable: bool,
+}
+
+/// An instruction to postpone a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hold {
+    /// Time after which to ask again.
+    pub retry_in: Duration,
+    /// Cause of the hold.
+    pub reason: HoldReason,
+}
+
+/// Cause of a [`Hold`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum HoldReason {
+    /// A rate limit has no capacity.
+    #[error("waiting for the destination's rate limit")]
+    RateLimit,
+    /// An access token is being fetched.
+    #[error("waiting for a new access token")]
+    Refresh,
+    /// The credential or binding is missing or unusable. The message says what to do.
+    #[error("{0}")]
+    Unusable(String),
+}
+
+impl From<TenantError> for Hold {
+    fn from(error: TenantError) -> Self {
+        Self::unusable(error.to_string())
+    }
+}
+
+impl Hold {
+    pub(crate) fn unusable(message: String) -> Self {
+        Self { retry_in: HOLD_MAX, reason: HoldReason::Unusable(message) }
+    }
+}
+
+impl Tenants {
+    /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the network.
+    pub fn try_access(
+        &self,
+        namespace: &Namespace,
+        destination: &Destination,
+        traffic: Traffic,
+    ) -> Result<Access, Hold> {
+        let rate_limited = |wait: Duration| Hold { retry_in: wait.min(HOLD_MAX), reason: HoldReason::RateLimit };
+        let result = self.resolve(namespace, destination).and_then(|(access, limits)| {
+            self.limiter.try_acquire(namespace, &destination.name, traffic, limits).map_err(rate_limited)?;
+            Ok(access)
+        });
+        if let Err(hold) = &result {
+            let reason: &'static str = (&hold.reason).into();
+            counter!("forebay_requests_held_total", "reason" => reason).increment(1);
+        }
+        result
+    }
+
+    /// Returns the problem with the credential or binding that holds all requests of `namespace`, if any.
+    pub fn problem(&self, namespace: &Namespace, destination: &Destination) -> Option<String> {
+        match self.resolve(namespace, destination).err()?.reason {
+            HoldReason::Unusable(message) => Some(message),
+            HoldReason::RateLimit | HoldReason::Refresh => None,
+        }
+    }
+
+    fn resolve(&self, namespace: &Namespace, destination: &Destination) -> Result<(Access, Limits), Hold> {
+        let (policy, binding) = (&destination.access, self.mirror.binding(namespace, &destination.name)?);
+        let (url, bound_name, rate_limit) = match binding.as_deref() {
+            Some(binding) => (binding.url.clone(), binding.credential.as_ref(), binding.rate_limit),
+            None => (None, None, None),
+        };
+        let limits = Limits { namespace: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
+        let Some(name) = bound_name.or(policy.credential.as_ref()) else {
+            return Ok((Access { url, ..Access::default() }, limits));
+        };
+        // A binding must neither choose among the shared credentials nor redirect one to its own server.
+        let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
+        let [own, shared] =
+            [Some(namespace.clone()), None].map(|namespace| CredentialId { namespace, name: name.clone() });
+        let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
+        let credential = self.credentials.try_use(if is_shared { &shared } else { &own })?;
+        let is_renewable = self.credentials.is_renewable(&credential);
+        Ok((Access { url, credential: Some(credential), is_renewable }, limits))
+    }
+}
+
+impl Access {
+    /// Returns the namespace's base URL for `destination`.
+    pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {
+        self.url.as_ref().unwrap_or(&destination.url)
+    }
+
+    /// Adds the credential to a request's headers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest has set `authorization` or the credential's header.
+    pub fn authenticate(&self, headers: &mut HeaderMap) -> Result<(), String> {
+        let Some((name, value)) = self.credential.as_ref().and_then(|credential| credential.header.as_ref()) else {
+            return Ok(());
+        };
+        // CGI-style servers treat `x_api_key` as `x-api-key`.
+        let normalize = |name: &str| name.replace('_', "-");
+        let reserved = [normalize(name.as_str()), "authorization".to_owned()];
+        if let Some(name) = headers.keys().find(|name| reserved.contains(&normalize(name.as_str()))) {
+            return Err(format!("header `{name}` is reserved for the destination's credential"));
+        }
+        headers.insert(name, value.clone());
+        Ok(())
+    }
+
+    /// Reports a `401` response. Returns `true` if the next request will use a new access token.
+    pub fn report_unauthorized(&self) -> bool {
+        if let Some(credential) = self.credential.as_ref().filter(|_| self.is_renewable) {
+            credential.reject();
+        }
+        self.is_renewable
+    }
+
+    /// Overwrites verbatim copies of the credential in a response body with asterisks.
+    pub fn mask(&self, mut body: Bytes) -> Bytes {
+        let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
+        for secret in secrets.map(String::as_bytes).filter(|secret| secret.len() >= MASKED_BYTES_MIN) {
+            // A truncated body may end in the middle of the secret.
+            let starts_at = |rest: &[u8]| {
+                rest[0] == secret[0]
+                    && (rest.starts_with(secret) || (rest.len() >= MASKED_BYTES_MIN && secret.starts_with(rest)))
+            };
+            let mut masked = None;
+            for start in (0..body.len()).filter(|start| starts_at(&body[*start..])) {
+                masked.get_or_insert_with(|| body.to_vec())[start..body.len().min(start + secret.len())].fill(b'*');
+            }
+            body = masked.map_or(body, Bytes::from);
+        }
+        body
+    }
+
+    /// Like [`Access::mask`], for response headers.
+    pub fn mask_headers(&self, headers: &mut HeaderMap) {
+        if self.credential.is_some() {
+            for value in headers.values_mut() {
+                let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));
+                *value = HeaderValue::from_maybe_shared(masked).unwrap_or(HeaderValue::from_static("*"));
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Bindings: a namespace's overrides of a destination's base URL, credential and rate limit.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use forebay_core::model::names::{CredentialName, DestinationName, Namespace};
+use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::url;
+use forebay_store::{ResourceKey, ResourceOp};
+use http::Uri;
+use serde::{Deserialize, Serialize};
+
+use crate::TenantError;
+use crate::mirror::{Entry, Mirror};
+
+const KIND: &str = "binding";
+
+/// A namespace's overrides for one destination. `None` keeps the destination's setting.
+#[derive(Clone)]
+pub struct Binding {
+    /// Base URL.
+    pub url: Option<Uri>,
+    /// Name of one of the namespace's credentials.
+    pub credential: Option<CredentialName>,
+    /// The namespace's rate limit.
+    pub rate_limit: Option<RateLimit>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    url: Option<String>,
+    credential: Option<String>,
+    rate_limit: Option<String>,
+}
+
+impl Binding {
+    /// Parses and validates the fields of a binding.
+    pub fn parse(url: Option<&str>, credential: Option<&str>, rate_limit: Option<&str>) -> Result<Self, TenantError> {
+        fn field<T>(name: &str, value: Option<Result<T, impl Display>>) -> Result<Option<T>, TenantError> {
+            value.transpose().map_err(|error| TenantError::Invalid(format!("`{name}`: {error}")))
+        }
+        Ok(Self {
+            url: field("url", url.map(url::parse))?,
+            credential: field("credential", credential.map(str::parse::<CredentialName>))?,
+            rate_limit: field("rate_limit", rate_limit.map(str::parse::<RateLimit>))?,
+        })
+    }
+
+    fn load(entry: &Entry) -> Result<Self, TenantError> {
+        let Document { url, credential, rate_limit } = entry.parse()?;
+        Self::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref()).map_err(|_| entry.unsupported())
+    }
+}
+
+fn key(namespace: &Namespace, destination: &DestinationName) -> ResourceKey {
+    ResourceKey::new(KIND, Some(namespace), destination.as_str())
+}
+
+impl Mirror {
+    /// Returns the binding of `namespace` for `destination`, if it has one.
+    pub fn binding(
+        &self,
+        namespace: &Namespace,
+        destination: &DestinationName,
+    ) -> Result<Option<Arc<Binding>>, TenantError> {
+        self.get(&key(namespace, destination)).map(|entry| entry.derived(Binding::load)).transpose()
+    }
+
+    /// Returns the namespaces that have a binding for `destination`, in order.
+    pub fn bound_namespaces(&self, destination: &DestinationName) -> Vec<Namespace> {
+        let entries = self.list(KIND).into_iter().filter(|entry| entry.resource.key.name == destination.as_str());
+        entries.filter_map(|entry| entry.resource.key.namespace.clone()).collect()
+    }
+
+    /// Creates or replaces a binding.
+    pub async fn bind(
+        &self,
+        namespace: &Namespace,
+        destination: &DestinationName,
+        binding: &Binding,
+    ) -> Result<(), TenantError> {
+        let document = Document {
+            url: binding.url.as_ref().map(Uri::to_string),
+            credential: binding.credential.as_ref().map(CredentialName::to_string),
+            rate_limit: binding.rate_limit.as_ref().map(RateLimit::to_string),
+        };
+        let op = ResourceOp::Set(serde_json::json!(document).to_string());
+        self.update(&key(namespace, destination), |_| Ok(Some(op.clone()))).await
+    }
+
+    /// Removes a binding.
+    pub async fn unbind(&self, namespace: &Namespace, destination: &DestinationName) -> Result<(), TenantError> {
+        self.purge(&key(namespace, destination)).await
+    }
+}

@@ -1,0 +1,294 @@
+//! Stored credentials, and the operator's commands on them.
+
+mod oauth;
+mod refresh;
+mod spec;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::names::{CredentialName, Namespace};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::{self, Env};
+use forebay_platform::outbound::Client;
+use forebay_store::ResourceKey;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
+
+use self::oauth::{Grant, PendingAuthorization};
+pub(crate) use self::refresh::ActiveCredential;
+use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
+pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
+use crate::keyring::{Keyring, Sealed};
+use crate::mirror::{Entry, Mirror, not_found};
+use crate::{TenantError, random_token};
+
+const KIND: &str = "credential";
+/// Maximum concurrent token refreshes per host.
+const REFRESHES_MAX: usize = 64;
+/// Time that a user has to give consent.
+const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Maximum credentials re-encrypted per call.
+const REKEY_BATCH_MAX: usize = 100;
+
+/// Identity of a credential.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CredentialId {
+    /// Owning namespace, or `None` for a shared credential.
+    pub namespace: Option<Namespace>,
+    /// Name within the namespace.
+    pub name: CredentialName,
+}
+
+impl CredentialId {
+    fn key(&self) -> ResourceKey {
+        ResourceKey::new(KIND, self.namespace.as_ref(), self.name.as_str())
+    }
+
+    fn cli_arguments(&self) -> String {
+        match &self.namespace {
+            Some(namespace) => format!("{} --namespace {namespace}", self.name),
+            None => format!("{} --shared", self.name),
+        }
+    }
+}
+
+/// Whether a credential works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum CredentialState {
+    /// No problem is known.
+    Ready,
+    /// A user has to give consent, for the first time or again.
+    NeedsAuthorization,
+    /// The last token request failed, and will be retried.
+    Failing,
+    /// This host cannot decrypt the credential.
+    Unreadable,
+}
+
+/// What may be disclosed about a credential.
+#[derive(Debug, Clone)]
+pub struct CredentialStatus {
+    /// Identity.
+    pub id: CredentialId,
+    /// The `type` of its [`CredentialSpec`], unless it is unreadable.
+    pub kind: Option<&'static str>,
+    /// Whether it works.
+    pub state: CredentialState,
+    /// The latest error.
+    pub error: Option<String>,
+    /// Expiry of the current access token.
+    pub expires_at: Option<Timestamp>,
+    /// ID of the key that encrypts it.
+    pub key_id: Option<String>,
+    /// Time of the last change, including refreshes.
+    pub changed_at: Timestamp,
+}
+
+/// Result of [`Credentials::rekey`].
+#[derive(Debug, Clone)]
+pub struct RekeyProgress {
+    /// ID of the current key.
+    pub key_id: String,
+    /// Number of credentials that this call re-encrypted.
+    pub rekeyed: usize,
+    /// Number of credentials that still use another key.
+    pub remaining: usize,
+}
+
+/// The plaintext of a credential resource.
+#[derive(Clone, Serialize, Deserialize)]
+struct Document {
+    spec: CredentialSpec,
+    session: Session,
+    pending: Option<PendingAuthorization>,
+}
+
+impl Document {
+    /// Returns `true` if the host can get a new access token without a user.
+    fn can_refresh(&self) -> bool {
+        let has_grant = self.session.refresh_token.is_some() && self.session.phase != Phase::Revoked;
+        self.spec.oauth2().is_some_and(|spec| has_grant || !spec.needs_grant())
+    }
+
+    fn state(&self, now: Timestamp) -> CredentialState {
+        let has_token = self.session.access_token.as_ref().is_some_and(|token| token.is_valid(now));
+        if self.spec.oauth2().is_some() && !has_token && !self.can_refresh() {
+            CredentialState::NeedsAuthorization
+        } else if self.session.error.is_some() {
+            CredentialState::Failing
+        } else {
+            CredentialState::Ready
+        }
+    }
+
+    fn oauth2(&self) -> Result<&OAuth2Spec, TenantError> {
+        self.spec.oauth2().ok_or_else(|| TenantError::Conflict("only OAuth2 credentials need authorization".to_owned()))
+    }
+
+    /// Returns the authorization in progress, if it has this `state`.
+    fn pending(&self, state: &str, now: Timestamp) -> Result<&PendingAuthorization, TenantError> {
+        // Comparing digests reveals nothing through timing.
+        let hash = |text: &str| digest(&SHA256, text.as_bytes());
+        let pending = self.pending.as_ref().filter(|pending| now.as_millis() < pending.expires_at);
+        pending.filter(|pending| hash(&pending.state).as_ref() == hash(state).as_ref()).ok_or_else(|| {
+            TenantError::Conflict("`state` does not match an authorization in progress: start again".to_owned())
+        })
+    }
+}
+
+/// The credentials of all namespaces.
+pub struct Credentials {
+    mirror: Arc<Mirror>,
+    keyring: Keyring,
+    client: Client,
+    env: Env,
+    runtime: Handle,
+    /// Limits concurrent refreshes. Closed at shutdown.
+    permits: Semaphore,
+    tasks: TaskTracker,
+}
+
+impl Credentials {
+    pub(crate) fn new(mirror: Arc<Mirror>, keyring: Keyring, client: Client, env: Env) -> Self {
+        let (permits, tasks) = (Semaphore::new(REFRESHES_MAX), TaskTracker::new());
+        Self { mirror, keyring, client, env, runtime: Handle::current(), permits, tasks }
+    }
+
+    pub(crate) fn exists(&self, id: &CredentialId) -> bool {
+        self.mirror.get(&id.key()).is_some()
+    }
+
+    /// Returns the identities of all credentials, in order.
+    pub fn ids(&self) -> Vec<CredentialId> {
+        let id =
+            |key: &ResourceKey| Some(CredentialId { namespace: key.namespace.clone(), name: key.name.parse().ok()? });
+        self.mirror.list(KIND).iter().filter_map(|entry| id(&entry.resource.key)).collect()
+    }
+
+    /// Describes a credential without its secrets.
+    pub fn status(&self, id: &CredentialId) -> Result<CredentialStatus, TenantError> {
+        let entry = self.entry(id)?;
+        let (kind, state, expires_at, error) = match self.keyring.open::<Document>(&entry) {
+            Ok(document) => (
+                Some((&document.spec).into()),
+                document.state(self.env.now()),
+                document.session.access_token.and_then(|token| token.expires_at()),
+                document.session.error,
+            ),
+            Err(error) => (None, CredentialState::Unreadable, None, Some(error.to_string())),
+        };
+        let (key_id, changed_at) = (key_id(&entry), entry.resource.changed_at);
+        Ok(CredentialStatus { id: id.clone(), kind, state, error, expires_at, key_id, changed_at })
+    }
+
+    /// Creates or replaces a credential. An OAuth2 grant survives if the client ID and token endpoint are unchanged.
+    pub async fn set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
+        spec.validate()?;
+        self.keyring.generate_if_missing();
+        let key = id.key();
+        let replace = |entry: Option<&Entry>| {
+            let previous = entry.and_then(|entry| self.keyring.open::<Document>(entry).ok());
+            let continues =
+                |old: &Document| spec.oauth2().zip(old.spec.oauth2()).is_some_and(|(new, old)| new.continues(old));
+            let session = match previous.filter(continues) {
+                Some(previous) => Session { failures: 0, ..previous.session },
+                None => Session {
+                    id: random_token(&self.env),
+                    refresh_token: spec.oauth2().and_then(|spec| spec.refresh_token.clone()),
+                    ..Session::default()
+                },
+            };
+            self.keyring.seal(&key, &Document { spec: spec.clone(), session, pending: None }).map(Some)
+        };
+        self.mirror.update(&key, replace).await
+    }
+
+    /// Deletes a credential. It is not revoked at the provider.
+    pub async fn remove(&self, id: &CredentialId) -> Result<(), TenantError> {
+        self.mirror.purge(&id.key()).await
+    }
+
+    /// Starts an authorization with PKCE, and returns the URL that the user must open. The current grant stays in use.
+    pub async fn begin_authorization(&self, id: &CredentialId, redirect_uri: &str) -> Result<String, TenantError> {
+        let pending = PendingAuthorization {
+            state: random_token(&self.env),
+            verifier: random_token(&self.env),
+            redirect_uri: redirect_uri.to_owned(),
+            expires_at: (self.env.now() + AUTHORIZATION_TIMEOUT).as_millis(),
+        };
+        let mut url = String::new();
+        let begin = |document: &mut Document| {
+            url = oauth::authorize_url(document.oauth2()?, &pending)?;
+            document.pending = Some(pending.clone());
+            Ok(())
+        };
+        self.modify(&id.key(), begin).await?;
+        Ok(url)
+    }
+
+    /// Exchanges the code from the provider's redirect for tokens. Works on any host, once per authorization.
+    pub async fn finish_authorization(&self, id: &CredentialId, code: &str, state: &str) -> Result<(), TenantError> {
+        let (key, now) = (id.key(), self.env.now());
+        // Providers revoke a grant whose code is used twice, so replace the state before the exchange.
+        let (claim, mut claimed) = (random_token(&self.env), None);
+        let take = |document: &mut Document| {
+            let pending = PendingAuthorization { state: claim.clone(), ..document.pending(state, now)?.clone() };
+            claimed = Some((document.oauth2()?.clone(), pending.clone()));
+            document.pending = Some(pending);
+            Ok(())
+        };
+        self.modify(&key, take).await?;
+        let (spec, pending) = claimed.expect("a successful update has run the closure");
+        let tokens =
+            oauth::exchange(&self.client, &spec, Grant::Code(code, &pending), env::deadline(REQUEST_TIMEOUT)).await;
+        let tokens = tokens.map_err(|error| TenantError::Conflict(error.to_string()))?;
+        // The old refresh token is not kept, because it may belong to another user.
+        let session = self.next_session(Session::default(), Ok(tokens), now);
+        let save = |document: &mut Document| {
+            document.pending(&claim, now)?;
+            (document.session, document.pending) = (session.clone(), None);
+            Ok(())
+        };
+        self.modify(&key, save).await
+    }
+
+    /// Re-encrypts a batch of credentials with the current key. Skips those that this host cannot decrypt.
+    pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
+        let current = self.keyring.reload()?;
+        let mut outdated = self.mirror.list(KIND);
+        outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
+        let readable = outdated.iter().filter(|entry| self.keyring.open::<Document>(entry).is_ok());
+        let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
+        for entry in &batch {
+            self.modify(&entry.resource.key, |_| Ok(())).await?;
+        }
+        Ok(RekeyProgress { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
+    }
+
+    fn entry(&self, id: &CredentialId) -> Result<Arc<Entry>, TenantError> {
+        self.mirror.get(&id.key()).ok_or_else(|| not_found(&id.key()))
+    }
+
+    /// Atomically changes the latest version of a credential.
+    async fn modify(
+        &self,
+        key: &ResourceKey,
+        mut change: impl FnMut(&mut Document) -> Result<(), TenantError>,
+    ) -> Result<(), TenantError> {
+        let reseal = |entry: Option<&Entry>| {
+            let mut document: Document = self.keyring.open(entry.ok_or_else(|| not_found(key))?)?;
+            change(&mut document)?;
+            self.keyring.seal(key, &document).map(Some)
+        };
+        self.mirror.update(key, reseal).await
+    }
+}
+
+fn key_id(entry: &Entry) -> Option<String> {
+    Some(entry.parse::<Sealed>().ok()?.key_id)
+}

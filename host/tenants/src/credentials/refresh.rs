@@ -1,0 +1,278 @@
+//! Keeps OAuth2 access tokens valid, with one refresh at a time across all hosts.
+//!
+//! Providers that rotate refresh tokens revoke the whole grant if one is used twice. A host therefore first marks the
+//! credential [`Phase::Refreshing`] by compare-and-swap on the version that it read the token from. No lock is held
+//! during the call. If that host dies, another takes over after watching the mark for [`LEASE`] on its own clock.
+//!
+//! Invariants:
+//! - A new access token is used only after its refresh token is durable.
+//! - A failure never erases the refresh token, and a response without one keeps the old one.
+//! - A result is dropped if the operator replaced the grant during the call.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
+use http::{HeaderName, HeaderValue};
+use metrics::counter;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::oauth::{self, Grant, TokenError, Tokens};
+use super::{CredentialId, Credentials, Document, KIND};
+use crate::mirror::Entry;
+use crate::{Hold, HoldReason, TenantError, random_token};
+
+/// Time allowed for a token request, counted from before the credential is marked.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which a refresh is presumed abandoned.
+const LEASE: Duration = Duration::from_secs(45);
+/// Time after which a request that waits for a token asks again.
+const REFRESH_WAIT: Duration = Duration::from_millis(100);
+/// A token is replaced in the last quarter of its lifetime, but at most this early.
+const REFRESH_AHEAD_MAX: Duration = Duration::from_secs(300);
+/// A token is not sent in the last eighth of its lifetime, up to this margin.
+const EXPIRY_MARGIN_MAX: Duration = Duration::from_secs(30);
+/// Assumed lifetime of a token without `expires_in`, for refreshing only.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(3_600);
+/// A `401` does not replace a younger token, so that one bad request cannot cause a refresh loop.
+const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
+/// Age at which an unused grant is refreshed, because providers expire idle refresh tokens.
+const IDLE_AGE_MAX: Duration = Duration::from_secs(86_400);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Failed refreshes back off for up to `2^n` seconds.
+const BACKOFF_EXPONENT_MAX: u32 = 6;
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// New tokens exist only in memory until they are saved, so saving is retried for a day.
+const SAVE_ATTEMPTS_MAX: u32 = 86_400;
+
+/// The tokens of an OAuth2 credential.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Session {
+    /// Changes whenever the tokens do.
+    pub(super) id: String,
+    pub(super) refresh_token: Option<String>,
+    pub(super) access_token: Option<AccessToken>,
+    pub(super) phase: Phase,
+    /// Number of consecutive failed refreshes.
+    pub(super) failures: u32,
+    /// Error of the last refresh.
+    pub(super) error: Option<String>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    #[default]
+    Idle,
+    Refreshing,
+    /// The provider rejected the refresh token for good.
+    Revoked,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct AccessToken {
+    value: String,
+    /// Unix time in milliseconds.
+    requested_at: i64,
+    lifetime: Option<Duration>,
+}
+
+impl AccessToken {
+    pub(super) fn expires_at(&self) -> Option<Timestamp> {
+        Some(Timestamp::from_millis(self.requested_at) + self.lifetime?)
+    }
+
+    pub(super) fn is_valid(&self, now: Timestamp) -> bool {
+        self.lifetime.is_none_or(|lifetime| self.age(now) < lifetime - (lifetime / 8).min(EXPIRY_MARGIN_MAX))
+    }
+
+    fn is_due(&self, now: Timestamp) -> bool {
+        let lifetime = self.lifetime.unwrap_or(DEFAULT_LIFETIME);
+        self.age(now) >= lifetime - (lifetime / 4).min(REFRESH_AHEAD_MAX)
+    }
+
+    fn age(&self, now: Timestamp) -> Duration {
+        now.since(Timestamp::from_millis(self.requested_at))
+    }
+}
+
+/// One decrypted version of a credential.
+pub(crate) struct ActiveCredential {
+    document: Document,
+    /// `None` while there is no access token.
+    pub(crate) header: Option<(HeaderName, HeaderValue)>,
+    /// Strings to mask in responses.
+    pub(crate) secrets: Vec<String>,
+    is_rejected: AtomicBool,
+    /// Whether this host is refreshing this version.
+    is_refreshing: AtomicBool,
+}
+
+impl ActiveCredential {
+    fn new(document: Document) -> Result<Self, TenantError> {
+        let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
+        let (header, secrets) = document.spec.render(token)?.unzip();
+        let secrets = secrets.unwrap_or_default();
+        Ok(Self { document, header, secrets, is_rejected: false.into(), is_refreshing: false.into() })
+    }
+
+    /// Stops using the access token.
+    pub(crate) fn reject(&self) {
+        self.is_rejected.store(true, Ordering::Relaxed);
+    }
+
+    fn access_token(&self) -> Option<&AccessToken> {
+        self.document.session.access_token.as_ref().filter(|_| !self.is_rejected.load(Ordering::Relaxed))
+    }
+}
+
+impl Credentials {
+    /// Returns the credential if it can be sent now. Starts a refresh if one is due.
+    pub(crate) fn try_use(self: &Arc<Self>, id: &CredentialId) -> Result<Arc<ActiveCredential>, Hold> {
+        let hold = |problem: &str| Hold::unusable(format!("credential `{}` {problem} {}", id.name, id.cli_arguments()));
+        let entry = self.mirror.get(&id.key()).ok_or_else(|| hold("is not set: run forebay credential set"))?;
+        let active = entry.derived(|entry| ActiveCredential::new(self.keyring.open(entry)?))?;
+        let (document, now) = (&active.document, self.env.now());
+        if document.spec.oauth2().is_none() {
+            return Ok(active);
+        }
+        if active.access_token().is_none_or(|token| token.is_due(now)) {
+            self.start_refresh(&entry, &active);
+        }
+        if active.access_token().is_some_and(|token| token.is_valid(now)) {
+            return Ok(active);
+        }
+        Err(match &document.session.error {
+            _ if !document.can_refresh() => hold("needs authorization: run forebay credential authorize"),
+            Some(error) => Hold::unusable(format!("credential `{}` is being retried: {error}", id.name)),
+            None => Hold { retry_in: REFRESH_WAIT, reason: HoldReason::Refresh },
+        })
+    }
+
+    /// Returns `true` if a `401` should replace the credential's access token.
+    pub(crate) fn is_renewable(&self, active: &ActiveCredential) -> bool {
+        let token = active.document.session.access_token.as_ref();
+        active.document.can_refresh() && token.is_some_and(|token| token.age(self.env.now()) >= RENEWABLE_AGE_MIN)
+    }
+
+    /// Refreshes unused grants daily until `stop` is cancelled, then waits until all new tokens are saved.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        while !stop.is_cancelled() {
+            self.refresh_idle().await;
+            stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
+        }
+        self.permits.close();
+        self.drain().await;
+    }
+
+    pub(crate) async fn drain(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    pub(crate) async fn refresh_idle(self: &Arc<Self>) {
+        for entry in self.mirror.list(KIND) {
+            // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
+            if let Ok(active) = self.keyring.open(&entry).and_then(ActiveCredential::new)
+                && active.document.session.refresh_token.is_some()
+                && active.access_token().is_none_or(|token| token.age(self.env.now()) >= IDLE_AGE_MAX)
+            {
+                // Queue one at a time, so that requests that need a token do not wait behind the scan.
+                drop(self.permits.acquire().await);
+                self.start_refresh(&entry, &Arc::new(active));
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn start_refresh(self: &Arc<Self>, entry: &Arc<Entry>, active: &Arc<ActiveCredential>) {
+        let wait = match active.document.session {
+            Session { phase: Phase::Refreshing, .. } => LEASE,
+            Session { failures: 0, .. } => Duration::ZERO,
+            Session { failures, .. } => Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX)),
+        };
+        let is_allowed = active.document.can_refresh() && self.mirror.unchanged_for(entry) >= wait;
+        if !is_allowed || active.is_refreshing.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (this, entry, active) = (Arc::clone(self), Arc::clone(entry), Arc::clone(active));
+        let task = async move {
+            if let Err(error) = this.refresh(&entry, &active).await {
+                tracing::warn!(credential = entry.resource.key.name, %error, "failed to refresh a credential");
+                env::sleep(STORE_RETRY_INTERVAL).await;
+            }
+            active.is_refreshing.store(false, Ordering::Relaxed);
+        };
+        env::spawn_on(&self.runtime, "credential refresh", self.tasks.track_future(task));
+    }
+
+    async fn refresh(&self, entry: &Entry, active: &ActiveCredential) -> Result<(), TenantError> {
+        let Ok(_permit) = self.permits.acquire().await else { return Ok(()) };
+        let Some(spec) = active.document.spec.oauth2() else { return Ok(()) };
+        let (key, session) = (&entry.resource.key, &active.document.session);
+        let (deadline, started_at) = (env::deadline(REQUEST_TIMEOUT), self.env.clock.monotonic());
+        let mut marked = active.document.clone();
+        (marked.session.phase, marked.session.access_token) = (Phase::Refreshing, active.access_token().cloned());
+        let is_won =
+            self.mirror.compare_and_swap(key, entry.resource.version, self.keyring.seal(key, &marked)?).await?;
+        // After a stall, the call could outlast the lease, or time out with the refresh token spent.
+        if !is_won || self.env.clock.monotonic() > started_at + REQUEST_TIMEOUT / 2 {
+            return Ok(self.mirror.sync().await?);
+        }
+        let grant = session.refresh_token.as_deref().filter(|_| spec.needs_grant());
+        let requested_at = self.env.now();
+        let mut result =
+            oauth::exchange(&self.client, spec, grant.map_or(Grant::ClientCredentials, Grant::RefreshToken), deadline)
+                .await;
+        if let Err(error) = &mut result {
+            // Client credentials have no grant that could be authorized again.
+            error.is_revoked &= grant.is_some();
+            tracing::error!(credential = key.name, namespace = ?key.namespace, %error, "failed to get an access token");
+        }
+        let outcome =
+            result.as_ref().map_or_else(|error| if error.is_revoked { "revoked" } else { "failed" }, |_| "ok");
+        counter!("forebay_credential_refreshes_total", "outcome" => outcome).increment(1);
+        let next = self.next_session(marked.session, result, requested_at);
+        let save = |document: &mut Document| {
+            if document.session.id == session.id {
+                document.session = next.clone();
+            }
+            Ok(())
+        };
+        for _ in 1..SAVE_ATTEMPTS_MAX {
+            match self.modify(key, &save).await {
+                Ok(()) | Err(TenantError::NotFound(_)) => return Ok(()),
+                Err(error) => tracing::warn!(credential = key.name, %error, "failed to save new tokens; retrying"),
+            }
+            env::sleep(STORE_RETRY_INTERVAL).await;
+        }
+        self.modify(key, &save).await
+    }
+
+    /// Applies the result of a token request to a session.
+    pub(super) fn next_session(
+        &self,
+        session: Session,
+        result: Result<Tokens, TokenError>,
+        requested_at: Timestamp,
+    ) -> Session {
+        match result {
+            Ok(Tokens { access, refresh, lifetime }) => Session {
+                id: random_token(&self.env),
+                refresh_token: refresh.or(session.refresh_token),
+                access_token: Some(AccessToken { value: access, requested_at: requested_at.as_millis(), lifetime }),
+                ..Session::default()
+            },
+            Err(error) => Session {
+                access_token: session.access_token.filter(|_| !error.is_revoked),
+                phase: if error.is_revoked { Phase::Revoked } else { Phase::Idle },
+                failures: session.failures.saturating_add(1),
+                error: Some(error.to_string()),
+                ..session
+            },
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Encrypts documents with AES-256-GCM, under keys that the database never sees.
+//!
+//! The first line of the key file encrypts, and every line decrypts. A ciphertext is bound to its resource's identity,
+//! so it cannot be copied to another namespace or name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use data_encoding::{BASE64, HEXLOWER};
+use forebay_core::model::names::Namespace;
+use forebay_platform::env::Env;
+use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER, Secret, Secrets};
+use forebay_store::{ResourceKey, ResourceOp, Store};
+use parking_lot::Mutex;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::mirror::Entry;
+use crate::{TenantError, random_token};
+
+const KEY_BYTES_MIN: usize = 32;
+
+/// The document of an encrypted resource.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Sealed {
+    pub(crate) key_id: String,
+    /// Nonce, ciphertext and tag, in base64.
+    data: String,
+}
+
+struct Key {
+    id: String,
+    cipher: LessSafeKey,
+}
+
+/// The keys, current one first, or the reason why there are none.
+type Keys = Result<Arc<[Key]>, String>;
+
+pub(crate) struct Keyring {
+    secrets: Secrets,
+    /// Hosts that share a database must not each invent their own key.
+    may_generate: bool,
+    env: Env,
+    /// The keys and the monotonic time at which they were read.
+    cache: Mutex<Option<(Keys, Duration)>>,
+}
+
+impl Keyring {
+    pub(crate) fn new(secrets: Secrets, store: &Store, env: Env) -> Self {
+        Self { secrets, may_generate: store.is_embedded(), env, cache: Mutex::new(None) }
+    }
+
+    /// Generates the key file if it is missing and no other host can need it.
+    pub(crate) fn generate_if_missing(&self) {
+        let mut cache = self.cache.lock();
+        *cache = None;
+        if self.may_generate && self.secrets.encryption_keys() == Ok(None) {
+            match self.secrets.create_encryption_key(&random_token(&self.env)) {
+                Ok(()) => tracing::warn!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
+                Err(error) => tracing::warn!(%error, "failed to generate an encryption key"),
+            }
+        }
+    }
+
+    /// Rereads the key file and returns the ID of the key that encrypts.
+    pub(crate) fn reload(&self) -> Result<String, TenantError> {
+        *self.cache.lock() = None;
+        Ok(self.keys()?[0].id.clone())
+    }
+
+    /// Returns the operation that stores `value` encrypted.
+    pub(crate) fn seal(&self, resource: &ResourceKey, value: &impl Serialize) -> Result<ResourceOp, TenantError> {
+        let keys = self.keys()?;
+        let mut nonce = [0; NONCE_LEN];
+        self.env.entropy.fill(&mut nonce);
+        let mut data = serde_json::to_vec(value).expect("documents are valid JSON");
+        keys[0]
+            .cipher
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), identity(resource), &mut data)
+            .expect("documents are far below the cipher's size limit");
+        let sealed = Sealed { key_id: keys[0].id.clone(), data: BASE64.encode(&[&nonce[..], &data[..]].concat()) };
+        Ok(ResourceOp::Set(serde_json::json!(sealed).to_string()))
+    }
+
+    pub(crate) fn open<T: DeserializeOwned>(&self, entry: &Entry) -> Result<T, TenantError> {
+        let Sealed { key_id, data } = entry.parse()?;
+        let (keys, resource) = (self.keys()?, &entry.resource.key);
+        let key = keys.iter().find(|key| key.id == key_id).ok_or_else(|| {
+            TenantError::Conflict(format!(
+                "{} `{}` is encrypted with key {key_id}, which this host lacks: add the key to {ENCRYPTION_KEY_FILE}",
+                resource.kind, resource.name
+            ))
+        })?;
+        let decrypt = || {
+            let mut data = BASE64.decode(data.as_bytes()).ok()?;
+            let (nonce, data) = data.split_first_chunk_mut::<NONCE_LEN>()?;
+            let plain =
+                key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), identity(resource), data).ok()?;
+            serde_json::from_slice(plain).ok()
+        };
+        decrypt().ok_or_else(|| entry.unsupported())
+    }
+
+    fn keys(&self) -> Result<Arc<[Key]>, TenantError> {
+        let now = self.env.clock.monotonic();
+        let mut cache = self.cache.lock();
+        cache.take_if(|(_, read_at)| now >= *read_at + RECHECK_AFTER);
+        cache.get_or_insert_with(|| (self.read(), now)).0.clone().map_err(TenantError::Conflict)
+    }
+
+    fn read(&self) -> Keys {
+        let lines = self.secrets.encryption_keys().map_err(|error| error.to_string())?.ok_or_else(|| {
+            format!(
+                "the secrets directory has no {ENCRYPTION_KEY_FILE}: restore it, or write the output of `openssl rand \
+                 -base64 32` to it. All hosts need the same file"
+            )
+        })?;
+        lines.iter().map(derive_key).collect()
+    }
+}
+
+fn derive_key(line: &Secret) -> Result<Key, String> {
+    let line = line.expose().trim_ascii();
+    if line.len() < KEY_BYTES_MIN {
+        return Err(format!("each line of {ENCRYPTION_KEY_FILE} must have at least {KEY_BYTES_MIN} random characters"));
+    }
+    let derive = |label: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, line), label.as_bytes());
+    let key = UnboundKey::new(&AES_256_GCM, derive("forebay encryption key").as_ref()).expect("the tag has 256 bits");
+    Ok(Key { id: HEXLOWER.encode(&derive("forebay key id").as_ref()[..4]), cipher: LessSafeKey::new(key) })
+}
+
+fn identity(ResourceKey { kind, namespace, name }: &ResourceKey) -> Aad<String> {
+    Aad::from(format!("{kind}/{}/{name}", namespace.as_ref().map_or("", Namespace::as_str)))
+}

@@ -1,0 +1,95 @@
+//! What the operator configures per namespace at run time: credentials, destination bindings and pack settings.
+//!
+//! Each is a resource in the store, and every host keeps all resources in a [`Mirror`]. [`Tenants::try_access`] decides
+//! from memory whether a request may be sent. If it needs a new token or more of its rate limit, a background task
+//! fetches them and the caller is told to come back. Waiting therefore holds no permit and spends no attempt.
+//!
+//! Invariant: a credential leaves this crate only as a header of an outgoing request.
+
+mod access;
+mod bindings;
+mod credentials;
+mod keyring;
+mod mirror;
+mod rate_limiter;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use data_encoding::BASE64URL_NOPAD;
+use forebay_platform::env::Env;
+use forebay_platform::outbound::Client;
+use forebay_platform::secrets::Secrets;
+use forebay_store::{Store, StoreError};
+use metrics::describe_counter;
+
+pub use self::access::{Access, Hold, HoldReason};
+pub use self::bindings::Binding;
+pub use self::credentials::{
+    ClientAuth, CredentialId, CredentialSpec, CredentialState, CredentialStatus, Credentials, OAuth2Spec, RekeyProgress,
+};
+pub use self::mirror::Mirror;
+use self::rate_limiter::RateLimiter;
+pub use self::rate_limiter::Traffic;
+pub use self::settings::Settings;
+
+/// Failure of an operator's request. Messages contain no secrets.
+#[derive(Debug, thiserror::Error)]
+pub enum TenantError {
+    /// The input is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The described resource does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
+    /// The request is valid, but the host's keys, a stored document or the provider prevent it.
+    #[error("{0}")]
+    Conflict(String),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// A host's view of all namespaces' runtime configuration. Clones share state.
+#[derive(Clone)]
+pub struct Tenants {
+    mirror: Arc<Mirror>,
+    credentials: Arc<Credentials>,
+    limiter: Arc<RateLimiter>,
+}
+
+impl Tenants {
+    /// Creates an empty view, which [`Mirror::sync`] fills. Background tasks run on the current tokio runtime, and call
+    /// token endpoints through `client`.
+    pub fn new(store: Store, secrets: Secrets, client: Client, env: Env) -> Self {
+        let keyring = keyring::Keyring::new(secrets, &store, env.clone());
+        let mirror = Arc::new(Mirror::new(store.clone(), env.clone()));
+        let credentials = Arc::new(Credentials::new(Arc::clone(&mirror), keyring, client, env.clone()));
+        Self { mirror, credentials, limiter: Arc::new(RateLimiter::new(store, env)) }
+    }
+
+    /// Returns the copy of the store's resources.
+    pub fn mirror(&self) -> &Arc<Mirror> {
+        &self.mirror
+    }
+
+    /// Returns the stored credentials.
+    pub fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+}
+
+/// Registers the metric descriptions.
+pub fn describe() {
+    describe_counter!("forebay_credential_refreshes_total", "OAuth2 token refreshes, by outcome");
+    describe_counter!("forebay_requests_held_total", "Times that a request was postponed before sending, by reason");
+}
+
+/// Returns 256 random bits as 43 URL-safe characters.
+fn random_token(env: &Env) -> String {
+    let mut bytes = [0; 32];
+    env.entropy.fill(&mut bytes);
+    BASE64URL_NOPAD.encode(&bytes)
+}

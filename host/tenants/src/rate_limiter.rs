@@ -1,0 +1,174 @@
+//! Rate limits across hosts.
+//!
+//! Each *consumer* (the messages or the reads of one namespace and destination on this host) reserves a block of
+//! requests in the store and spends it from memory. Blocks double while they are used up, and shrink when they expire.
+//! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
+//!
+//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers take turns. A block
+//! waits for the namespace's limit before it queues for the total one, so a throttled namespace takes nothing from the
+//! others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::rate_limit::RateLimit;
+use forebay_platform::env::{self, Env};
+use forebay_store::{RateReservation, Store};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+/// Minimum time between store requests.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(20);
+/// Shortest wait for the reply to a reservation.
+const REPLY_WAIT_MIN: Duration = Duration::from_millis(5);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
+/// Maximum reservations per store request.
+const FLUSH_RESERVATIONS_MAX: usize = 1_024;
+/// Time for which a block stays usable, so that unused requests cannot be saved up for a larger burst.
+const BLOCK_TTL: Duration = Duration::from_secs(1);
+/// Time after which a consumer that has not come back for its block is forgotten.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Kind of request. Kinds take turns, so that a backlog of messages cannot starve reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Traffic {
+    /// Messages and steps.
+    Messages,
+    /// Batch reads.
+    Reads,
+}
+
+/// The limits that apply to a consumer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub(crate) namespace: Option<RateLimit>,
+    pub(crate) total: Option<RateLimit>,
+}
+
+type Consumer = (Namespace, DestinationName, Traffic);
+
+struct Block {
+    limits: Limits,
+    /// The limits under which the block has yet to be reserved.
+    unreserved: Limits,
+    size: u32,
+    used: u32,
+    phase: Phase,
+}
+
+/// Progress of a block's latest reservation, in monotonic time.
+#[derive(Clone, Copy)]
+enum Phase {
+    RequestedAt(Duration),
+    UsableAt(Duration),
+}
+
+impl Block {
+    fn new(limits: Limits, size: u32, now: Duration) -> Self {
+        let size = limits.namespace.iter().chain(&limits.total).fold(size, |size, limit| size.min(limit.block_max()));
+        Self { limits, unreserved: limits, size, used: 0, phase: Phase::UsableAt(now) }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    blocks: HashMap<Consumer, Block>,
+    /// At most one per consumer.
+    queued: Vec<(Consumer, RateReservation)>,
+    is_flushing: bool,
+    swept_at: Duration,
+}
+
+pub(crate) struct RateLimiter {
+    store: Store,
+    env: Env,
+    runtime: Handle,
+    state: Mutex<State>,
+}
+
+impl RateLimiter {
+    pub(crate) fn new(store: Store, env: Env) -> Self {
+        Self { store, env, runtime: Handle::current(), state: Mutex::default() }
+    }
+
+    /// Takes one request from the consumer's block, or returns the time after which to try again.
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        destination: &DestinationName,
+        traffic: Traffic,
+        limits: Limits,
+    ) -> Result<(), Duration> {
+        if limits == Limits::default() {
+            return Ok(());
+        }
+        let consumer = (namespace.clone(), destination.clone(), traffic);
+        let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
+        let now = self.env.clock.monotonic();
+        let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));
+        match block.phase {
+            // Back off exponentially while the store is slow.
+            Phase::RequestedAt(at) => return Err(now.saturating_sub(at).clamp(REPLY_WAIT_MIN, FAILURE_BACKOFF)),
+            Phase::UsableAt(_) if block.limits != limits => *block = Block::new(limits, 1, now),
+            Phase::UsableAt(at) if now < at => return Err(at - now),
+            // A consumer that is always late must still make progress, so the first request outlives its block.
+            Phase::UsableAt(at) if now > at + BLOCK_TTL && block.used == 0 => block.size = 1,
+            Phase::UsableAt(at) if now > at + BLOCK_TTL => *block = Block::new(limits, block.used, now),
+            Phase::UsableAt(_) if block.used == block.size => *block = Block::new(limits, block.size * 2, now),
+            Phase::UsableAt(_) => {}
+        }
+        let (namespace, limit) = if let Some(limit) = block.unreserved.namespace.take() {
+            (Some(namespace.clone()), limit)
+        } else if let Some(limit) = block.unreserved.total.take() {
+            (None, limit)
+        } else {
+            block.used += 1;
+            return Ok(());
+        };
+        block.phase = Phase::RequestedAt(now);
+        let (destination, requests) = (destination.clone(), block.size);
+        queued.push((consumer, RateReservation { destination, namespace, limit, requests, now: self.env.now() }));
+        if !std::mem::replace(is_flushing, true) {
+            env::spawn_on(&self.runtime, "rate limiter", Arc::clone(self).flush());
+        }
+        Err(REPLY_WAIT_MIN)
+    }
+
+    /// Sends the queued reservations until there are none.
+    async fn flush(self: Arc<Self>) {
+        while let Some((consumers, reservations)) = self.next_batch() {
+            let waits = self.store.reserve_rates(reservations).await;
+            if let Err(error) = &waits {
+                tracing::warn!(%error, "failed to reserve rate limit capacity; holding the requests");
+                env::sleep(FAILURE_BACKOFF).await;
+            }
+            self.complete(&consumers, &waits.unwrap_or_default());
+            env::sleep(FLUSH_INTERVAL).await;
+        }
+    }
+
+    fn next_batch(&self) -> Option<(Vec<Consumer>, Vec<RateReservation>)> {
+        let mut state = self.state.lock();
+        let count = state.queued.len().min(FLUSH_RESERVATIONS_MAX);
+        state.is_flushing = count > 0;
+        (count > 0).then(|| state.queued.drain(..count).unzip())
+    }
+
+    /// Applies the store's reply. `waits` is empty if the request failed.
+    fn complete(&self, consumers: &[Consumer], waits: &[Duration]) {
+        let State { blocks, swept_at, .. } = &mut *self.state.lock();
+        let now = self.env.clock.monotonic();
+        for (index, consumer) in consumers.iter().enumerate() {
+            match blocks.get_mut(consumer).zip(waits.get(index)) {
+                Some((block, wait)) => block.phase = Phase::UsableAt(now + *wait),
+                None => _ = blocks.remove(consumer),
+            }
+        }
+        if now > *swept_at + IDLE_TIMEOUT {
+            *swept_at = now;
+            blocks.retain(|_, block| !matches!(block.phase, Phase::UsableAt(at) if now > at + IDLE_TIMEOUT));
+        }
+    }
+}

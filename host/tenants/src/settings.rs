@@ -1,0 +1,44 @@
+//! A namespace's overrides of a pack's `[settings]`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forebay_core::model::names::{Namespace, PackName};
+use forebay_store::{ResourceKey, ResourceOp};
+
+use crate::TenantError;
+use crate::mirror::{Entry, Mirror};
+
+const KIND: &str = "settings";
+const DOCUMENT_BYTES_MAX: usize = 64 * 1_024;
+
+/// Setting values by name.
+pub type Settings = BTreeMap<String, String>;
+
+impl Mirror {
+    /// Returns the overrides of `namespace` for `pack`, or `None` if it has none.
+    pub fn settings(&self, namespace: &Namespace, pack: &PackName) -> Result<Option<Arc<Settings>>, TenantError> {
+        let entry = self.get(&ResourceKey::new(KIND, Some(namespace), pack.as_str()));
+        entry.map(|entry| entry.derived(Entry::parse)).transpose()
+    }
+
+    /// Sets the given overrides, and removes those whose value is `None`.
+    pub async fn patch_settings(
+        &self,
+        namespace: &Namespace,
+        pack: &PackName,
+        patch: &BTreeMap<String, Option<String>>,
+    ) -> Result<(), TenantError> {
+        let merge = |entry: Option<&Entry>| {
+            let mut settings: Settings = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
+            settings.retain(|name, _| !patch.contains_key(name));
+            settings.extend(patch.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))));
+            let document = serde_json::json!(settings).to_string();
+            if document.len() > DOCUMENT_BYTES_MAX {
+                return Err(TenantError::Invalid(format!("the overrides would exceed {DOCUMENT_BYTES_MAX} bytes")));
+            }
+            Ok(if settings.is_empty() { entry.map(|_| ResourceOp::Purge) } else { Some(ResourceOp::Set(document)) })
+        };
+        self.update(&ResourceKey::new(KIND, Some(namespace), pack.as_str()), merge).await
+    }
+}

@@ -1,0 +1,313 @@
+//! Two hosts on one store, with a manual clock and a scripted token endpoint.
+
+use std::time::Duration;
+
+use forebay_core::model::destination::Destination;
+use forebay_platform::outbound::sink::{Sink, SinkResponse};
+use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
+use forebay_store::testing::{Fixture, namespace, pack};
+use forebay_store::{ResourceKey, ResourceOp};
+use http::HeaderMap;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const TOKEN: &str = "a-long-secret-token";
+
+struct Cluster {
+    fixture: Fixture,
+    hosts: [Tenants; 2],
+    destination: Destination,
+}
+
+/// An empty namespace stands for the shared credential.
+fn id(namespace: &str) -> CredentialId {
+    CredentialId { namespace: namespace.parse().ok(), name: "api".parse().unwrap() }
+}
+
+fn bearer(token: &str) -> Value {
+    json!({"type": "bearer", "token": token})
+}
+
+fn oauth(endpoint: &Sink) -> Value {
+    let url = format!("http://{}/", endpoint.address);
+    json!({"type": "oauth2", "token_url": url, "authorize_url": url, "client_id": "c", "refresh_token": "r0"})
+}
+
+fn http_response(status: u16, body: &str) -> String {
+    format!("HTTP/1.1 {status} Test\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
+fn reply(status: u16, body: &str) -> SinkResponse {
+    SinkResponse::Raw(http_response(status, body))
+}
+
+async fn token_endpoint<const N: usize>(responses: [SinkResponse; N]) -> Sink {
+    let responses = parking_lot::Mutex::new(responses.into_iter());
+    Sink::start(move |_| responses.lock().next().unwrap()).await
+}
+
+/// Returns the refresh tokens that the endpoint has received.
+fn spent_tokens(endpoint: &mut Sink) -> Vec<String> {
+    let requests = std::iter::from_fn(|| endpoint.received.try_recv().ok());
+    requests
+        .map(|request| {
+            String::from_utf8(request.body).unwrap().split_once("&refresh_token=").unwrap().1[..2].to_owned()
+        })
+        .collect()
+}
+
+impl Cluster {
+    async fn new() -> Self {
+        let fixture = Fixture::new().await;
+        let hosts = std::array::from_fn(|_| {
+            let secrets = Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap();
+            Tenants::new(fixture.store.clone(), secrets, Client::allowing(&["127.0.0.0/8"]), fixture.env.clone())
+        });
+        let mut destination = Destination::new("api".parse().unwrap(), "https://a.example/".parse().unwrap());
+        destination.access.credential = Some("api".parse().unwrap());
+        Self { fixture, hosts, destination }
+    }
+
+    async fn set(&self, namespace: &str, spec: Value) {
+        self.hosts[0].credentials.set(&id(namespace), &serde_json::from_value(spec).unwrap()).await.unwrap();
+        self.hosts[1].mirror.sync().await.unwrap();
+    }
+
+    fn access(&self, host: usize) -> Result<Access, Hold> {
+        self.hosts[host].try_access(&namespace(), &self.destination, Traffic::Messages)
+    }
+
+    /// Returns the header value that the second host would send, or the reason for its hold.
+    fn header(&self) -> String {
+        let mut headers = HeaderMap::new();
+        match self.access(1).map(|access| access.authenticate(&mut headers).unwrap()) {
+            Ok(()) => headers.values().next().unwrap().to_str().unwrap().to_owned(),
+            Err(hold) => hold.reason.to_string(),
+        }
+    }
+
+    async fn settle(&self) {
+        for host in &self.hosts {
+            host.credentials.drain().await;
+        }
+        for host in &self.hosts {
+            host.mirror.sync().await.unwrap();
+        }
+    }
+
+    /// Advances the clock, makes many requests on both hosts, and waits for the refreshes that they start.
+    async fn header_after(&self, time: Duration) -> String {
+        self.fixture.clock.advance(time);
+        (0..20).for_each(|index| drop(self.access(index % 2)));
+        self.settle().await;
+        self.header()
+    }
+
+    fn state(&self, namespace: &str) -> CredentialState {
+        self.hosts[1].credentials.status(&id(namespace)).unwrap().state
+    }
+
+    /// Makes requests until a rate limit imposes a wait. Returns their number.
+    async fn exhaust(&self, host: usize, namespace: &str, traffic: Traffic) -> u32 {
+        let mut granted = 0;
+        loop {
+            match self.hosts[host].try_access(&namespace.parse().unwrap(), &self.destination, traffic) {
+                Ok(_) => granted += 1,
+                Err(hold) if hold.retry_in > Duration::from_millis(5) => return granted,
+                Err(hold) => forebay_platform::env::sleep(hold.retry_in).await,
+            }
+        }
+    }
+}
+
+// CRD-1, CRD-3
+#[tokio::test]
+async fn static_credentials_are_sent_protected_and_masked() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", json!({"type": "basic", "username": "Aladdin", "password": "open sesame"})).await;
+    assert_eq!(cluster.header(), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
+    cluster.set("acme", json!({"type": "api_key", "header": "X-Key", "prefix": "Key ", "key": TOKEN})).await;
+    assert_eq!(cluster.header(), format!("Key {TOKEN}"));
+    let access = cluster.access(1).unwrap();
+    for name in ["x-key", "x_key", "authorization"] {
+        let mut headers = HeaderMap::new();
+        headers.insert(name, "mine".parse().unwrap());
+        assert!(access.authenticate(&mut headers).unwrap_err().contains("is reserved"));
+    }
+    assert_eq!(access.mask(format!("a {TOKEN} b {}", &TOKEN[..13]).into()), "a ******************* b *************");
+    for spec in [bearer(""), bearer("a\nb"), json!({"type": "api_key", "header": "host", "key": "k"})] {
+        let result = cluster.hosts[0].credentials.set(&id("acme"), &serde_json::from_value(spec).unwrap()).await;
+        assert!(matches!(result, Err(TenantError::Invalid(_))));
+    }
+}
+
+// CRD-4, CRD-8
+#[tokio::test]
+async fn shared_credential_needs_consent_and_ignores_bindings() {
+    let mut cluster = Cluster::new().await;
+    cluster.set("", bearer("shared")).await;
+    cluster.set("umbrella", bearer("other")).await;
+    assert_eq!(cluster.header(), "credential `api` is not set: run forebay credential set api --namespace acme");
+    cluster.destination.access.allow_shared_credential = true;
+    assert_eq!(cluster.header(), "Bearer shared");
+    let binding = Binding::parse(Some("https://acme.example/"), None, None).unwrap();
+    cluster.hosts[1].mirror.bind(&namespace(), &cluster.destination.name, &binding).await.unwrap();
+    assert!(cluster.header().contains("is not set"));
+    cluster.set("acme", bearer("own")).await;
+    assert_eq!(cluster.header(), "Bearer own");
+    assert_eq!(cluster.access(0).unwrap().base_url(&cluster.destination), "https://acme.example/");
+    cluster.hosts[0].credentials.remove(&id("acme")).await.unwrap();
+    cluster.settle().await;
+    assert!(cluster.header().contains("is not set"));
+}
+
+// CRD-2
+#[tokio::test]
+async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", bearer(TOKEN)).await;
+    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
+    assert!(!stored.document.contains(TOKEN));
+    let stolen = ResourceKey { namespace: "thief".parse().ok(), ..stored.key };
+    cluster.hosts[0].mirror.compare_and_swap(&stolen, 0, ResourceOp::Set(stored.document)).await.unwrap();
+    cluster.settle().await;
+    assert_eq!(cluster.state("thief"), CredentialState::Unreadable);
+
+    let file = cluster.fixture.directory.path().join(ENCRYPTION_KEY_FILE);
+    let (old, new) = (std::fs::read_to_string(&file).unwrap(), "n".repeat(32));
+    let write_keys = |keys: &str| {
+        std::fs::write(&file, keys).unwrap();
+        cluster.fixture.clock.advance(RECHECK_AFTER);
+    };
+    write_keys(&new);
+    assert!(cluster.header().contains("which this host lacks"));
+    write_keys(&format!("{new}\n{old}"));
+    let progress = cluster.hosts[1].credentials.rekey().await.unwrap();
+    assert_eq!((progress.rekeyed, progress.remaining), (1, 1));
+    write_keys(&new);
+    assert_eq!(cluster.header(), format!("Bearer {TOKEN}"));
+}
+
+// CRD-5
+#[tokio::test]
+async fn refresh_is_single_flight_and_never_loses_the_grant() {
+    let cluster = Cluster::new().await;
+    let mut endpoint = token_endpoint([
+        reply(200, r#"{"access_token":"a1","refresh_token":"r1","expires_in":"3600"}"#),
+        reply(503, "<html>"),
+        reply(200, r#"{"access_token":"a2"}"#),
+        reply(200, r#"{"access_token":"a3","refresh_token":"r3"}"#),
+        reply(200, r#"{"access_token":"a4","refresh_token":"r4"}"#),
+        reply(400, r#"{"error":"invalid_grant"}"#),
+    ])
+    .await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+    assert!(!cluster.access(1).unwrap().report_unauthorized(), "a new token is not replaced");
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert_eq!(cluster.header_after(HOUR - HOUR / 20).await, "Bearer a1", "a failed early refresh blocks nothing");
+    assert_eq!(cluster.state("acme"), CredentialState::Failing);
+    assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
+    cluster.fixture.clock.advance(HOUR / 60);
+    assert!(cluster.access(1).unwrap().report_unauthorized());
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a3");
+    cluster.fixture.clock.advance(24 * HOUR);
+    cluster.hosts[0].credentials.refresh_idle().await;
+    cluster.settle().await;
+    assert_eq!(cluster.header(), "Bearer a4");
+    for _ in 0..2 {
+        assert!(cluster.header_after(HOUR).await.contains("forebay credential authorize api --namespace acme"));
+    }
+    assert_eq!(cluster.state("acme"), CredentialState::NeedsAuthorization);
+    assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r1", "r1", "r3", "r4"]);
+}
+
+// CRD-5
+#[tokio::test]
+async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
+    let (cluster, gate) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
+    let late = SinkResponse::Gated(Arc::clone(&gate), http_response(400, r#"{"error":"invalid_grant"}"#));
+    let mut endpoint = token_endpoint([late, reply(200, r#"{"access_token":"a1"}"#)]).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert!(cluster.access(0).is_err());
+    endpoint.next().await;
+    for (elapsed, requests) in [(0, 0), (44, 0), (1, 1)] {
+        cluster.fixture.clock.advance(Duration::from_secs(elapsed));
+        assert!(cluster.access(1).is_err());
+        cluster.hosts[1].credentials.drain().await;
+        assert_eq!(spent_tokens(&mut endpoint).len(), requests);
+    }
+    gate.add_permits(1);
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+}
+
+// CRD-5
+#[tokio::test]
+async fn authorization_checks_state_and_exchanges_a_code_once() {
+    let (cluster, id) = (Cluster::new().await, id("acme"));
+    let endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    let url = cluster.hosts[0].credentials.begin_authorization(&id, "http://localhost/").await.unwrap();
+    let state = &url.split_once("state=").unwrap().1[..43];
+    assert!(cluster.hosts[1].credentials.finish_authorization(&id, "code", "forged").await.is_err());
+    let [first, second] =
+        cluster.hosts.each_ref().map(|host| host.credentials.finish_authorization(&id, "code", state));
+    let (first, second) = tokio::join!(first, second);
+    assert_ne!(first.is_ok(), second.is_ok());
+    assert_eq!(cluster.header_after(48 * HOUR).await, "Bearer a1");
+    assert_eq!(endpoint.received.len(), 1);
+}
+
+// CRD-5
+#[tokio::test]
+async fn token_requests_obey_the_address_guard() {
+    let cluster = Cluster::new().await;
+    let url = "http://169.254.169.254/";
+    cluster.set("acme", json!({"type": "oauth2", "token_url": url, "client_id": "c", "client_secret": "s"})).await;
+    let reason = cluster.header_after(Duration::ZERO).await;
+    assert!(reason.contains("allow_networks"), "{reason}");
+}
+
+// CRD-6
+#[tokio::test]
+async fn hosts_and_reads_share_a_limit_and_take_turns() {
+    let mut cluster = Cluster::new().await;
+    cluster.destination.access.credential = None;
+    cluster.destination.access.rate_limit = "1/s burst 3".parse().ok();
+    cluster.destination.access.total_rate_limit = "2/s burst 5".parse().ok();
+    assert_eq!(cluster.exhaust(0, "acme", Traffic::Messages).await, 3);
+    assert_eq!(cluster.exhaust(1, "acme", Traffic::Reads).await, 0);
+    assert_eq!(cluster.exhaust(1, "umbrella", Traffic::Messages).await, 2);
+    for expected in [(1, 0), (0, 1), (1, 0)] {
+        cluster.fixture.clock.advance(Duration::from_secs(1));
+        let messages = cluster.exhaust(0, "acme", Traffic::Messages).await;
+        assert_eq!((messages, cluster.exhaust(1, "acme", Traffic::Reads).await), expected);
+    }
+}
+
+// CRD-6
+#[tokio::test]
+async fn reserved_blocks_are_spent_without_the_store() {
+    let mut cluster = Cluster::new().await;
+    cluster.destination.access.credential = None;
+    cluster.destination.access.rate_limit = "980/s".parse().ok();
+    assert_eq!(cluster.exhaust(0, "acme", Traffic::Messages).await, 255 + 2 * 245);
+    cluster.fixture.store.close().await;
+    cluster.fixture.clock.advance(Duration::from_secs(1));
+    assert_eq!((0..1_000).filter(|_| cluster.access(0).is_ok()).count(), 245);
+}
+
+// CRD-7
+#[tokio::test]
+async fn settings_are_merged_per_namespace() {
+    let cluster = Cluster::new().await;
+    for (host, patch) in cluster.hosts.iter().zip([json!({"a": "1", "b": "2"}), json!({"a": null, "c": ""})]) {
+        host.mirror.patch_settings(&namespace(), &pack(), &serde_json::from_value(patch).unwrap()).await.unwrap();
+    }
+    let settings = |namespace: &str| cluster.hosts[1].mirror.settings(&namespace.parse().unwrap(), &pack()).unwrap();
+    assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));
+    assert_eq!(settings("umbrella"), None);
+}
