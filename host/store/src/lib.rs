@@ -13,6 +13,7 @@
 
 mod engine;
 mod error;
+mod gauges;
 
 mod messages;
 mod packs;
@@ -118,6 +119,8 @@ pub struct StoreOptions {
     pub queue_requests_max: usize,
     /// Maximum total body size of the deliveries queued for the writer.
     pub queue_bytes_max: usize,
+    /// Number of connections for deliveries, and again for finishes, on a shared database.
+    pub writers: u32,
     /// Size of the reader pool.
     pub readers: u32,
     /// Timeout for acquiring a read connection. Message reads get the same amount again for the query.
@@ -143,6 +146,16 @@ pub const PACKET_BYTES_ADVISED: u64 = 64 * 1024 * 1024;
 
 /// Packet space reserved for everything in a row except its largest value.
 pub const PACKET_MARGIN_BYTES: u64 = 1024 * 1024;
+
+/// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
+/// [`StoreOptions::readers`].
+pub fn descriptors_max(writers: u32, readers: u32) -> usize {
+    let readers = readers + engine::readers::RESERVED_CONNECTIONS;
+    // The readers, the writer and the checkpointer each open the database and the WAL. The shared-memory file and the
+    // descriptor for syncing exist once.
+    let sqlite = 2 * (readers + 2) + 2;
+    sqlite.max(readers + writer::class::connections_max(writers)) as usize
+}
 
 /// A cloneable handle to the store. Dropping the last clone finishes queued writes and closes the store.
 #[derive(Clone)]
@@ -194,7 +207,11 @@ impl Store {
         let deps = WriterDeps { dir, readers: Arc::clone(&readers), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         let (shards, lease_clock) = (options.shards, options.lease_clock);
-        Ok(Self { writer, readers, shards, lease_clock, packet_bytes: Some(server.packet_bytes()) })
+        let store = Self { writer, readers, shards, lease_clock, packet_bytes: Some(server.packet_bytes()) };
+        if let Err(error) = store.write((), |tx, ()| Box::pin(transaction::counter_stripes::fold(tx))).await {
+            tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
+        }
+        Ok(store)
     }
 
     /// Returns `true` if this is the embedded SQLite store, which no other host can share.
@@ -248,8 +265,7 @@ impl Store {
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.
     pub async fn close(&self) {
-        // An error means that the store is already closed.
-        let _ = self.writer.close().await;
+        self.writer.close().await;
     }
 
     /// Returns and resets the reader pool's wait statistics. Intended for a single consumer.
@@ -261,14 +277,14 @@ impl Store {
         Ok(self.readers.acquire().await?)
     }
 
-    /// Runs a latency-sensitive read and closes its connection if it times out. An unresponsive server would otherwise
-    /// block the caller until TCP gives up.
+    /// Runs a latency-sensitive read on a reserved connection, which is closed if it times out. An unresponsive server
+    /// would otherwise block the caller until TCP gives up.
     async fn read_with_timeout<T>(
         &self,
         read: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let query = async {
-            let mut reader = self.reader().await?.close_on_drop();
+            let mut reader = self.readers.acquire_reserved().await?.close_on_drop();
             let result = read(&mut reader.connection()).await?;
             reader.reuse_on_drop();
             Ok(result)

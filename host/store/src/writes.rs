@@ -8,10 +8,11 @@ use crate::packs::install::{Activation, CHUNK_BYTES_MAX, Chunk, Installation};
 use crate::shards::ShardRequest;
 use crate::shards::checkpoints::{Change, CheckpointRequest};
 use crate::shards::nodes::Heartbeat;
-use crate::shards::withdrawals::Withdraw;
+use crate::shards::withdrawals::{self, Withdraw};
 use crate::work::drain::{ActionDrain, Drain};
 use crate::work::replay::Replay;
 use crate::writer::Control;
+use crate::writer::operation::{self, Apply};
 use crate::{
     ActivateOutcome, Admission, AdmissionRequest, CancelOutcome, CheckpointRow, ClaimRequest, CoverageScan,
     DRAIN_ROWS_MAX, Delivery, DrainProgress, DrainTarget, EnqueueOutcome, Finish, FinishOutcome, GateChange,
@@ -31,6 +32,16 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 impl Store {
+    /// Runs a rare write in a maintenance transaction. Frequent writes are batched instead (see `writer::requests`).
+    pub(crate) async fn write<Q, A>(&self, request: Q, apply: Apply<Q, A>) -> Result<A, StoreError>
+    where
+        Q: Clone + Send + Sync + 'static,
+        A: Send + 'static,
+    {
+        let output = self.writer.control(|reply| Control::Operation(operation::new(request, apply), reply)).await?;
+        Ok(*output.downcast().expect("an operation returns the result of its function"))
+    }
+
     /// Stores a delivery durably.
     ///
     /// # Errors
@@ -295,7 +306,7 @@ impl Store {
         now: Timestamp,
     ) -> Result<(), StoreError> {
         let request = Withdraw { shard, node, duration, reason: failure::truncate_message(reason), now };
-        self.writer.control(|reply| Control::Withdraw(request, reply)).await
+        self.write(request, |tx, request| Box::pin(withdrawals::apply(tx, request))).await
     }
 
     /// Records a checkpoint and prunes all but the shard's newest `retained_max`.

@@ -12,10 +12,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::StartError;
 use crate::config::{Config, PublishConfig};
 
-/// Descriptors per SQLite connection: the database, the WAL and the shared-memory file.
-const PER_STORE_CONNECTION: usize = 3;
-/// Store connections outside the read pool: the writer and the WAL checkpointer.
-const STORE_WRITERS: usize = 2;
 /// Descriptors reserved for connections to destinations.
 const RESERVED_CHANNELS: usize = 32;
 /// Allowance for listeners, admin connections, tokio internals and standard streams.
@@ -123,8 +119,9 @@ fn required(config: &Config, connections: usize) -> usize {
 
 /// Returns the descriptors needed apart from provider and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
-    let store_connections = config.store.readers as usize + STORE_WRITERS;
-    store_connections * PER_STORE_CONNECTION + timeline::descriptors_max(config.store.shards) + OVERHEAD
+    forebay_store::descriptors_max(config.store.writers, config.store.readers)
+        + timeline::descriptors_max(config.store.shards)
+        + OVERHEAD
 }
 
 /// Returns the descriptors reserved for publishing, so that accepted work can always finish. Includes the floor of free

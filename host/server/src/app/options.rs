@@ -38,6 +38,7 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         shards: config.store.shards,
         queue_requests_max: config.store.queue_requests_max,
         queue_bytes_max: config.store.queue_bytes_max,
+        writers: config.store.writers,
         readers: config.store.readers,
         read_timeout: config.store.read_timeout,
         timeouts: TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease)),

@@ -125,6 +125,10 @@ section! {
         #[serde(rename = "queue_max_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 65_536))]
         pub queue_bytes_max: usize = 128 * MIB,
+        /// Transactions in flight for intake, and again for finishing flows, on a database server. A host opens at most
+        /// `2 * writers + readers + 8` connections.
+        #[schemars(range(min = 1, max = 16))]
+        pub writers: u32 = 2,
         /// Size of the read connection pool.
         #[schemars(range(min = 1, max = 64))]
         pub readers: u32 = 4,

@@ -14,6 +14,7 @@ mod headers;
 pub(super) mod file_identity;
 pub(super) mod migrations;
 pub(super) mod probe;
+mod quota;
 pub(super) mod readers;
 pub(super) mod schema;
 pub(super) mod sequences;

@@ -15,8 +15,12 @@ use sqlx::{MySql, Sqlite, SqlitePool};
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::file_identity::FileIdentity;
+use super::quota::{Quota, QuotaPermit};
 use super::schema;
 use super::server::Server;
+
+/// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
+pub(crate) const RESERVED_CONNECTIONS: u32 = 2;
 
 /// Pool of read connections.
 pub(crate) struct ReaderPool {
@@ -25,6 +29,8 @@ pub(crate) struct ReaderPool {
     pool: Pool,
     env: Env,
     waits: WaitCounters,
+    queries: Quota,
+    reserved: Quota,
 }
 
 /// Connection wait statistics since the previous sample.
@@ -58,6 +64,7 @@ enum Pool {
 pub(crate) struct Reader {
     connection: Option<PooledConnection>,
     close_on_drop: bool,
+    permit: Option<QuotaPermit>,
 }
 
 enum PooledConnection {
@@ -67,7 +74,7 @@ enum PooledConnection {
 
 impl Reader {
     fn new(connection: PooledConnection) -> Self {
-        Self { connection: Some(connection), close_on_drop: false }
+        Self { connection: Some(connection), close_on_drop: false, permit: None }
     }
 
     pub(crate) fn connection(&mut self) -> Connection<'_> {
@@ -104,19 +111,24 @@ impl ReaderPool {
     pub(crate) fn for_file(path: PathBuf, connections: u32, timeout: Duration, env: Env) -> std::io::Result<Self> {
         let file = FileIdentity::from_path(&path)?;
         let current = RwLock::new((file, file_pool(&path, connections, timeout)));
-        Ok(Self { connections, timeout, pool: Pool::File { path, current }, env, waits: WaitCounters::default() })
+        Ok(Self::new(Pool::File { path, current }, connections, timeout, env))
     }
 
     pub(crate) fn for_server(server: &Arc<Server>, connections: u32, timeout: Duration, env: Env) -> Self {
         let pool = MySqlPoolOptions::new()
-            .max_connections(connections.max(1))
+            .max_connections(connections + RESERVED_CONNECTIONS)
             .acquire_timeout(timeout)
             .connect_lazy_with(server.options());
         let pool = Pool::Server { pool, engine: server.engine() };
-        Self { connections, timeout, pool, env, waits: WaitCounters::default() }
+        Self::new(pool, connections, timeout, env)
     }
 
-    /// Returns the maximum pool size.
+    fn new(pool: Pool, connections: u32, timeout: Duration, env: Env) -> Self {
+        let (queries, reserved) = (Quota::new("read", connections), Quota::new("read_reserved", RESERVED_CONNECTIONS));
+        Self { connections, timeout, pool, env, waits: WaitCounters::default(), queries, reserved }
+    }
+
+    /// Returns the number of connections for queries.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn connections(&self) -> u32 {
         self.connections
@@ -138,7 +150,7 @@ impl ReaderPool {
     /// Acquires a connection and records the wait time.
     pub(crate) async fn acquire(&self) -> Result<Reader, sqlx::Error> {
         let started_at = self.env.clock.monotonic();
-        let reader = self.acquire_inner().await;
+        let reader = self.acquire_within(&self.queries).await;
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.waits.longest_micros.fetch_max(elapsed, Ordering::Relaxed);
@@ -146,6 +158,18 @@ impl ReaderPool {
             self.waits.timeouts.fetch_add(1, Ordering::Relaxed);
         }
         reader
+    }
+
+    /// Acquires one of the [`RESERVED_CONNECTIONS`].
+    pub(crate) async fn acquire_reserved(&self) -> Result<Reader, sqlx::Error> {
+        self.acquire_within(&self.reserved).await
+    }
+
+    async fn acquire_within(&self, quota: &Quota) -> Result<Reader, sqlx::Error> {
+        let permit = quota.acquire(self.timeout).await?;
+        let mut reader = self.acquire_inner().await?;
+        reader.permit = Some(permit);
+        Ok(reader)
     }
 
     /// Returns and resets the wait statistics.
@@ -188,7 +212,7 @@ impl ReaderPool {
 
 fn file_pool(path: &Path, connections: u32, timeout: Duration) -> SqlitePool {
     SqlitePoolOptions::new()
-        .max_connections(connections.max(1))
+        .max_connections(connections + RESERVED_CONNECTIONS)
         .acquire_timeout(timeout)
         // Connections to a local file do not go stale.
         .test_before_acquire(false)

@@ -3,13 +3,16 @@
 //! On SQLite, the single writer continues from the largest stored value. On a shared database, each host reserves
 //! blocks of ordinals. These are unique and increase within a host, but may have gaps.
 
+use std::sync::Arc;
+
 use forebay_core::model::time::Timestamp;
+use parking_lot::Mutex;
 
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::values::values;
 
-/// Minimum number of ordinals to reserve at once. Each reservation costs a transaction.
+/// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
 
 /// A row can create up to two lanes: its source lane and its route's delivery lane.
@@ -18,15 +21,46 @@ const LANES_PER_ROW: i64 = 2;
 /// Row names in the `sequence` table.
 const NAMES: [&str; 5] = ["receipt", "event", "lane", "message", "replay"];
 
-/// Ordinal allocators of one writer.
+/// The ordinal allocators of a host. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sequences {
-    receipt: Range,
-    event: Range,
-    lane: Range,
-    message: Range,
-    replay: Range,
+pub(crate) struct Sequences(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Held while fetching blocks, so that they are used in increasing order.
+    refill: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// In the order of [`NAMES`].
+    ranges: [Range; NAMES.len()],
+    /// Number of ordinals of each kind that open transactions may take.
+    reserved: i64,
+    is_invalid: bool,
     turn: i64,
+}
+
+/// Keeps ordinals available for one transaction until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    sequences: Sequences,
+    ordinals: i64,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.sequences.0.state.lock().reserved -= self.ordinals;
+    }
+}
+
+impl State {
+    /// Returns the indexes of the ranges that need a new block.
+    fn exhausted(&self) -> Vec<usize> {
+        let is_exhausted = |range: Range| self.is_invalid || range.end - range.last < self.reserved;
+        (0..NAMES.len()).filter(|index| is_exhausted(self.ranges[*index])).collect()
+    }
 }
 
 /// The available ordinals `last + 1..=end`.
@@ -59,63 +93,98 @@ impl Sequences {
                     (SELECT max(0, (15 - min(ordinal)) / 16) FROM work_item)";
         let range_after = |last: Option<i64>| Range { last: last.unwrap_or(0), end: i64::MAX };
         let ((receipt, event, lane), (message, replay)) = connection.read_one(sql, values![]).await?;
-        Ok(Self {
-            receipt: range_after(receipt),
-            event: range_after(event),
-            lane: range_after(lane),
-            message: range_after(message),
-            replay: range_after(replay),
-            turn: 0,
-        })
+        let sequences = Self::default();
+        sequences.0.state.lock().ranges = [receipt, event, lane, message, replay].map(range_after);
+        Ok(sequences)
     }
 
-    /// Ensures that enough ordinals are available for a transaction of `rows` rows. Each new block is reserved in a
-    /// separate transaction.
-    pub(crate) async fn reserve(&mut self, connection: &mut Connection<'_>, rows: usize) -> Result<(), sqlx::Error> {
-        let rows = i64::try_from(rows).unwrap_or(i64::MAX).saturating_mul(LANES_PER_ROW);
-        let ranges = [&mut self.receipt, &mut self.event, &mut self.lane, &mut self.message, &mut self.replay];
-        for (name, range) in NAMES.into_iter().zip(ranges) {
-            if range.end - range.last >= rows {
-                continue;
-            }
-            let block = BLOCK_SIZE.max(rows);
-            connection.begin().await?;
-            // The update locks the row, so the read below returns the value just written.
-            connection.execute("UPDATE sequence SET last = last + ? WHERE name = ?", values![block, name]).await?;
-            let end = connection.read_one("SELECT last FROM sequence WHERE name = ?", values![name]).await?;
-            connection.commit().await?;
-            *range = Range { last: end - block, end };
+    /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.
+    pub(crate) async fn reserve(
+        &self,
+        connection: &mut Connection<'_>,
+        rows: usize,
+    ) -> Result<Reservation, sqlx::Error> {
+        let ordinals = i64::from(u32::try_from(rows).unwrap_or(u32::MAX)) * LANES_PER_ROW;
+        self.0.state.lock().reserved += ordinals;
+        let reservation = Reservation { sequences: self.clone(), ordinals };
+        if !self.0.state.lock().exhausted().is_empty() {
+            self.refill(connection).await?;
         }
+        Ok(reservation)
+    }
+
+    async fn refill(&self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+        let _refill = self.0.refill.lock().await;
+        let (exhausted, block) = {
+            let state = self.0.state.lock();
+            (state.exhausted(), BLOCK_SIZE.max(state.reserved * 2))
+        };
+        if exhausted.is_empty() {
+            return Ok(());
+        }
+        let ends = fetch_blocks(connection, &exhausted, block).await;
+        if ends.is_err() {
+            connection.rollback().await?;
+        }
+        let mut state = self.0.state.lock();
+        for (index, end) in exhausted.iter().zip(ends?) {
+            state.ranges[*index] = Range { last: end - block, end };
+        }
+        state.is_invalid &= exhausted.len() < NAMES.len();
         Ok(())
     }
 
-    pub(crate) fn receipt(&mut self) -> i64 {
-        self.receipt.next()
+    /// Makes the next reservation fetch new blocks. After a failover, the server may not know of the current ones.
+    pub(crate) fn invalidate(&self) {
+        self.0.state.lock().is_invalid = true;
     }
 
-    pub(crate) fn event(&mut self) -> i64 {
-        self.event.next()
+    fn next(&self, name: &str) -> i64 {
+        let index = NAMES.iter().position(|known| *known == name).expect("the sequence is listed in `NAMES`");
+        self.0.state.lock().ranges[index].next()
     }
 
-    pub(crate) fn lane(&mut self) -> i64 {
-        self.lane.next()
+    pub(crate) fn receipt(&self) -> i64 {
+        self.next("receipt")
     }
 
-    pub(crate) fn message(&mut self) -> i64 {
-        self.message.next()
+    pub(crate) fn event(&self) -> i64 {
+        self.next("event")
+    }
+
+    pub(crate) fn lane(&self) -> i64 {
+        self.next("lane")
+    }
+
+    pub(crate) fn message(&self) -> i64 {
+        self.next("message")
     }
 
     /// Allocates a replay number, from which `replay::ordinal` derives the WorkItem's ordinal.
-    pub(crate) fn replay(&mut self) -> i64 {
-        self.replay.next()
+    pub(crate) fn replay(&self) -> i64 {
+        self.next("replay")
     }
 
     /// Allocates a position in the claim order: the time in microseconds, but always greater than `last` and than any
-    /// position this writer has returned.
+    /// position this host has returned.
     ///
     /// Lanes are therefore served in arrival order, and the order within a lane survives a clock that jumps backwards.
-    pub(crate) fn turn(&mut self, last: i64, now: Timestamp) -> i64 {
-        self.turn = now.as_millis().saturating_mul(1_000).max(self.turn + 1).max(last.saturating_add(1));
-        self.turn
+    pub(crate) fn turn(&self, last: i64, now: Timestamp) -> i64 {
+        let mut state = self.0.state.lock();
+        state.turn = now.as_millis().saturating_mul(1_000).max(state.turn + 1).max(last.saturating_add(1));
+        state.turn
     }
+}
+
+/// Advances the sequences at `indexes` by `block` and returns their new values.
+async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block: i64) -> Result<Vec<i64>, sqlx::Error> {
+    connection.begin().await?;
+    let mut ends = Vec::new();
+    for name in indexes.iter().map(|index| NAMES[*index]) {
+        // The update locks the row, so the read below returns the value just written.
+        connection.write("UPDATE sequence SET last = last + ? WHERE name = ?", values![block, name]).await?;
+        ends.push(connection.read_one("SELECT last FROM sequence WHERE name = ?", values![name]).await?);
+    }
+    connection.commit().await?;
+    Ok(ends)
 }

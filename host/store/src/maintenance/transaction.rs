@@ -22,7 +22,7 @@ const CONFLICT_BACKOFF: Duration = Duration::from_millis(20);
 /// Repairs do not touch shards and can use any counter stripe.
 const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, database_now: None };
 
-/// Runs `body` in a transaction, retrying on conflicts. `sequences` only advances if the transaction commits.
+/// Runs `body` in a transaction, retrying on conflicts.
 pub(crate) async fn in_transaction<T>(
     connection: &mut Connection<'_>,
     sequences: &mut Sequences,

@@ -101,12 +101,10 @@ impl Store {
 
     /// Returns the sequence number and destination for a page of non-terminal messages.
     async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
-        self.read_with_timeout(async |connection| {
-            let engine = connection.engine();
-            let sql = engine.pick(OPEN_SQLITE, OPEN_MYSQL);
-            Ok(connection.read_all(sql, values![shard, after, SCAN_PAGE_ROWS]).await?)
-        })
-        .await
+        let mut reader = self.reader().await?;
+        let mut connection = reader.connection();
+        let sql = connection.engine().pick(OPEN_SQLITE, OPEN_MYSQL);
+        Ok(connection.read_all(sql, values![shard, after, SCAN_PAGE_ROWS]).await?)
     }
 }
 

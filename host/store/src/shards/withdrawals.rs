@@ -12,7 +12,7 @@ use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
-use crate::transaction::{Results, Transaction};
+use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Row limit when reading withdrawals. Exceeds the number of shards times the plausible number of faulty nodes.
@@ -55,21 +55,15 @@ const SELECT_ALL: &str = "SELECT shard, node, until_time, reason FROM shard_with
 
 const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND node = ?";
 
-/// Stores withdrawals.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, requests: Vec<Withdraw>) -> Result<Results<()>, sqlx::Error> {
-    let mut results = Vec::with_capacity(requests.len());
-    for Withdraw { shard, node, duration, reason, now } in requests {
-        let until = tx.time(now) + duration;
-        delete(tx, shard, node).await?;
-        let row = Withdrawal { shard, node, until, reason };
-        INSERT
-            .write(&mut tx.connection, vec![row], |values, row| {
-                values.push(row.shard).push(row.node).push(row.until).push(row.reason);
-            })
-            .await?;
-        results.push(Ok(()));
-    }
-    Ok(results)
+/// Stores a withdrawal.
+pub(crate) async fn apply(tx: &mut Transaction<'_>, request: Withdraw) -> Result<(), sqlx::Error> {
+    let until = tx.time(request.now) + request.duration;
+    delete(tx, request.shard, request.node).await?;
+    INSERT
+        .write(&mut tx.connection, vec![request], |values, request| {
+            values.push(request.shard).push(request.node).push(until).push(request.reason);
+        })
+        .await
 }
 
 /// Returns the withdrawals in effect at `now` and deletes the expired ones.

@@ -78,6 +78,7 @@ pub fn options(directory: &TempDir) -> StoreOptions {
         shards: 2,
         queue_requests_max: 4_096,
         queue_bytes_max: 64 * 1024 * 1024,
+        writers: 1,
         readers: 2,
         read_timeout: Duration::from_secs(30),
         timeouts: TIMEOUTS,

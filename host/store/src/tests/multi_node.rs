@@ -95,7 +95,7 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
             (0..89).map(|n| winner.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("d-{n}")));
         let delivery = winner.delivery(events.collect());
         let last = attempts.len() - 1;
-        let mut sequences = Sequences::default();
+        let sequences = Sequences::default();
         let mut allocator = RawConnection::open(&winner).await;
         sequences.reserve(&mut allocator.connection(), 100).await.unwrap();
         let context = TxContext { shard_count: 2, stripe: 3, database_now: None };
@@ -380,7 +380,7 @@ async fn only_shared_store_provides_database_time() {
 async fn sequences_reserve_two_lane_ids_per_row() {
     let fixture = start_node(LeaseClock::Node).await;
     let mut allocator = RawConnection::open(&fixture).await;
-    let mut sequences = Sequences::default();
+    let sequences = Sequences::default();
     sequences.reserve(&mut allocator.connection(), 1).await.unwrap();
     // Leave eight IDs in the block.
     for _ in 0..16_384 - 8 {

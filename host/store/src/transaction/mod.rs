@@ -1,6 +1,7 @@
 //! State of a write transaction: its connection, counter deltas and pending notifications.
 
 pub(crate) mod authority;
+pub(crate) mod counter_stripes;
 
 use std::collections::BTreeMap;
 
@@ -65,7 +66,7 @@ impl FromColumns for Scope {
 pub(crate) struct Transaction<'c> {
     /// Connection on which the transaction is open.
     pub(crate) connection: Connection<'c>,
-    /// Ordinal allocators. Allocations are discarded on rollback.
+    /// Ordinal allocators. A rollback leaves gaps.
     pub(crate) sequences: Sequences,
     /// Namespaces and generations known to exist. Discarded on rollback.
     pub(crate) authority: Authority,

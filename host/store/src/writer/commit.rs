@@ -1,10 +1,12 @@
 //! Commits a group of requests, retrying on conflicts and isolating requests that fail.
 //!
-//! - **Conflict:** the transaction is retried, up to an attempt limit and a deadline. After two conflicts, lease and
-//!   heartbeat requests are committed first in their own transaction.
+//! - **Conflict:** one retry resolves an ordinary race. If it conflicts too, the group is split until the conflicting
+//!   requests are alone. They are retried after the others, up to an attempt limit and a deadline.
 //! - **Request error:** the group is bisected until the failing request is alone. Only its caller gets the error.
 //! - **Database error or timeout:** every caller gets an error, which indicates whether the commit may have happened.
+//!   If a connection to a server turns out to be broken before the commit, a new one is tried first.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -30,13 +32,14 @@ const CONFLICTS: &str = "forebay_store_conflicts_total";
 /// Registers descriptions for the store's metrics.
 pub fn describe_metrics() {
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
+    crate::gauges::describe();
 }
 
 /// Maximum number of attempts for a transaction that keeps conflicting.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// Number of conflicts after which lease and heartbeat requests are split off.
-const CONFLICTS_BEFORE_SPLIT: u32 = 2;
+/// Number of parts that a conflicting group is split into. Each level can cost a lock timeout, so there must be few.
+const CONFLICT_PARTS: usize = 8;
 
 /// Maximum delay before the first retry. Doubles with each further conflict.
 const CONFLICT_BACKOFF: Duration = Duration::from_millis(2);
@@ -57,8 +60,12 @@ struct PendingGroup {
 /// Result of trying to commit a [`PendingGroup`].
 enum Step {
     Done(Result<Changes, StoreError>),
-    /// These requests were split off and must be committed first.
-    Split(Box<Group>),
+    /// A request failed. Commit the halves separately.
+    Bisect,
+    /// Retry in this many parts, after the other pending groups.
+    Retry {
+        parts: usize,
+    },
 }
 
 enum AttemptError {
@@ -68,34 +75,33 @@ enum AttemptError {
     Request(StoreError),
     /// The database or the connection failed.
     Store(StoreError),
+    /// The server did not respond in time.
+    TimedOut(StoreError),
 }
 
 impl Task {
     /// Commits `group`, in several transactions if necessary, and replies to every caller.
-    pub(crate) async fn commit_group(&mut self, mut group: Group) {
+    pub(crate) async fn commit_group(&mut self, group: Group) {
         let retry = self.next_retry_mode();
         let deadline = env::deadline(self.deps.timeouts.total);
         let mut splits = 0;
-        let mut stack = Vec::new();
-        // After contention, split off lease requests up front so that further conflicts do not delay them.
-        let urgent = if std::mem::take(&mut self.contended) { group.split_urgent() } else { None };
-        for group in std::iter::once(group).chain(urgent) {
-            self.begin();
-            stack.push(PendingGroup { group, conflicts: 0 });
-        }
-        while let Some(mut pending) = stack.pop() {
+        let mut queue = VecDeque::from([PendingGroup { group, conflicts: 0 }]);
+        while let Some(mut pending) = queue.pop_front() {
             let may_split = splits < SPLITS_MAX && retry == RetryMode::Retryable;
-            match self.commit_with_retry(&mut pending, retry, may_split, deadline).await {
+            self.begin();
+            let step = self.step(&mut pending, retry, may_split, deadline).await;
+            let PendingGroup { group, conflicts } = pending;
+            let part = |group| PendingGroup { group, conflicts };
+            match step {
                 Step::Done(outcome) => {
                     self.log_health(outcome.as_ref().err());
-                    self.complete(pending.group, outcome).await;
+                    self.complete(group, outcome).await;
                 }
-                Step::Split(first) => {
+                Step::Bisect => {
                     splits += 1;
-                    self.begin();
-                    stack.push(pending);
-                    stack.push(PendingGroup { group: *first, conflicts: 0 });
+                    group.split(2).into_iter().rev().for_each(|half| queue.push_front(part(half)));
                 }
+                Step::Retry { parts } => queue.extend(group.split(parts).into_iter().map(part)),
             }
         }
     }
@@ -111,44 +117,34 @@ impl Task {
         }
     }
 
-    /// Commits `pending`, retrying on conflicts.
-    async fn commit_with_retry(
-        &mut self,
-        pending: &mut PendingGroup,
-        retry: RetryMode,
-        may_split: bool,
-        deadline: Instant,
-    ) -> Step {
-        loop {
-            match self.attempt_with_timeout(pending, retry, deadline).await {
-                Ok(changes) => return Step::Done(Ok(changes)),
-                Err(AttemptError::Request(_)) if pending.group.len() > 1 && may_split => {
-                    return Step::Split(Box::new(pending.group.split_half()));
+    /// Tries to commit `pending` and decides how to continue.
+    async fn step(&mut self, pending: &mut PendingGroup, retry: RetryMode, may_split: bool, deadline: Instant) -> Step {
+        let may_be_stale = self.conn.is_some() && matches!(self.deps.connector, Connector::Server(..));
+        match self.attempt_with_timeout(pending, retry, deadline).await {
+            Ok(changes) => Step::Done(Ok(changes)),
+            Err(AttemptError::Request(_)) if pending.group.len() > 1 && may_split => Step::Bisect,
+            Err(AttemptError::Request(error)) => Step::Done(Err(self.request_error(&pending.group, error))),
+            Err(AttemptError::Store(StoreError::Unavailable(_))) if may_be_stale => {
+                self.disconnect();
+                Step::Retry { parts: 1 }
+            }
+            Err(AttemptError::Store(error) | AttemptError::TimedOut(error)) => {
+                // The connection may be broken, so reconnect for the next transaction.
+                self.disconnect();
+                Step::Done(Err(error))
+            }
+            Err(AttemptError::Conflict(error)) => {
+                counter!(CONFLICTS).increment(1);
+                #[cfg(any(test, feature = "test-util"))]
+                self.deps.faults.record_conflict();
+                tracing::debug!(%error, conflicts = pending.conflicts, "transaction conflict");
+                pending.conflicts += 1;
+                if pending.conflicts == ATTEMPTS_MAX || env::has_passed(deadline) {
+                    let message = format!("transaction failed after {} conflicts: {error}", pending.conflicts);
+                    return Step::Done(Err(StoreError::Unavailable(message)));
                 }
-                Err(AttemptError::Request(error)) => return Step::Done(Err(self.request_error(&pending.group, error))),
-                Err(AttemptError::Store(error)) => {
-                    // The connection may be broken, so reconnect for the next transaction.
-                    self.conn = None;
-                    return Step::Done(Err(error));
-                }
-                Err(AttemptError::Conflict(error)) => {
-                    counter!(CONFLICTS).increment(1);
-                    #[cfg(any(test, feature = "test-util"))]
-                    self.deps.faults.record_conflict();
-                    tracing::debug!(%error, conflicts = pending.conflicts, "transaction conflict");
-                    pending.conflicts += 1;
-                    self.contended |= pending.conflicts >= CONFLICTS_BEFORE_SPLIT;
-                    if pending.conflicts == ATTEMPTS_MAX || env::has_passed(deadline) {
-                        let message = format!("transaction failed after {} conflicts: {error}", pending.conflicts);
-                        return Step::Done(Err(StoreError::Unavailable(message)));
-                    }
-                    if pending.conflicts >= CONFLICTS_BEFORE_SPLIT
-                        && let Some(urgent) = pending.group.split_urgent()
-                    {
-                        return Step::Split(Box::new(urgent));
-                    }
-                    env::sleep(self.backoff(pending.conflicts)).await;
-                }
+                env::sleep(self.backoff(pending.conflicts)).await;
+                Step::Retry { parts: if pending.conflicts == 1 { 1 } else { CONFLICT_PARTS } }
             }
         }
     }
@@ -181,6 +177,7 @@ impl Task {
         let timeout = self.deps.timeouts.attempt;
         match self.deps.connector {
             Connector::File(_) => self.attempt(pending, retry, &committing).await,
+            Connector::Server(..) if env::has_passed(deadline) => Err(AttemptError::timed_out(committing.into_inner())),
             Connector::Server(..) => {
                 let until = deadline.min(env::deadline(timeout));
                 let result = timeout_at(until, self.attempt(pending, retry, &committing)).await;
@@ -195,14 +192,16 @@ impl Task {
         retry: RetryMode,
         committing: &AtomicBool,
     ) -> Result<Changes, AttemptError> {
-        let TaskDeps { shard_count, stripe, lease_clock, .. } = self.deps;
+        let TaskDeps { shard_count, lease_clock, .. } = self.deps;
+        let stripe = self.stripe;
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
         if let Some(durability) = &self.durability {
             durability.check()?;
         }
         let conn = self.connect().await?;
-        let database_now = conn.prepare(pending.group.rows(), lease_clock).await?;
+        let _ordinals = conn.reserve_ordinals(pending.group.rows()).await?;
+        let database_now = crate::engine::connection::database_now(&mut conn.connection(), lease_clock).await?;
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
@@ -217,7 +216,7 @@ impl Task {
             gates: tx.gates_changed,
             resources: tx.resources_changed,
         };
-        let Transaction { mut connection, sequences, authority, .. } = tx;
+        let Transaction { mut connection, authority, .. } = tx;
         if let Err(error) = result {
             return Err(rollback(connection, error).await);
         }
@@ -231,7 +230,7 @@ impl Task {
         }
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;
-        (conn.sequences, conn.authority) = (sequences, authority);
+        conn.authority = authority;
         Ok(changes)
     }
 }
@@ -257,7 +256,7 @@ impl AttemptError {
     /// Classifies a timeout. If `COMMIT` was not sent yet, dropping the connection rolls the transaction back.
     fn timed_out(committing: bool) -> Self {
         let message = "the database server timed out".to_owned();
-        AttemptError::Store(if committing { StoreError::Unknown(message) } else { StoreError::Unavailable(message) })
+        AttemptError::TimedOut(if committing { StoreError::Unknown(message) } else { StoreError::Unavailable(message) })
     }
 }
 

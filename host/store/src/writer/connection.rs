@@ -3,20 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use forebay_core::model::time::Timestamp;
 use sqlx::Connection as _;
 use sqlx::mysql::MySqlConnection;
 use sqlx::sqlite::SqliteConnection;
 
+use super::class::WriteClass;
 use super::durability::WalFile;
 use super::wal_checkpoint;
-use crate::LeaseClock;
-use crate::engine::connection::{Connection, database_now};
+use crate::engine::connection::Connection;
 use crate::engine::dialect::Engine;
 use crate::engine::file_identity::FileIdentity;
 use crate::engine::readers::ReaderPool;
 use crate::engine::schema;
-use crate::engine::sequences::Sequences;
+use crate::engine::sequences::{Reservation, Sequences};
 use crate::engine::server::{Isolation, Server};
 use crate::transaction::authority::Authority;
 
@@ -26,26 +25,29 @@ pub(crate) enum Connector {
     /// The SQLite file in the data directory, written only by this process.
     File(PathBuf),
     /// A server that other hosts may also write to.
-    Server(Arc<Server>, Isolation),
+    Server(Arc<Server>, WriteClass, Sequences),
 }
 
 impl Connector {
     /// Opens a connection. An SQLite file must still have the expected schema version and shard count.
     pub(crate) async fn connect(&self, shards: u16, readers: &ReaderPool) -> Result<WriterConnection, sqlx::Error> {
-        let database = match self {
+        match self {
             Connector::File(path) => {
-                let database = Database::file(schema::reconnect(path, shards).await?, path).await?;
-                if let Database::File { file, .. } = &database {
+                let conn = WriterConnection::for_file(schema::reconnect(path, shards).await?, path).await?;
+                if let Database::File { file, .. } = &conn.database {
                     readers.reopen_if_changed(file);
                 }
-                database
+                Ok(conn)
             }
-            Connector::Server(server, isolation) => {
-                let connection = server.connect(*isolation).await?;
-                Database::Server { connection, engine: server.engine() }
+            Connector::Server(server, class, sequences) => {
+                let isolation =
+                    if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
+                let connection = server.connect(isolation).await?;
+                let database = Database::Server { connection, engine: server.engine() };
+                let (sequences, reserves_ordinals) = (sequences.clone(), class.needs_ordinals());
+                Ok(WriterConnection { database, sequences, reserves_ordinals, authority: Authority::default() })
             }
-        };
-        WriterConnection::new(database).await
+        }
     }
 
     /// Returns `false` if the connection's file is no longer the one at the database path.
@@ -68,6 +70,7 @@ impl Connector {
 pub(crate) struct WriterConnection {
     database: Database,
     pub(crate) sequences: Sequences,
+    reserves_ordinals: bool,
     pub(crate) authority: Authority,
 }
 
@@ -94,14 +97,11 @@ impl Database {
 }
 
 impl WriterConnection {
-    async fn new(mut database: Database) -> Result<Self, sqlx::Error> {
-        let sequences = Sequences::load(&mut database.connection()).await?;
-        Ok(Self { database, sequences, authority: Authority::default() })
-    }
-
     /// Wraps a connection to a migrated SQLite database.
     pub(crate) async fn for_file(connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
-        Self::new(Database::file(connection, path).await?).await
+        let mut database = Database::file(connection, path).await?;
+        let sequences = Sequences::load(&mut database.connection()).await?;
+        Ok(Self { database, sequences, reserves_ordinals: false, authority: Authority::default() })
     }
 
     /// Returns the WAL that must be synced to make a commit durable. SQLite only.
@@ -116,18 +116,12 @@ impl WriterConnection {
         self.database.connection()
     }
 
-    /// Reserves ordinals for a transaction of `rows` rows. Returns the database's time if leases use its clock.
-    pub(crate) async fn prepare(
-        &mut self,
-        rows: usize,
-        lease_clock: LeaseClock,
-    ) -> Result<Option<Timestamp>, sqlx::Error> {
-        let mut connection = self.database.connection();
-        if connection.engine() == Engine::Sqlite {
+    /// Reserves ordinals for a transaction of `rows` rows, if it may need any from a server.
+    pub(crate) async fn reserve_ordinals(&mut self, rows: usize) -> Result<Option<Reservation>, sqlx::Error> {
+        if !self.reserves_ordinals {
             return Ok(None);
         }
-        self.sequences.reserve(&mut connection, rows).await?;
-        database_now(&mut connection, lease_clock).await
+        self.sequences.reserve(&mut self.database.connection(), rows).await.map(Some)
     }
 
     /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL.

@@ -2,10 +2,17 @@
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::requests::{Batches, Control, Reply, RetryMode, WriterCommand};
+use super::queue::Request;
+use super::requests::{Batches, Control, Reply, RetryMode};
 use crate::error::StoreError;
 use crate::transaction::Transaction;
 use crate::work::enqueue::{Delivery, EnqueueOutcome};
+
+/// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
+const ROWS_MAX: usize = 1_024;
+
+/// Total body size at which a group is full.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A delivery in the writer's queue. Its byte permit is released when the reply is sent.
 pub(crate) struct QueuedDelivery {
@@ -18,27 +25,28 @@ pub(crate) struct QueuedDelivery {
 #[derive(Default)]
 pub(crate) struct Group {
     batches: Batches,
-    restart_wal: bool,
-    close: Option<Reply<()>>,
     rows: usize,
     body_bytes: usize,
 }
 
 impl Group {
-    pub(crate) fn push_delivery(&mut self, entry: QueuedDelivery) {
+    pub(super) fn push(&mut self, request: Request) {
+        match request {
+            Request::Control(control) => self.push_control(control),
+            Request::Delivery(entry) => self.push_delivery(entry),
+        }
+    }
+
+    fn push_delivery(&mut self, entry: QueuedDelivery) {
         self.rows += entry.delivery.events.len();
         self.body_bytes += entry.delivery.bytes();
         self.batches.deliveries.push_with_permit(entry.delivery, entry.reply, entry.permit);
     }
 
-    pub(crate) fn push_control(&mut self, control: Control) {
+    fn push_control(&mut self, control: Control) {
         self.rows += control.rows();
         self.body_bytes += control.body_bytes();
-        match self.batches.push(control) {
-            Some(WriterCommand::RestartWal) => self.restart_wal = true,
-            Some(WriterCommand::Close(reply)) => self.close = Some(reply),
-            None => {}
-        }
+        self.batches.push(control);
     }
 
     pub(crate) fn rows(&self) -> usize {
@@ -49,12 +57,8 @@ impl Group {
         self.body_bytes
     }
 
-    pub(crate) fn restarts_wal(&self) -> bool {
-        self.restart_wal
-    }
-
-    pub(crate) fn take_close(&mut self) -> Option<Reply<()>> {
-        self.close.take()
+    pub(crate) fn is_full(&self) -> bool {
+        self.rows >= ROWS_MAX || self.body_bytes >= BYTES_MAX
     }
 
     /// Returns the number of requests.
@@ -67,28 +71,15 @@ impl Group {
         self.batches.apply(tx, retry).await
     }
 
-    /// Removes and returns the first half of the requests.
-    pub(crate) fn split_half(&mut self) -> Self {
-        let second = self.batches.split_off(self.batches.len() / 2);
-        let first = std::mem::replace(&mut self.batches, second);
-        self.subgroup(first)
-    }
-
-    /// Splits off lease and heartbeat requests. Returns `None` unless the group has both those and other requests.
-    pub(crate) fn split_urgent(&mut self) -> Option<Self> {
-        let urgent = self.batches.take_urgent();
-        if urgent.len() > 0 && self.batches.len() > 0 {
-            return Some(self.subgroup(urgent));
+    /// Splits the requests, in order, into at most `parts` groups. Each inherits this group's size as an upper bound.
+    pub(crate) fn split(mut self, parts: usize) -> Vec<Self> {
+        let size = self.len().div_ceil(parts);
+        let mut groups = Vec::with_capacity(parts);
+        while self.len() > 0 {
+            let rest = self.batches.split_off(size);
+            groups.push(Self { batches: std::mem::replace(&mut self.batches, rest), ..self });
         }
-        if urgent.len() > 0 {
-            self.batches = urgent;
-        }
-        None
-    }
-
-    /// Creates a subgroup that inherits this group's size as an upper bound.
-    fn subgroup(&self, batches: Batches) -> Self {
-        Self { batches, restart_wal: false, close: None, rows: self.rows, body_bytes: self.body_bytes }
+        groups
     }
 
     /// Sends each caller its result, or the error if the transaction failed.

@@ -1,11 +1,16 @@
-//! The group-commit writer: two bounded queues and the tasks that consume them.
+//! The group-commit writer: one bounded queue per [`WriteClass`], and the tasks that consume them.
 //!
-//! Deliveries and control requests have separate queues. On SQLite a single task serves both and prefers control
-//! requests, so that new work never delays finishing existing work. On a server, each queue has its own task and
-//! connection.
+//! On SQLite a single task serves all queues by priority. On a server, each class has its own tasks and connections, so
+//! several transactions are in flight and a class that is slow or blocked delays no other.
+//!
+//! A request sees the effects of every request that was answered before it was submitted. Requests that await their
+//! replies at the same time may commit in any order.
 
+pub(super) mod class;
 pub(super) mod commit;
 pub(super) mod group;
+pub(super) mod operation;
+mod queue;
 pub(super) mod requests;
 pub(super) mod task;
 
@@ -18,36 +23,39 @@ pub(super) mod wal_checkpoint;
 use std::sync::Arc;
 
 use forebay_platform::env::Env;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use strum::VariantArray as _;
+use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 
+use self::class::WriteClass;
 use self::connection::{Connector, WriterConnection};
 use self::durability::{Durability, Notifiers, SyncBarrier};
 #[cfg(any(test, feature = "test-util"))]
 use self::faults::FaultInjector;
 use self::group::QueuedDelivery;
+use self::queue::{Inbox, Queue, Request};
 pub(super) use self::requests::Control;
 use self::requests::Reply;
-use self::requests::WriterCommand;
 use self::task::{Task, TaskDeps};
 use crate::StoreOptions;
 use crate::engine::readers::ReaderPool;
 use crate::engine::schema::DataDir;
-use crate::engine::server::{Isolation, Server};
+use crate::engine::sequences::Sequences;
+use crate::engine::server::Server;
 use crate::error::StoreError;
+use crate::gauges::Level;
+use crate::transaction::counter_stripes;
 use crate::work::enqueue::{Delivery, EnqueueOutcome};
 
-/// Capacity of the control queue. When it is full, senders wait in FIFO order.
+/// Capacity of each queue except intake's. When it is full, senders wait in FIFO order.
 const CONTROL_REQUESTS_MAX: usize = 1_024;
-
-/// Number of counter stripes. Writers use different stripes to reduce lock contention.
-const STRIPES: u8 = 16;
 
 /// Handle for submitting requests to the writer tasks.
 pub(super) struct Writer {
-    control: mpsc::Sender<Control>,
-    deliveries: mpsc::Sender<QueuedDelivery>,
-    /// Shutdown channel of the dedicated delivery task, if there is one.
-    delivery_shutdown: Option<mpsc::Sender<Control>>,
+    /// Indexed by [`WriteClass`].
+    queues: Vec<Queue>,
+    /// Set to stop the tasks, each of which holds a receiver until it has exited.
+    closing: watch::Sender<bool>,
+    queued_bytes: Level,
     bytes: Arc<Semaphore>,
     bytes_max: u32,
     pub(super) notifiers: Notifiers,
@@ -71,57 +79,63 @@ impl Writer {
         connection: WriterConnection,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let (control, control_queue) = mpsc::channel(CONTROL_REQUESTS_MAX);
-        let (deliveries, delivery_queue) = mpsc::channel(options.queue_requests_max.max(1));
-        let mut writer = Self::new(control, deliveries, None, options);
+        let mut writer = Self::new(options);
+        let inbox = writer.add_queues(WriteClass::VARIANTS, options);
         let durability = Durability::start(
             writer.notifiers.clone(),
             #[cfg(any(test, feature = "test-util"))]
             writer.faults.clone(),
         )?;
         writer.barrier = Some(durability.barrier());
-        let path = deps.dir.database_path();
-        let connector = Connector::File(path.clone());
-        let deps = writer.task_deps(deps, connector, 0, options);
-        let task = Task::new(deps, Some(connection), control_queue, delivery_queue).with_durability(durability);
-        task.with_checkpoints(path, writer.control.downgrade()).start("store-writer")?;
+        let connector = Connector::File(deps.dir.database_path());
+        let task = Task::new(writer.task_deps(deps, connector, options), 0, Level::in_use("writer", 1));
+        task::start(vec![(task.for_file(connection, durability), inbox)], writer.closing.subscribe())?;
         Ok(writer)
     }
 
-    /// Starts one task per queue. The tasks connect lazily.
+    /// Starts the tasks of every class. They connect lazily.
     pub(super) fn for_server(
         deps: WriterDeps,
         server: &Arc<Server>,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let (control, control_queue) = mpsc::channel(CONTROL_REQUESTS_MAX);
-        let (deliveries, delivery_queue) = mpsc::channel(options.queue_requests_max.max(1));
-        let (delivery_shutdown, shutdown_queue) = mpsc::channel(1);
-        let (_, no_deliveries) = mpsc::channel(1);
-        let writer = Self::new(control, deliveries, Some(delivery_shutdown), options);
-        let stripe = deps.env.id_entropy()[0] % STRIPES;
-        let connector = |isolation| Connector::Server(Arc::clone(server), isolation);
-        let deps = writer.task_deps(deps, connector(Isolation::ReadCommitted), stripe, options);
-        let mut delivery_deps = deps.clone();
-        delivery_deps.connector = connector(Isolation::Snapshot);
-        delivery_deps.stripe = i64::from((stripe + 1) % STRIPES);
-        Task::new(deps, None, control_queue, no_deliveries).start("store-writer")?;
-        Task::new(delivery_deps, None, shutdown_queue, delivery_queue).start("store-deliveries")?;
+        let mut writer = Self::new(options);
+        let sequences = Sequences::default();
+        let connector = |class| Connector::Server(Arc::clone(server), class, sequences.clone());
+        let deps = writer.task_deps(deps, connector(WriteClass::Lease), options);
+        let mut tasks = Vec::new();
+        let mut stripe = counter_stripes::random(&deps.env);
+        for &class in WriteClass::VARIANTS {
+            let inbox = writer.add_queues(&[class], options);
+            let connections = class.connections(options.writers);
+            let in_use = Level::in_use(class.as_str(), connections);
+            for _ in 0..connections {
+                stripe += 1;
+                let deps = TaskDeps { connector: connector(class), ..deps.clone() };
+                tasks.push((Task::new(deps, stripe, in_use.clone()), Arc::clone(&inbox)));
+            }
+        }
+        task::start(tasks, writer.closing.subscribe())?;
         Ok(writer)
     }
 
-    fn new(
-        control: mpsc::Sender<Control>,
-        deliveries: mpsc::Sender<QueuedDelivery>,
-        delivery_shutdown: Option<mpsc::Sender<Control>>,
-        options: &StoreOptions,
-    ) -> Self {
+    /// Creates the queues of `classes` and returns the inbox that receives from them.
+    fn add_queues(&mut self, classes: &[WriteClass], options: &StoreOptions) -> Arc<Mutex<Inbox>> {
+        let mut inbox = Inbox::default();
+        for &class in classes {
+            let capacity = if class == WriteClass::Intake { options.queue_requests_max } else { CONTROL_REQUESTS_MAX };
+            self.queues.push(inbox.add(class, capacity));
+        }
+        Arc::new(Mutex::new(inbox))
+    }
+
+    fn new(options: &StoreOptions) -> Self {
         let bytes_max = u32::try_from(options.queue_bytes_max).unwrap_or(u32::MAX);
         let bytes = Arc::new(Semaphore::new(usize::try_from(bytes_max).unwrap_or(usize::MAX)));
         Self {
-            control,
-            deliveries,
-            delivery_shutdown,
+            queues: Vec::new(),
+            closing: watch::Sender::new(false),
+            queued_bytes: Level::queue_bytes(),
             bytes,
             bytes_max,
             notifiers: Notifiers::new(),
@@ -131,14 +145,13 @@ impl Writer {
         }
     }
 
-    fn task_deps(&self, deps: WriterDeps, connector: Connector, stripe: u8, options: &StoreOptions) -> TaskDeps {
+    fn task_deps(&self, deps: WriterDeps, connector: Connector, options: &StoreOptions) -> TaskDeps {
         TaskDeps {
             _dir: Arc::new(deps.dir),
             connector,
             lease_clock: options.lease_clock,
             timeouts: options.timeouts,
             shard_count: options.shards,
-            stripe: i64::from(stripe),
             readers: deps.readers,
             notifiers: self.notifiers.clone(),
             env: deps.env,
@@ -154,28 +167,34 @@ impl Writer {
         let permit = Arc::clone(&self.bytes).try_acquire_many_owned(bytes);
         let permit = permit.map_err(|_| StoreError::Busy { queue: "bytes" })?;
         let (reply, response) = oneshot::channel();
-        self.deliveries.try_send(QueuedDelivery { delivery, reply, permit }).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => StoreError::Busy { queue: "requests" },
-            mpsc::error::TrySendError::Closed(_) => closed_error(),
-        })?;
+        let _queued = self.queued_bytes.raise(bytes);
+        self.queue(WriteClass::Intake).try_send(Request::Delivery(QueuedDelivery { delivery, reply, permit }))?;
         response.await.unwrap_or_else(|_| Err(no_reply_error()))
     }
 
-    /// Returns the length of the control queue.
+    fn queue(&self, class: WriteClass) -> &Queue {
+        &self.queues[class as usize]
+    }
+
+    /// Returns the number of queued requests other than deliveries.
     #[cfg(any(test, feature = "test-util"))]
     pub(super) fn queued_controls(&self) -> usize {
-        self.control.max_capacity() - self.control.capacity()
+        self.queues[..WriteClass::Intake as usize].iter().map(Queue::len).sum()
     }
 
     /// Returns the length of the delivery queue.
     #[cfg(any(test, feature = "test-util"))]
     pub(super) fn queued_deliveries(&self) -> usize {
-        self.deliveries.max_capacity() - self.deliveries.capacity()
+        self.queue(WriteClass::Intake).len()
     }
 
     /// Submits a control request and waits for the result.
     pub(super) async fn control<A>(&self, request: impl FnOnce(Reply<A>) -> Control) -> Result<A, StoreError> {
-        send_request(&self.control, request).await
+        let (reply, response) = oneshot::channel();
+        let control = request(reply);
+        let queue = self.queue(control.class());
+        queue.send(Request::Control(control)).await?;
+        response.await.unwrap_or_else(|_| Err(no_reply_error()))
     }
 
     /// Waits until every commit that readers may have seen is durable.
@@ -186,26 +205,11 @@ impl Writer {
         }
     }
 
-    /// Finishes queued requests and stops the tasks. Fails if the writer is already closed.
-    pub(super) async fn close(&self) -> Result<(), StoreError> {
-        if let Some(delivery_shutdown) = &self.delivery_shutdown {
-            send_request(delivery_shutdown, |reply| Control::Writer(WriterCommand::Close(reply))).await?;
-        }
-        send_request(&self.control, |reply| Control::Writer(WriterCommand::Close(reply))).await
+    /// Finishes queued requests and stops the tasks.
+    pub(super) async fn close(&self) {
+        self.closing.send_replace(true);
+        self.closing.closed().await;
     }
-}
-
-async fn send_request<A>(
-    queue: &mpsc::Sender<Control>,
-    request: impl FnOnce(Reply<A>) -> Control,
-) -> Result<A, StoreError> {
-    let (reply, response) = oneshot::channel();
-    queue.send(request(reply)).await.map_err(|_| closed_error())?;
-    response.await.unwrap_or_else(|_| Err(no_reply_error()))
-}
-
-fn closed_error() -> StoreError {
-    StoreError::Unavailable("the writer is closed".to_owned())
 }
 
 fn no_reply_error() -> StoreError {

@@ -9,6 +9,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::operation::{self, Operation};
 use crate::error::StoreError;
 use crate::maintenance::readiness;
 use crate::messages::outbox;
@@ -24,7 +25,6 @@ use crate::retention::{self, DeletedRows, PurgeRequest};
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::shards::gates::{self, GateChange};
 use crate::shards::nodes::{self, Heartbeat, Membership};
-use crate::shards::withdrawals::{self, Withdraw};
 use crate::shards::{LockedShards, ShardId, ShardLease, ShardRequest};
 use crate::transaction::Transaction;
 use crate::work::claim::{ClaimRequest, Renewal};
@@ -135,8 +135,6 @@ macro_rules! requests {
         /// Any write other than a delivery. These requests reduce the backlog, so they never queue behind deliveries.
         pub(crate) enum Control {
             $($variant($request, Reply<$response>),)*
-            /// A command for the writer task itself.
-            Writer(WriterCommand),
         }
 
         impl Control {
@@ -147,7 +145,6 @@ macro_rules! requests {
                         let _ = request;
                         requests!(@or 1 $(, { let $rows_arg = request; $rows })?)
                     })*
-                    Control::Writer(_) => 1,
                 }
             }
 
@@ -158,7 +155,6 @@ macro_rules! requests {
                         let _ = request;
                         requests!(@or 0 $(, { let $bytes_arg = request; $bytes })?)
                     })*
-                    Control::Writer(_) => 0,
                 }
             }
         }
@@ -171,13 +167,11 @@ macro_rules! requests {
         }
 
         impl Batches {
-            /// Adds a request to its batch. A [`WriterCommand`] is returned to the caller instead.
-            pub(crate) fn push(&mut self, control: Control) -> Option<WriterCommand> {
+            /// Adds a request to its batch.
+            pub(crate) fn push(&mut self, control: Control) {
                 match control {
                     $(Control::$variant(request, reply) => self.$kind.push(request, reply),)*
-                    Control::Writer(command) => return Some(command),
                 }
-                None
             }
 
             /// Returns the total number of requests.
@@ -205,7 +199,6 @@ macro_rules! requests {
 requests! {
     shards: Shard(ShardRequest) => Option<ShardLease>;
     heartbeats: Heartbeat(Heartbeat) => Membership;
-    withdrawals: Withdraw(Withdraw) => ();
     checkpoints: Checkpoint(Box<CheckpointRequest>) => Option<Vec<CheckpointRow>>;
     namespaces: EnsureNamespaces((Vec<Namespace>, Timestamp)) => (), rows |request| request.0.len();
     chunks: StoreChunk(Chunk) => (), bytes |chunk| chunk.bytes.len();
@@ -232,29 +225,12 @@ requests! {
     expiries: Expire(OwnerRequest<AdmissionRequest>) => Vec<bool>, rows |request| request.items.len();
     admissions: Admit(OwnerRequest<AdmissionRequest>) => Vec<Admission>, rows |request| request.items.len();
     claims: Claim(ClaimRequest) => Vec<ClaimedWorkItem>, rows |request| request.rows();
+    operations: Operation(Operation) => operation::Output, rows |_operation| operation::ROWS_MAX;
     // Runs an empty transaction as a health check.
     probes: Probe(()) => ();
 }
 
-/// A command for the writer task itself.
-pub(crate) enum WriterCommand {
-    /// Checkpoints the remaining WAL frames so that the WAL restarts from the beginning.
-    RestartWal,
-    /// Finishes queued requests and exits.
-    Close(Reply<()>),
-}
-
 impl Batches {
-    /// Removes and returns lease and heartbeat requests, which must not be delayed by others.
-    pub(crate) fn take_urgent(&mut self) -> Self {
-        Self {
-            renewals: std::mem::take(&mut self.renewals),
-            shards: std::mem::take(&mut self.shards),
-            heartbeats: std::mem::take(&mut self.heartbeats),
-            ..Self::default()
-        }
-    }
-
     /// Applies all requests. Claims run last, so that they see the work finished or made claimable by the same
     /// transaction.
     pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), sqlx::Error> {
@@ -272,11 +248,11 @@ impl Batches {
         self.sweeps.results = sweep::apply(tx, self.sweeps.requests(retry)).await?;
         self.apply_to_shards(tx, emitted, retry).await?;
         self.purges.results = retention::apply(tx, self.purges.requests(retry)).await?;
-        self.withdrawals.results = withdrawals::apply(tx, self.withdrawals.requests(retry)).await?;
         self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
         self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
+        self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
         self.deliveries.results = materialize::apply(tx, self.deliveries.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));
@@ -317,7 +293,7 @@ impl Batches {
 
     /// Returns every shard that the requests touch.
     async fn shard_ids(
-        &self,
+        &mut self,
         tx: &mut Transaction<'_>,
         emitted: &[EmittedMessage],
     ) -> Result<BTreeSet<ShardId>, sqlx::Error> {

@@ -1,4 +1,4 @@
-//! The writer task. It owns a connection and runs on a dedicated thread, so that CPU-bound guests cannot delay commits.
+//! A writer task. It owns a connection and runs on the writer thread, so that CPU-bound guests cannot delay commits.
 //!
 //! Each iteration collects a bounded group of queued requests and commits them in one transaction. Replies are sent
 //! once the commit is durable: immediately on a server, and after the WAL sync on SQLite (see `durability`).
@@ -11,32 +11,31 @@
 //!   is rolled back and its callers see an unknown outcome.
 
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_platform::env::{Env, spawn_thread};
-use futures_util::FutureExt as _;
-use tokio::sync::mpsc;
+use forebay_platform::env::{self, Env, spawn_thread};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::{Mutex, watch};
 
 use super::connection::{Connector, WriterConnection};
 use super::durability::{Changes, Completion, Durability, Notifiers};
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
-use super::group::{Group, QueuedDelivery};
-use super::requests::Control;
+use super::group::Group;
+use super::queue::Inbox;
 use super::wal_checkpoint::{self, Checkpointer};
 use crate::LeaseClock;
 use crate::engine::readers::ReaderPool;
 use crate::engine::schema::DataDir;
 use crate::engine::timeouts::TransactionTimeouts;
 use crate::error::StoreError;
+use crate::gauges::Level;
 
-/// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
-const GROUP_ROWS_MAX: usize = 1_024;
-
-/// Total body size at which a group is full.
-const GROUP_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Time after which a commit lets another task of its class start the next group. Until then that group grows, so a
+/// fast database gets few large transactions and a distant one gets overlapping ones.
+const OVERLAP_AFTER: Duration = Duration::from_millis(5);
 
 /// Period after a failed connection attempt during which requests fail without reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -50,7 +49,6 @@ pub(crate) struct TaskDeps {
     pub(crate) lease_clock: LeaseClock,
     pub(crate) timeouts: TransactionTimeouts,
     pub(crate) shard_count: u16,
-    pub(crate) stripe: i64,
     pub(crate) readers: Arc<ReaderPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) env: Env,
@@ -61,78 +59,63 @@ pub(crate) struct TaskDeps {
 pub(crate) struct Task {
     pub(crate) deps: TaskDeps,
     pub(crate) conn: Option<WriterConnection>,
-    control: mpsc::Receiver<Control>,
-    deliveries: mpsc::Receiver<QueuedDelivery>,
+    /// The counter stripe that only this task writes to.
+    pub(crate) stripe: i64,
+    in_use: Level,
     /// Handle to the WAL sync thread. SQLite only.
     pub(crate) durability: Option<Durability>,
-    checkpoints: Option<(PathBuf, mpsc::WeakSender<Control>)>,
     /// Monotonic time of the last failed connection attempt.
     failed_at: Option<Duration>,
     /// Whether the last transaction failed.
     failing: bool,
-    /// Number of transactions registered with [`Task::begin`] and not yet completed.
-    in_flight: u32,
-    /// Whether the previous group had repeated conflicts.
-    pub(crate) contended: bool,
+    /// Whether a transaction was registered with [`Task::begin`] and not yet completed.
+    in_flight: bool,
     /// Number of upcoming groups that keep their requests so that they can be split on failure.
     pub(crate) splittable_groups: u32,
 }
 
 impl Task {
-    pub(crate) fn new(
-        deps: TaskDeps,
-        conn: Option<WriterConnection>,
-        control: mpsc::Receiver<Control>,
-        deliveries: mpsc::Receiver<QueuedDelivery>,
-    ) -> Self {
+    pub(crate) fn new(deps: TaskDeps, stripe: i64, in_use: Level) -> Self {
         Self {
             deps,
-            conn,
-            control,
-            deliveries,
+            conn: None,
+            stripe,
+            in_use,
             durability: None,
-            checkpoints: None,
             failed_at: None,
             failing: false,
-            in_flight: 0,
-            contended: false,
+            in_flight: false,
             splittable_groups: 0,
         }
     }
 
-    /// Routes replies through the WAL sync thread.
-    pub(crate) fn with_durability(mut self, durability: Durability) -> Self {
-        self.durability = Some(durability);
-        self
+    /// Uses an open SQLite connection, and routes replies through the WAL sync thread.
+    pub(crate) fn for_file(self, conn: WriterConnection, durability: Durability) -> Self {
+        Self { conn: Some(conn), durability: Some(durability), ..self }
     }
 
-    /// Enables background WAL checkpoints. The checkpointer requests WAL restarts through `restarts`.
-    pub(crate) fn with_checkpoints(mut self, path: PathBuf, restarts: mpsc::WeakSender<Control>) -> Self {
-        self.checkpoints = Some((path, restarts));
-        self
-    }
-
-    pub(crate) fn start(self, name: &'static str) -> Result<(), StoreError> {
-        Ok(spawn_thread(name, self.run())?)
-    }
-
-    async fn run(mut self) {
-        let mut checkpointer = self.checkpoints.take().map(|(path, restarts)| wal_checkpoint::start(path, restarts));
-        let mut close_reply = None;
-        while let Some(mut group) = self.collect().await {
-            if let Some(reply) = group.take_close() {
-                // Reject new requests, but finish those already queued.
-                self.control.close();
-                self.deliveries.close();
-                close_reply = Some(reply);
-            }
-            let (rows, body_bytes, restarts_wal) = (group.rows(), group.body_bytes(), group.restarts_wal());
-            self.commit(group).await;
+    /// Serves `inbox` until `closing` is set and the inbox is empty.
+    async fn run(mut self, inbox: Arc<Mutex<Inbox>>, mut closing: watch::Receiver<bool>) {
+        let mut checkpointer = match &self.deps.connector {
+            Connector::File(path) => Some(wal_checkpoint::start(path.clone())),
+            Connector::Server(..) => None,
+        };
+        loop {
+            let mut inbox = inbox.lock().await;
+            let Some(group) = collect(&mut inbox, &mut closing).await else { break };
             if let Some(checkpointer) = &mut checkpointer {
+                let (rows, body_bytes) = (group.rows(), group.body_bytes());
+                if checkpointer.take_restart() {
+                    self.restart_wal().await;
+                }
+                self.commit(group).await;
                 checkpointer.record_write(rows, body_bytes);
+                continue;
             }
-            if restarts_wal {
-                self.restart_wal().await;
+            let mut commit = std::pin::pin!(self.commit(group));
+            if tokio::time::timeout_at(env::deadline(OVERLAP_AFTER), &mut commit).await.is_err() {
+                drop(inbox);
+                commit.await;
             }
         }
         if let Some(checkpointer) = checkpointer {
@@ -142,55 +125,32 @@ impl Task {
             durability.stop().await;
         }
         self.shutdown().await;
-        if let Some(reply) = close_reply {
-            let _ = reply.send(Ok(()));
-        }
-    }
-
-    /// Waits for a request, then adds queued ones until the group is full. Returns `None` once both queues are closed.
-    async fn collect(&mut self) -> Option<Group> {
-        let mut group = Group::default();
-        tokio::select! {
-            biased;
-            Some(control) = self.control.recv() => group.push_control(control),
-            Some(delivery) = self.deliveries.recv() => group.push_delivery(delivery),
-            else => return None,
-        }
-        while group.has_capacity()
-            && let Ok(control) = self.control.try_recv()
-        {
-            group.push_control(control);
-        }
-        while group.has_capacity()
-            && let Ok(delivery) = self.deliveries.try_recv()
-        {
-            group.push_delivery(delivery);
-        }
-        Some(group)
     }
 
     async fn commit(&mut self, group: Group) {
+        let _in_use = self.in_use.raise(1);
         if AssertUnwindSafe(self.commit_group(group)).catch_unwind().await.is_ok() {
             return;
         }
         tracing::error!("transaction panicked; rolling back and reconnecting");
         self.conn = None;
-        while self.in_flight > 0 {
+        if self.in_flight {
             self.complete(Group::default(), Err(StoreError::Unknown("transaction panicked".to_owned()))).await;
         }
     }
 
-    /// Registers the start of a transaction. Must be paired with [`Task::complete`].
+    /// Registers the start of a transaction, unless it takes the place of one that was rolled back.
     pub(crate) fn begin(&mut self) {
-        self.in_flight += 1;
-        if let Some(durability) = &self.durability {
+        if !std::mem::replace(&mut self.in_flight, true)
+            && let Some(durability) = &self.durability
+        {
             durability.begin();
         }
     }
 
     /// Sends the group's replies once the transaction is durable.
     pub(crate) async fn complete(&mut self, group: Group, outcome: Result<Changes, StoreError>) {
-        self.in_flight -= 1;
+        self.in_flight = false;
         let wal = self.conn.as_ref().and_then(WriterConnection::wal);
         let completion = Completion { group, outcome, wal };
         match &self.durability {
@@ -221,6 +181,13 @@ impl Task {
             None => self.reconnect().await?,
         };
         Ok(self.conn.insert(conn))
+    }
+
+    /// Drops a connection that has failed.
+    pub(crate) fn disconnect(&mut self) {
+        if let Some(conn) = self.conn.take() {
+            conn.sequences.invalidate();
+        }
     }
 
     async fn reconnect(&mut self) -> Result<WriterConnection, StoreError> {
@@ -257,8 +224,19 @@ impl Task {
     }
 }
 
-impl Group {
-    fn has_capacity(&self) -> bool {
-        self.rows() < GROUP_ROWS_MAX && self.body_bytes() < GROUP_BYTES_MAX
+/// Starts the writer thread. It holds `closing` until every task has exited and released the data directory.
+pub(super) fn start(tasks: Vec<(Task, Arc<Mutex<Inbox>>)>, closing: watch::Receiver<bool>) -> std::io::Result<()> {
+    let tasks: FuturesUnordered<_> = tasks.into_iter().map(|(task, inbox)| task.run(inbox, closing.clone())).collect();
+    spawn_thread("store-writer", tasks.collect())
+}
+
+/// Waits for the next group. Returns `None` once the writer is closing and the inbox is empty.
+async fn collect(inbox: &mut Inbox, closing: &mut watch::Receiver<bool>) -> Option<Group> {
+    tokio::select! {
+        biased;
+        () = closing.wait_for(|closing| *closing).map(drop) => {}
+        group = inbox.collect() => return group,
     }
+    inbox.close();
+    inbox.collect().await
 }

@@ -6,14 +6,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use forebay_platform::env::spawn;
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Row};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use super::requests::{Control, WriterCommand};
 use crate::engine::schema;
 
 /// Estimated bytes written between checkpoints.
@@ -34,6 +34,7 @@ const WAL_FRAMES_MAX: i64 = 65_536;
 /// The writer's handle to the checkpoint task.
 pub(crate) struct Checkpointer {
     trigger: Arc<Notify>,
+    restart: Arc<AtomicBool>,
     bytes_written: usize,
     task: JoinHandle<()>,
 }
@@ -48,6 +49,11 @@ impl Checkpointer {
         }
     }
 
+    /// Returns `true` once for each time that the task asks the writer to restart the WAL.
+    pub(crate) fn take_restart(&self) -> bool {
+        self.restart.swap(false, Ordering::Relaxed)
+    }
+
     /// Stops the task.
     pub(crate) async fn stop(self) {
         self.task.abort();
@@ -57,22 +63,18 @@ impl Checkpointer {
 }
 
 /// Spawns the checkpoint task.
-pub(crate) fn start(path: PathBuf, writer: mpsc::WeakSender<Control>) -> Checkpointer {
+pub(crate) fn start(path: PathBuf) -> Checkpointer {
     let trigger = Arc::new(Notify::new());
-    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), writer));
-    Checkpointer { trigger, bytes_written: 0, task }
+    let restart = Arc::new(AtomicBool::new(false));
+    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart)));
+    Checkpointer { trigger, restart, bytes_written: 0, task }
 }
 
-async fn run(path: PathBuf, trigger: Arc<Notify>, writer: mpsc::WeakSender<Control>) {
+async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>) {
     loop {
         trigger.notified().await;
         match run_passive(&path).await {
-            Ok(status) if status.should_restart() => {
-                let Some(writer) = writer.upgrade() else { return };
-                // If the queue is full, try again after the next checkpoint.
-                let _ = writer.try_send(Control::Writer(WriterCommand::RestartWal));
-            }
-            Ok(_) => {}
+            Ok(status) => restart.store(status.should_restart(), Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
         }
     }

@@ -126,8 +126,9 @@ async fn unstorable_finish_does_not_fail_its_group() {
     raw.count(&format!("SELECT count(*) FROM ({lock_sql}) AS held")).await;
     let calls = calls.collect();
     let before = fixture.store.attempts_and_conflicts().0;
-    let rows = vec![(items[0].id, items[0].lease, items[0].epoch)];
-    let first = fixture.store.renew(Renewal { rows, lease_duration: LEASE, now: fixture.now() });
+    // Occupies the connection for finishes, so that the others form one group.
+    let stale = Finish { epoch: 0, ..fixture.finish_request(&items[0], done(vec![])) };
+    let first = fixture.store.finish(stale);
     let unblock = async {
         while fixture.store.queued_controls() < 20 {
             tokio::task::yield_now().await;
@@ -139,7 +140,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
         call_all(calls).await
     };
     let (first, (results, retries), ()) = tokio::join!(first, rest, unblock);
-    assert_eq!(first.unwrap(), [items[0].id]);
+    assert_eq!(first.unwrap(), FinishOutcome::LeaseLost);
     for (n, result) in results.iter().enumerate() {
         match n {
             7 => assert!(matches!(result, Err(StoreError::Unstorable(_))), "{result:?}"),

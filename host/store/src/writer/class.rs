@@ -1,0 +1,62 @@
+//! Write classes, which keep one kind of request from delaying another (WRK-1, WRK-2).
+
+use strum::{IntoStaticStr, VariantArray};
+
+use super::requests::Control;
+
+/// A kind of write with its own queue and, on a database server, its own connections. Listed by priority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum WriteClass {
+    /// Leases, heartbeats and gates: what a host needs to keep its work or to stop it.
+    Lease,
+    /// Publish Outcomes and expiries.
+    Outcome,
+    /// Sequencing of the outbox.
+    Feed,
+    /// Publish Admission.
+    Admission,
+    Finish,
+    Claim,
+    /// Retention, repairs and operator commands.
+    Maintenance,
+    /// Deliveries. They come last, so that new work never delays existing work.
+    Intake,
+}
+
+impl WriteClass {
+    /// Returns the metric label value.
+    pub(crate) fn as_str(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns the number of transactions that may be in flight on a server.
+    pub(super) fn connections(self, writers: u32) -> u32 {
+        if matches!(self, Self::Intake | Self::Finish) { writers.max(1) } else { 1 }
+    }
+
+    /// Returns `true` if the class may insert rows that need ordinals.
+    pub(super) fn needs_ordinals(self) -> bool {
+        !matches!(self, Self::Lease | Self::Feed | Self::Admission)
+    }
+}
+
+/// Returns the maximum number of write connections to a server, given [`crate::StoreOptions::writers`].
+pub(crate) fn connections_max(writers: u32) -> u32 {
+    WriteClass::VARIANTS.iter().map(|class| class.connections(writers)).sum()
+}
+
+impl Control {
+    pub(super) fn class(&self) -> WriteClass {
+        match self {
+            Self::Shard(..) | Self::Heartbeat(..) | Self::Renew(..) | Self::SetGate(..) | Self::Probe(..) => {
+                WriteClass::Lease
+            }
+            Self::Record(..) | Self::Expire(..) => WriteClass::Outcome,
+            Self::Admit(..) | Self::ReserveRates(..) => WriteClass::Admission,
+            Self::Finish(..) => WriteClass::Finish,
+            Self::Claim(..) => WriteClass::Claim,
+            _ => WriteClass::Maintenance,
+        }
+    }
+}
