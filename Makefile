@@ -26,6 +26,7 @@ SECONDS ?= 10
 FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
+BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
 GUESTS := github hello hostile hubspot relay shopify stripe
 
 .PHONY: help
@@ -102,10 +103,14 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 check: lint test deny ## Run everything that CI runs
 
 .PHONY: bench
-bench: pack-github pack-hostile ## Benchmark intake, flows, the queue and guests (SECONDS=10 each)
+bench: test-setup pack-github pack-hostile ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
-	@for bench in "intake --baseline" "intake" "slow-clients" "flow" "flow --deliver"; do \
+	@for bench in "intake --baseline" "intake" "slow-clients"; do \
 	  $(BENCH) $$bench --seconds $(SECONDS) --pack $(PACKS)/github.fpk; done
+	@for workload in "" --deliver "--keys 1 --events 5000" "--database mariadb" \
+	  "--deliver --database mariadb --round-trip-ms 4.6"; do \
+	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
+	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --namespaces 64 --hosts 1,4
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants

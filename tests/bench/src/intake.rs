@@ -108,7 +108,8 @@ async fn start_baseline(data: &std::path::Path) -> anyhow::Result<(Child, Socket
 fn build_load(address: SocketAddr, load_args: &LoadArguments, deliveries: Arc<Vec<Delivery>>) -> Load {
     Load {
         address,
-        path: format!("/in/{NAMESPACE}/github"),
+        paths: vec![format!("/in/{NAMESPACE}/github")],
+        requests_max: None,
         connections: usize::from(load_args.connections),
         duration: load_args.duration(),
         deliveries,

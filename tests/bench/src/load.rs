@@ -30,12 +30,14 @@ pub(super) fn pushes(secret: &[u8]) -> Vec<Delivery> {
 pub(super) struct Load {
     /// Intake address.
     pub(super) address: SocketAddr,
-    /// Request path.
-    pub(super) path: String,
+    /// Request paths. Each connection uses one of them.
+    pub(super) paths: Vec<String>,
     /// Number of connections, each with one request in flight.
     pub(super) connections: usize,
     /// How long to keep starting new requests.
     pub(super) duration: Duration,
+    /// Number of requests after which to stop early.
+    pub(super) requests_max: Option<u64>,
     /// Request templates, sent repeatedly with fresh delivery IDs.
     pub(super) deliveries: Arc<Vec<Delivery>>,
 }
@@ -76,7 +78,7 @@ pub(super) async fn send_each(load: &Load) -> anyhow::Result<u64> {
     let mut accepted = 0;
     for (number, delivery) in load.deliveries.iter().enumerate() {
         let delivery = Delivery { id: format!("warm-up-{number}"), ..delivery.clone() };
-        let response = connection.send(delivery.request(&host, &load.path)?).await?;
+        let response = connection.send(delivery.request(&host, &load.paths[0])?).await?;
         accepted += u64::from(response.status == StatusCode::ACCEPTED);
     }
     Ok(accepted)
@@ -110,20 +112,23 @@ async fn run_connection(number: usize, load: Load, env: Env, sent: Arc<AtomicU64
     let mut connection = Connection::open(load.address).await?;
     let mut outcome = Outcome::default();
     let run_id = u64::from_be_bytes(*env.id_entropy().first_chunk().expect("entropy has at least 8 bytes"));
+    // Keeps the generators of several hosts from sending the same keys in lockstep.
+    let first_round = usize::from(run_id as u8);
     for round in 0.. {
         let start = env.clock.monotonic();
-        if start >= deadline {
+        let sent_before = sent.fetch_add(1, Ordering::Relaxed);
+        if start >= deadline || load.requests_max.is_some_and(|max| sent_before >= max) {
             break;
         }
-        let mut delivery = load.deliveries[(number + round * load.connections) % load.deliveries.len()].clone();
+        let mut delivery =
+            load.deliveries[(number + (first_round + round) * load.connections) % load.deliveries.len()].clone();
         delivery.id = format!("{run_id:016x}-{number:04x}-{round:08x}");
-        let response = connection.send(delivery.request(&host, &load.path)?).await?;
+        let response = connection.send(delivery.request(&host, &load.paths[number % load.paths.len()])?).await?;
         *outcome.statuses.entry(response.status.as_u16()).or_default() += 1;
         if response.status == StatusCode::ACCEPTED {
             let latency = (env.clock.monotonic() - start).as_micros();
             outcome.latencies.push(u32::try_from(latency).unwrap_or(u32::MAX));
         }
-        sent.fetch_add(1, Ordering::Relaxed);
     }
     Ok(outcome)
 }

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use forebay_testkit::process::HostProcess;
 use serde::Serialize;
 
 use super::load::Outcome;
@@ -91,6 +92,12 @@ impl IntakeStats {
         }
         line
     }
+}
+
+/// Returns the largest resident set size that a running host has had.
+pub(super) fn peak_memory_mib(host: &HostProcess) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", host.pid()?.as_raw_nonzero()))?;
+    Ok(field(&status, "VmHWM").trim_end_matches(" kB").parse::<u64>()? / 1_024)
 }
 
 fn read(path: &str) -> String {

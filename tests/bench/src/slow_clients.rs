@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 
 use super::LoadArguments;
 use super::load::{self, Load};
-use super::report::{IntakeStats, Machine};
+use super::report::{IntakeStats, Machine, peak_memory_mib};
 
 /// Time over which the hostile clients arrive. Equals the body timeout, so they then reconnect at a steady rate.
 const RAMP: Duration = Duration::from_secs(10);
@@ -74,7 +74,8 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     let host = deployment.host.start(env).await?;
     let load = Load {
         address: deployment.host.intake,
-        path: format!("/in/{NAMESPACE}/github"),
+        paths: vec![format!("/in/{NAMESPACE}/github")],
+        requests_max: None,
         connections: usize::from(load_args.connections),
         duration: load_args.duration(),
         deliveries: Arc::new(load::pushes(GITHUB_SECRET.as_bytes())),
@@ -86,7 +87,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     let start = |(number, attack)| {
         env::spawn("hostile", repeat(attack, load.address, RAMP * number / hostile, connects.clone()))
     };
-    let clients: Vec<_> = (0..hostile).zip(attacks(&load.path).into_iter().cycle()).map(start).collect();
+    let clients: Vec<_> = (0..hostile).zip(attacks(&load.paths[0]).into_iter().cycle()).map(start).collect();
     env::sleep(RAMP).await;
     let attacked = measure(&load, &host, env).await?;
     for client in clients {
@@ -159,14 +160,12 @@ async fn repeat(
 async fn measure(load: &Load, host: &HostProcess, env: &Env) -> anyhow::Result<Phase> {
     let (outcome, (p99, failed)) = tokio::join!(load::run(load.clone(), env), send_on_new_connections(load, env));
     let outcome = outcome?;
-    let status = std::fs::read_to_string(format!("/proc/{}/status", host.pid()?.as_raw_nonzero())).unwrap_or_default();
-    let peak_kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().split(' ').next()?.parse().ok());
     Ok(Phase {
         keep_alive: IntakeStats::from(&outcome),
         keep_alive_p99_ms: outcome.latency_ms(0.99),
         new_connection_p99_ms: p99.as_secs_f64() * 1_000.0,
         failed: failed + outcome.statuses.values().sum::<u64>() - outcome.accepted(),
-        peak_memory_mib: peak_kib.unwrap_or(0_u64) / 1_024,
+        peak_memory_mib: peak_memory_mib(host)?,
     })
 }
 
@@ -178,7 +177,7 @@ async fn send_on_new_connections(load: &Load, env: &Env) -> (Duration, u64) {
         let start = env.clock.monotonic();
         let delivery = Delivery { id: format!("new-{}", start.as_nanos()), ..load.deliveries[0].clone() };
         let send =
-            async { Connection::open(load.address).await?.send(delivery.request("localhost", &load.path)?).await };
+            async { Connection::open(load.address).await?.send(delivery.request("localhost", &load.paths[0])?).await };
         failed += u64::from(!send.await.is_ok_and(|response| response.status == StatusCode::ACCEPTED));
         latencies.push(env.clock.monotonic() - start);
     }

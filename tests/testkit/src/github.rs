@@ -88,8 +88,10 @@ pub fn push_body(number: usize, bytes: usize) -> Vec<u8> {
 }
 
 fn commit(number: usize) -> serde_json::Value {
+    // Object IDs are incompressible, so that the body compresses about as well as a real one.
+    let object_id = |kind: &str| sign(kind.as_bytes(), &number.to_be_bytes())["sha256=".len()..][..40].to_owned();
     serde_json::json!({
-        "id": format!("{number:040x}"), "tree_id": format!("{:040x}", number + 7), "distinct": true,
+        "id": object_id("commit"), "tree_id": object_id("tree"), "distinct": true,
         "message": format!("Change number {number}, with a summary line of a realistic length"),
         "timestamp": "2026-05-15T15:20:41Z",
         "author": { "name": "Octo Cat", "email": "octocat@github.example", "username": "octocat" },
