@@ -27,7 +27,7 @@ FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
-GUESTS := github hello hostile hubspot relay shopify stripe
+GUESTS := comment-poller dunning github hello hostile hubspot pr-bot relay scripted
 
 .PHONY: help
 help: ## List the targets
@@ -78,13 +78,11 @@ test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database s
 .PHONY: fmt
 fmt: ## Format the code
 	cargo fmt --all
-	cd sdk && cargo fmt --all
 	cd guest-examples && cargo fmt --all
 
 .PHONY: lint
 lint: setup ## Check formatting, lints and API documentation
 	cargo fmt --all --check
-	cd sdk && cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets -- --deny warnings

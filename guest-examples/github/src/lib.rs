@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_sdk::{Connector, Event, Failure, Message, Output, Prepared, Reading, config};
+use forebay_sdk::{Connector, Context, Failure, Message, config};
 use serde::{Deserialize, Serialize};
 
 const DESTINATION: &str = "notifications";
@@ -13,20 +13,16 @@ struct GitHub;
 forebay_sdk::export!(GitHub);
 
 impl Connector for GitHub {
-    type State = Notification;
-
-    fn prepare(event: &Event) -> Result<Prepared<Notification>, Failure> {
+    async fn run(ctx: &Context) -> Result<(), Failure> {
+        let event = ctx.event();
         let kind = event.header("x-github-event").ok_or_else(|| Failure::invalid_input("no x-github-event header"))?;
-        Ok(match kind {
-            "push" => Prepared::run(event.json::<Push>()?.into()),
-            "pull_request" => Prepared::run(event.json::<PullRequestEvent>()?.into()),
-            "issues" => Prepared::run(event.json::<IssueEvent>()?.into()),
-            "ping" => Prepared::run(event.json::<Ping>()?.into()),
-            other => Prepared::ignore(format!("`{other}` is not handled")),
-        })
-    }
-
-    fn run(event: &Event, notification: Notification, _: &[Reading]) -> Result<Output, Failure> {
+        let notification: Notification = match kind {
+            "push" => event.json::<Push>()?.into(),
+            "pull_request" => event.json::<PullRequestEvent>()?.into(),
+            "issues" => event.json::<IssueEvent>()?.into(),
+            "ping" => event.json::<Ping>()?.into(),
+            other => return ctx.ignore(format!("`{other}` is not handled")),
+        };
         let message = |suffix: &str, body: &Notification| -> Result<Message, Failure> {
             let message = Message::json(DESTINATION, body)?.idempotency_key(format!("{}{suffix}", event.delivery_key));
             Ok(match &event.source_key {
@@ -35,19 +31,22 @@ impl Connector for GitHub {
             })
         };
         if let Notification::Ping { zen } = &notification {
-            return Ok(Output::new().note(format!("the webhook works: {zen}")));
+            ctx.note(format!("the webhook works: {zen}"));
+            return Ok(());
         }
-        let output = Output::new().note(notification.summary()).message(message("", &notification)?);
-        let Some(reminder) = notification.reminder() else { return Ok(output) };
+        ctx.note(notification.summary());
+        ctx.send(message("", &notification)?);
+        let Some(reminder) = notification.reminder() else { return Ok(()) };
         let delay = config::parse_or("reminder_delay_seconds", REMINDER_DELAY_SECONDS)?;
         // Use a separate ordering key, so that the delayed reminder does not block later notifications.
         let reminder = message(":reminder", &reminder)?.ordering_key(format!("reminder:{}", event.id));
-        Ok(output.message(reminder.after(Duration::from_secs(delay))))
+        ctx.send(reminder.after(Duration::from_secs(delay)));
+        Ok(())
     }
 }
 
-/// Outgoing message body, also used as the state between `prepare` and `run`.
-#[derive(Debug, Serialize, Deserialize)]
+/// Outgoing message body.
+#[derive(Debug, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 enum Notification {
     Push { repository: String, r#ref: String, head: String, commits: usize, by: String },

@@ -1,5 +1,5 @@
-use forebay_sdk::Due;
 use forebay_sdk::testing::{TestHost, event};
+use forebay_sdk::{Due, Event, Output};
 use serde_json::{Value, json};
 
 use super::*;
@@ -86,14 +86,13 @@ fn ping_emits_no_messages() {
 
 #[test]
 fn unknown_event_type_is_ignored() {
-    let prepared = GitHub::prepare(&github("star", json!({}))).unwrap();
-    assert!(matches!(prepared, Prepared::Ignore { reason } if reason == "`star` is not handled"));
+    assert_eq!(flow("star", json!({})), None);
 }
 
 #[test]
 fn malformed_event_is_invalid_input() {
-    let no_header = GitHub::prepare(&event(&[], "{}"));
+    let no_header = TestHost::new().flow::<GitHub>(&event(&[], "{}"));
     assert!(matches!(no_header, Err(Failure::InvalidInput(_))));
-    let empty = GitHub::prepare(&github("push", json!({})));
+    let empty = TestHost::new().flow::<GitHub>(&github("push", json!({})));
     assert!(matches!(empty, Err(Failure::InvalidInput(_))));
 }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use forebay_sdk::{Action, Connector, DueAction, Event, Failure, Output, Prepared, Reading};
-use serde::{Deserialize, Serialize};
+use forebay_sdk::{Connector, Context, Failure};
+use serde::Deserialize;
 
 struct Pack;
 
 forebay_sdk::export!(Pack);
 
 /// The body of an event.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Greeting {
     kind: String,
     subject: String,
@@ -19,57 +19,37 @@ struct Greeting {
 }
 
 impl Connector for Pack {
-    /// Passed from `prepare` to `run`.
-    type State = Greeting;
-
-    fn prepare(event: &Event) -> Result<Prepared<Greeting>, Failure> {
-        let greeting: Greeting = event.json()?;
-        match greeting.kind.as_str() {
-            "greeting" | "reminder" => Ok(Prepared::run(greeting)),
-            other => Ok(Prepared::ignore(format!("`{other}` is not handled"))),
+    async fn run(ctx: &Context) -> Result<(), Failure> {
+        if ctx.timer() == Some("greet") {
+            ctx.note(format!("hello again, {}", ctx.event().json::<String>()?));
+            return Ok(());
         }
-    }
-
-    fn run(_: &Event, greeting: Greeting, _: &[Reading]) -> Result<Output, Failure> {
-        let subject = greeting.subject;
-        // To send a message, add `.message(Message::json("warehouse", &body)?)` and list the destination in pack.toml.
-        match greeting.kind.as_str() {
+        let Greeting { kind, subject, after_ms } = ctx.event().json()?;
+        // To call an API, list its destination in pack.toml and write:
+        // let response = ctx.destination("warehouse").post("/picks").json(&body).await?;
+        match kind.as_str() {
+            "greeting" => ctx.note(format!("hello, {subject}")),
             "reminder" => {
-                let action = Action::json("greet", &subject)?.after(Duration::from_millis(greeting.after_ms));
-                Ok(Output::new().note(format!("later, {subject}")).action(action))
+                ctx.set_timer("greet", Duration::from_millis(after_ms), &subject)?;
+                ctx.note(format!("later, {subject}"));
             }
-            _ => Ok(Output::new().note(format!("hello, {subject}"))),
+            other => return ctx.ignore(format!("`{other}` is not handled")),
         }
-    }
-
-    /// Called when an action is due. Like `run`, it may emit messages and further actions.
-    fn apply(action: &DueAction) -> Result<Output, Failure> {
-        match action.name.as_str() {
-            "greet" => Ok(Output::new().note(format!("hello again, {}", action.json::<String>()?))),
-            other => Err(Failure::reject(format!("unknown action `{other}`"))),
-        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use forebay_sdk::testing::{TestHost, due, event};
+    use forebay_sdk::testing::{TestHost, event};
 
     use super::*;
 
-    fn output(body: &str) -> Output {
-        TestHost::new().flow::<Pack>(&event(&[], body)).unwrap().unwrap()
-    }
-
     #[test]
-    fn greeting_sets_note() {
-        assert_eq!(output(r#"{"kind":"greeting","subject":"world"}"#).note.as_deref(), Some("hello, world"));
-    }
-
-    #[test]
-    fn reminder_schedules_greeting() {
-        let reminder = output(r#"{"kind":"reminder","subject":"world","after_ms":5}"#);
-        let greeting = TestHost::new().apply::<Pack>(&due(&reminder.actions[0])).unwrap();
-        assert_eq!(greeting.note.as_deref(), Some("hello again, world"));
+    fn reminder_greets_later() {
+        let mut host = TestHost::new();
+        host.flow::<Pack>(&event(&[], r#"{"kind":"reminder","subject":"world","after_ms":5}"#)).unwrap();
+        let outputs = host.advance::<Pack>(Duration::from_millis(5)).unwrap();
+        assert_eq!(outputs[0].note.as_deref(), Some("hello again, world"));
     }
 }

@@ -3,17 +3,14 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use forebay_sdk::{
-    Action, Connector, DueAction, Event, Failure, HttpRequest, HttpResponse, Message, Output, Prepared, Read, Reading,
-    clock, log, random,
-};
+use forebay_sdk::{Connector, Context, Failure, HttpRequest, HttpResponse, Message, Read, Reading, clock, log, random};
 use serde::{Deserialize, Serialize};
 
 struct Hostile;
 
 forebay_sdk::export!(Hostile);
 
-/// Requested behavior. `Prepare*` variants take effect in `prepare`, the others in `run` or `apply`.
+/// Requested behavior. `Prepare*` variants take effect in `prepare`, the others in `run`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 enum Behavior {
@@ -27,9 +24,6 @@ enum Behavior {
     PrepareReadFrom {
         reader: String,
         keys: Vec<String>,
-    },
-    PrepareState {
-        bytes: usize,
     },
     Loop,
     Allocate,
@@ -76,9 +70,10 @@ enum Behavior {
     Act {
         #[serde(default)]
         after_ms: u64,
+        /// Name of the timer.
         #[serde(default)]
         key: Option<String>,
-        /// Behavior to perform when the action is applied.
+        /// Behavior to perform when the timer fires.
         #[serde(default)]
         behavior: Option<Box<Behavior>>,
     },
@@ -90,27 +85,19 @@ enum Behavior {
         text: String,
     },
     Random,
-    EchoReadings,
 }
 
 /// The reader that the manifest declares.
 const READER: &str = "records";
 
 impl Connector for Hostile {
-    type State = Behavior;
-
-    fn prepare(event: &Event) -> Result<Prepared<Behavior>, Failure> {
-        match event.json()? {
+    fn prepare(ctx: &Context) -> Result<Vec<Read>, Failure> {
+        match ctx.event().json()? {
             Behavior::PrepareLoop => spin(),
             Behavior::PreparePanic { message } => panic!("{message}"),
-            Behavior::PrepareRead { keys } => {
-                Ok(Prepared::run(Behavior::EchoReadings).with_read(Read { reader: READER.to_owned(), keys }))
-            }
-            Behavior::PrepareReadFrom { reader, keys } => {
-                Ok(Prepared::run(Behavior::EchoReadings).with_read(Read { reader, keys }))
-            }
-            Behavior::PrepareState { bytes } => Ok(Prepared::run(Behavior::Note { text: "x".repeat(bytes) })),
-            behavior => Ok(Prepared::run(behavior)),
+            Behavior::PrepareRead { keys } => Ok(vec![Read { reader: READER.to_owned(), keys }]),
+            Behavior::PrepareReadFrom { reader, keys } => Ok(vec![Read { reader, keys }]),
+            _ => Ok(Vec::new()),
         }
     }
 
@@ -152,78 +139,73 @@ impl Connector for Hostile {
         Ok(records.into_iter().map(|(key, value)| (key, value.into_bytes())).collect())
     }
 
-    fn run(event: &Event, behavior: Behavior, readings: &[Reading]) -> Result<Output, Failure> {
-        behavior.perform(event.attempt, readings)
-    }
-
-    fn apply(action: &DueAction) -> Result<Output, Failure> {
-        action.json::<Behavior>()?.perform(action.attempt, &[])
+    async fn run(ctx: &Context) -> Result<(), Failure> {
+        ctx.event().json::<Behavior>()?.perform(ctx)
     }
 }
 
 impl Behavior {
-    fn perform(self, attempt: u32, readings: &[Reading]) -> Result<Output, Failure> {
+    // Not inlined, so that a backtrace names it.
+    #[inline(never)]
+    fn perform(self, ctx: &Context) -> Result<(), Failure> {
+        let (attempt, readings) = (ctx.event().attempt, ctx.readings());
         let message = || Message::new("sink", "text/plain", "hello");
         match self {
-            Behavior::PrepareLoop
-            | Behavior::PreparePanic { .. }
-            | Behavior::PrepareRead { .. }
-            | Behavior::PrepareReadFrom { .. }
-            | Behavior::PrepareState { .. } => Err(Failure::reject("only valid in prepare")),
-            Behavior::EchoReadings => {
+            Behavior::PrepareLoop | Behavior::PreparePanic { .. } => {
+                return Err(Failure::reject("only valid in prepare"));
+            }
+            Behavior::PrepareRead { .. } | Behavior::PrepareReadFrom { .. } => {
                 let describe = |reading: &Reading| match &reading.value {
                     Some(value) => format!("{}={}", reading.key, String::from_utf8_lossy(value)),
                     None => format!("{} not found", reading.key),
                 };
-                Ok(Output::new().note(readings.iter().map(describe).collect::<Vec<_>>().join(", ")))
+                ctx.note(readings.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
             Behavior::Loop => spin(),
             Behavior::Allocate => allocate(),
-            Behavior::TryAllocate => try_allocate(),
+            Behavior::TryAllocate => try_allocate(ctx),
             Behavior::Panic { message } => panic!("{message}"),
-            Behavior::Return { bytes } => {
-                Ok(Output::new().message(Message::new("sink", "text/plain", vec![b'x'; bytes])))
-            }
+            Behavior::Return { bytes } => ctx.send(Message::new("sink", "text/plain", vec![b'x'; bytes])),
             Behavior::Log { lines, bytes } => {
                 let line = "x".repeat(bytes);
                 (0..lines).for_each(|_| log::info(&line));
-                Ok(Output::new().note("logged"))
+                ctx.note("logged")
             }
             Behavior::Abort => std::process::abort(),
-            Behavior::Recurse => Ok(Output::new().note(format!("depth {}", recurse(0)))),
-            Behavior::Reject { reason } => Err(Failure::reject(reason)),
-            Behavior::Invalid { reason } => Err(Failure::invalid_input(reason)),
+            Behavior::Recurse => ctx.note(format!("depth {}", recurse(0))),
+            Behavior::Reject { reason } => return Err(Failure::reject(reason)),
+            Behavior::Invalid { reason } => return Err(Failure::invalid_input(reason)),
             Behavior::Retry { delay_ms, reason } => {
-                Err(Failure::Retry { delay: delay_ms.map(Duration::from_millis), reason })
+                return Err(Failure::Retry { delay: delay_ms.map(Duration::from_millis), reason });
             }
-            Behavior::Other { reason } => Err(Failure::Other(reason)),
+            Behavior::Other { reason } => return Err(Failure::Other(reason)),
             Behavior::Emit { count, destination } => {
-                let build = |_| Message::new(destination.as_str(), "text/plain", "hello");
-                Ok(Output { messages: (0..count).map(build).collect(), ..Output::new() })
+                (0..count).for_each(|_| ctx.send(Message::new(destination.as_str(), "text/plain", "hello")));
             }
             Behavior::EmitFields { content_type, header, value } => {
-                Ok(Output::new().message(Message { content_type, ..message() }.header(header, value)))
+                ctx.send(Message { content_type, ..message() }.header(header, value))
             }
-            Behavior::EmitLater { after_ms, at_ms, expire_at_ms } => Ok(Output::new()
-                .message(message().after(Duration::from_millis(after_ms)))
-                .message(message().at(forebay_sdk::Timestamp::from_millis(at_ms)))
-                .message(message().expire_at(forebay_sdk::Timestamp::from_millis(expire_at_ms)))),
+            Behavior::EmitLater { after_ms, at_ms, expire_at_ms } => {
+                ctx.send(message().after(Duration::from_millis(after_ms)));
+                ctx.send(message().at(forebay_sdk::Timestamp::from_millis(at_ms)));
+                ctx.send(message().expire_at(forebay_sdk::Timestamp::from_millis(expire_at_ms)));
+            }
             Behavior::Act { after_ms, key, behavior } => {
                 let behavior =
                     behavior.map_or_else(|| Behavior::Note { text: "applied".to_owned() }, |behavior| *behavior);
-                let action = Action::json("later", &behavior)?.after(Duration::from_millis(after_ms));
-                Ok(Output::new().action(Action { idempotency_key: key, ..action }))
+                ctx.set_timer(key.as_deref().unwrap_or("later"), Duration::from_millis(after_ms), &behavior)?;
             }
             Behavior::Until { attempt: target } if attempt < target => {
-                Err(Failure::Other(format!("attempt {attempt}")))
+                return Err(Failure::Other(format!("attempt {attempt}")));
             }
-            Behavior::Until { .. } => Ok(Output::new().note(format!("attempt {attempt}"))),
-            Behavior::Note { text } => Ok(Output::new().note(text)),
+            Behavior::Until { .. } => ctx.note(format!("attempt {attempt}")),
+            Behavior::Note { text } => ctx.note(text),
             Behavior::Random => {
                 let (time, first, second) = (clock::now().as_millis(), random::next(), random::next());
-                Ok(Output::new().note(format!("{time} {first} {second}")))
+                ctx.note(format!("{time} {first} {second}"))
             }
         }
+        Ok(())
     }
 }
 
@@ -243,11 +225,11 @@ fn allocate() -> ! {
 }
 
 /// Attempts a fallible allocation and recovers if it is denied.
-fn try_allocate() -> Result<Output, Failure> {
+fn try_allocate(ctx: &Context) {
     let mut buffer = Vec::<u8>::new();
     match buffer.try_reserve_exact(1 << 30) {
-        Ok(()) => Ok(Output::new().note("allocated 1 GiB")),
-        Err(_) => Ok(Output::new().note("allocation denied")),
+        Ok(()) => ctx.note("allocated 1 GiB"),
+        Err(_) => ctx.note("allocation denied"),
     }
 }
 

@@ -5,9 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use forebay_sdk::{
-    Connector, Event, Failure, HttpRequest, HttpResponse, Message, Output, Prepared, Read, Reading, config,
-};
+use forebay_sdk::{Connector, Context, Failure, HttpRequest, HttpResponse, Message, Read, config};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -30,15 +28,6 @@ struct Change {
     property_name: Option<String>,
 }
 
-/// State passed from `prepare` to `run`.
-#[derive(Serialize, Deserialize)]
-struct ContactUpdate {
-    contact: String,
-    reason: String,
-    occurred_at: i64,
-    deleted: bool,
-}
-
 /// A contact in a batch read response.
 #[derive(Serialize, Deserialize)]
 struct Contact {
@@ -53,25 +42,13 @@ struct Batch {
 }
 
 impl Connector for HubSpot {
-    type State = ContactUpdate;
-
-    fn prepare(event: &Event) -> Result<Prepared<ContactUpdate>, Failure> {
-        let change: Change = event.json()?;
-        let Some(kind) = change.subscription_type.strip_prefix("contact.") else {
-            return Ok(Prepared::ignore(format!("`{}` is not about a contact", change.subscription_type)));
-        };
-        let Some(contact) = change.object_id else {
-            return Ok(Prepared::ignore(format!("`{}` changes no properties", change.subscription_type)));
-        };
-        let deleted = matches!(kind, "deletion" | "privacyDeletion");
-        let reason = match &change.property_name {
-            Some(property) => format!("{kind} {property}"),
-            None => kind.to_owned(),
-        };
-        let update = ContactUpdate { contact: contact.to_string(), reason, occurred_at: change.occurred_at, deleted };
-        // A deleted contact cannot be read.
-        let reads = if deleted { Vec::new() } else { vec![Read::one(READER, &update.contact)] };
-        Ok(Prepared::run_with(update, reads))
+    fn prepare(ctx: &Context) -> Result<Vec<Read>, Failure> {
+        let change: Change = ctx.event().json()?;
+        Ok(match (change.subscription_type.strip_prefix("contact."), change.object_id) {
+            // A deleted contact cannot be read.
+            (None | Some("deletion" | "privacyDeletion"), _) | (_, None) => Vec::new(),
+            (Some(_), Some(contact)) => vec![Read::one(READER, contact.to_string())],
+        })
     }
 
     /// <https://developers.hubspot.com/docs/api-reference/crm-contacts-v3/batch/post-crm-v3-objects-contacts-batch-read>
@@ -89,9 +66,16 @@ impl Connector for HubSpot {
         batch.results.into_iter().map(|contact| Ok((contact.id.clone(), serde_json::to_vec(&contact)?))).collect()
     }
 
-    fn run(_: &Event, update: ContactUpdate, readings: &[Reading]) -> Result<Output, Failure> {
-        let ContactUpdate { contact: id, reason, occurred_at, deleted } = update;
-        let contact: Option<Contact> = if deleted { None } else { Reading::json(readings, READER, &id)? };
+    async fn run(ctx: &Context) -> Result<(), Failure> {
+        let Change { subscription_type, object_id, occurred_at, property_name } = ctx.event().json()?;
+        let Some(kind) = subscription_type.strip_prefix("contact.") else {
+            return ctx.ignore(format!("`{subscription_type}` is not about a contact"));
+        };
+        let Some(id) = object_id.map(|id| id.to_string()) else {
+            return ctx.ignore(format!("`{subscription_type}` changes no properties"));
+        };
+        let reason = property_name.map_or_else(|| kind.to_owned(), |property| format!("{kind} {property}"));
+        let contact: Option<Contact> = ctx.record(READER, &id)?;
         let (state, properties) = match contact {
             Some(contact) => ("present", contact.properties),
             None => ("gone", BTreeMap::new()),
@@ -99,8 +83,9 @@ impl Connector for HubSpot {
         let body = json!({
             "contact": id, "state": state, "reason": reason, "occurred_at": occurred_at, "properties": properties,
         });
-        let message = Message::json(DESTINATION, &body)?.ordering_key(id.as_str());
-        Ok(Output::new().note(format!("contact is {state}: {reason}")).message(message))
+        ctx.send(Message::json(DESTINATION, &body)?.ordering_key(id));
+        ctx.note(format!("contact is {state}: {reason}"));
+        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
 use forebay_sdk::testing::{TestHost, event};
+use forebay_sdk::{Event, Output};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Standard Webhooks relay. Forwards the body unchanged, re-signed with the destination's secret.
 
-use forebay_sdk::{Connector, Event, Failure, Message, Output, Prepared, Reading, config};
+use forebay_sdk::{Connector, Context, Event, Failure, Message, config};
 use serde_json::Value;
 
 const DESTINATION: &str = "relayed";
@@ -10,29 +10,22 @@ struct Relay;
 forebay_sdk::export!(Relay);
 
 impl Connector for Relay {
-    /// The type of the event, for the note.
-    type State = Option<String>;
-
-    fn prepare(event: &Event) -> Result<Prepared<Option<String>>, Failure> {
+    async fn run(ctx: &Context) -> Result<(), Failure> {
+        let event = ctx.event();
         let kind = kind(event);
         let filter = config::get("types").unwrap_or_default();
-        if filter.trim().is_empty() {
-            return Ok(Prepared::run(kind));
+        match &kind {
+            _ if filter.trim().is_empty() => {}
+            Some(kind) if filter.split_whitespace().any(|pattern| matches_pattern(pattern, kind)) => {}
+            Some(kind) => return ctx.ignore(format!("`{kind}` does not match the `types` filter")),
+            None => return ctx.ignore("the event has no type to match against the `types` filter"),
         }
-        match kind {
-            Some(kind) if filter.split_whitespace().any(|pattern| matches_pattern(pattern, &kind)) => {
-                Ok(Prepared::run(Some(kind)))
-            }
-            Some(kind) => Ok(Prepared::ignore(format!("`{kind}` does not match the `types` filter"))),
-            None => Ok(Prepared::ignore("the event has no type to match against the `types` filter")),
-        }
-    }
-
-    fn run(event: &Event, kind: Option<String>, _: &[Reading]) -> Result<Output, Failure> {
         // Preserve the ID, so that the receiver detects duplicates from both the sender and this relay.
         let message = Message::new(DESTINATION, event.content_type.as_str(), event.body.as_slice())
             .idempotency_key(event.delivery_key.as_str());
-        Ok(Output::new().note(kind.unwrap_or_else(|| "forwarded".to_owned())).message(message))
+        ctx.note(kind.as_deref().unwrap_or("forwarded"));
+        ctx.send(message);
+        Ok(())
     }
 }
 

@@ -10,10 +10,10 @@ use forebay_core::model::pack::Manifest;
 use wasmtime::component::Component;
 use wasmtime::{Engine, Store};
 
-use super::contract::raw::{Failure, Prepared};
+use super::contract::raw::Failure;
 use super::contract::{Connector, LinkedComponent};
 use super::imports::{CallState, EntryPoint};
-use super::{GuestOptions, LoadError, PackFile, check, engine};
+use super::{GuestOptions, Invocation, LoadError, PackFile, check, engine};
 
 /// A compiled component that runs without resource limits.
 pub struct BaselineGuest {
@@ -36,24 +36,21 @@ impl BaselineGuest {
 
     /// Creates an instance and drops it.
     pub async fn instantiate(&self, event: &Event) -> Result<(), LoadError> {
-        self.start(event, EntryPoint::Prepare).await.map(drop)
+        self.start(event).await.map(drop)
     }
 
-    /// Calls `prepare` and, unless the event is ignored, `run`. Returns the number of emitted messages.
+    /// Calls `run`. Returns the number of emitted messages.
     pub async fn run_flow(&self, event: &Event) -> Result<usize, LoadError> {
         let trap_error = |error: wasmtime::Error| LoadError(format!("guest call trapped: {error:#}"));
         let guest_error = |failure: Failure| LoadError(format!("guest returned a failure: {failure:?}"));
-        let (mut store, connector) = self.start(event, EntryPoint::Prepare).await?;
-        let prepared = connector.prepare(&mut store, event, 1).await.map_err(trap_error)?;
-        let Prepared::Run(plan) = prepared.map_err(guest_error)? else { return Ok(0) };
-        drop(store);
-        let (mut store, connector) = self.start(event, EntryPoint::Run).await?;
-        let output = connector.run(&mut store, event, 1, &plan.state, &[]).await.map_err(trap_error)?;
+        let (mut store, connector) = self.start(event).await?;
+        let output = connector.run(&mut store, Invocation::new(event, 1), &[]).await.map_err(trap_error)?;
         Ok(output.map_err(guest_error)?.messages.len())
     }
 
-    async fn start(&self, event: &Event, entry: EntryPoint) -> Result<(Store<CallState>, Connector), LoadError> {
-        let mut store = Store::new(&self.engine, CallState::for_call(&self.manifest, event, entry));
+    async fn start(&self, event: &Event) -> Result<(Store<CallState>, Connector), LoadError> {
+        let mut store =
+            Store::new(&self.engine, CallState::for_call(&self.manifest, Invocation::new(event, 1), EntryPoint::Run));
         let connector = self.linked.instantiate(&mut store).await;
         let connector = connector.map_err(|error| LoadError(format!("failed to instantiate component: {error:#}")))?;
         Ok((store, connector))

@@ -15,8 +15,8 @@ use super::contract::ContractVersion;
 /// Maximum size of a component.
 pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Imports that need no manifest entry because they expose no information to the guest.
-const IMPLICIT_IMPORTS: [&str; 2] = ["types", "diagnostics"];
+/// Imports that need no manifest entry of their own. Steps are limited by `destinations`.
+const IMPLICIT_IMPORTS: [&str; 3] = ["types", "steps", "diagnostics"];
 
 /// A component's imports and exports. The imports determine its capabilities.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -241,7 +241,7 @@ fn check_exports(host_contract: &Contract, resolve: &Resolve, world: &World) -> 
                 world.exports.keys().map(|key| format!("`{}`", resolve.name_world_key(key))).collect();
             let found = if found.is_empty() { "nothing".to_owned() } else { found.join(", ") };
             return reject(format!(
-                "does not export `{required_name}`, which is required; it exports {found}. In Rust: `forebay_sdk::export!(..)`; in JavaScript: `export const flow = connector({{ .. }})`"
+                "does not export `{required_name}`, which is required; it exports {found}. In Rust: `forebay_sdk::export!(..)`"
             ));
         };
         let functions = &resolve.interfaces[exported.id].functions;

@@ -1,26 +1,14 @@
 //! Dry runs, which execute a flow without side effects or logging and measure its fuel, and output digests.
 
 use super::call::FuelMeter;
-use bytes::Bytes;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::reading::RequestedRead;
 use sha2::{Digest, Sha256};
 
-use super::{Due, EmittedAction, EmittedMessage, FlowOutput};
+use super::{Due, EmittedMessage, FlowOutput, RunOutcome, StateChange, TimerChange};
 
-/// Outcome of a flow.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// `prepare` ignored the event.
-    Ignored {
-        /// Human-readable reason.
-        reason: String,
-    },
-    /// `run` succeeded.
-    Completed(FlowOutput),
-    /// A call or read failed.
-    Failed(Failure),
-}
+/// Outcome of one execution of a flow.
+pub type Outcome = Result<RunOutcome, Failure>;
 
 /// Result of a dry run.
 #[derive(Debug, Clone)]
@@ -36,26 +24,25 @@ pub struct DryRunResult {
 pub struct PendingDryRun {
     /// Reads requested by `prepare`. May be empty.
     pub reads: Vec<RequestedRead>,
-    pub(super) state: Bytes,
     pub(super) meter: FuelMeter,
 }
 
 /// State of a dry run after `prepare`.
 #[derive(Debug)]
 pub enum DryRunStep {
-    /// The event was ignored or the call failed.
+    /// The call failed.
     Finished(DryRunResult),
     /// Continue with [`LoadedGeneration::finish_dry_run`](crate::LoadedGeneration::finish_dry_run).
     Pending(PendingDryRun),
 }
 
-impl Outcome {
-    /// Returns the digest of the output, or `None` if the flow failed.
+impl RunOutcome {
+    /// Returns the digest of the output, or `None` if the flow has not finished.
     pub fn digest(&self) -> Option<[u8; 32]> {
         match self {
-            Outcome::Ignored { reason } => Some(ignored_digest(reason)),
-            Outcome::Completed(output) => Some(output.digest()),
-            Outcome::Failed(_) => None,
+            Self::Ignored { reason } => Some(ignored_digest(reason)),
+            Self::Completed(output) => Some(output.digest()),
+            Self::Suspended { .. } | Self::RetryStep { .. } => None,
         }
     }
 }
@@ -70,16 +57,22 @@ pub fn ignored_digest(reason: &str) -> [u8; 32] {
 impl FlowOutput {
     /// Returns a digest of the output that is stable across machines and host versions.
     pub fn digest(&self) -> [u8; 32] {
-        let Self { note, messages, actions } = self;
+        let Self { note, messages, timers, state, steps } = self;
         let mut digest = OutputDigest::new("ran");
         digest.optional(note.as_deref().map(str::as_bytes));
         digest.number(messages.len() as u64);
         for message in messages {
             digest.message(message);
         }
-        digest.number(actions.len() as u64);
-        for action in actions {
-            digest.action(action);
+        digest.number(timers.len() as u64);
+        for timer in timers {
+            digest.timer(timer);
+        }
+        digest.number((*steps).into());
+        match state {
+            StateChange::Keep => {}
+            StateChange::Set(state) => digest.optional(Some(state)),
+            StateChange::Delete => digest.optional(None),
         }
         digest.finish()
     }
@@ -147,12 +140,18 @@ impl OutputDigest {
         }
     }
 
-    fn action(&mut self, action: &EmittedAction) {
-        let EmittedAction { name, body, idempotency_key, due } = action;
-        self.text(name);
-        self.bytes(body);
-        self.optional(idempotency_key.as_deref().map(str::as_bytes));
-        self.due(*due);
+    fn timer(&mut self, timer: &TimerChange) {
+        match timer {
+            TimerChange::Set { name, body, due } => {
+                self.text(name);
+                self.optional(Some(body));
+                self.due(*due);
+            }
+            TimerChange::Cancel { name } => {
+                self.text(name);
+                self.optional(None);
+            }
+        }
     }
 
     fn due(&mut self, due: Due) {

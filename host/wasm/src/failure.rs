@@ -7,6 +7,7 @@ use forebay_core::model::pack::GuestLimits;
 use wasmtime::{PoolConcurrencyLimitError, Trap, WasmBacktrace};
 
 use super::imports::CallState;
+use super::journal::Stop;
 use super::limits::GrowthDenial;
 
 /// Maximum number of backtrace frames in a failure message.
@@ -16,6 +17,9 @@ const FRAME_BYTES_MAX: usize = 120;
 
 /// Classifies the error that ended a call.
 pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
+    if let Some(Stop(Err(failure))) = error.downcast_ref() {
+        return failure.clone();
+    }
     match error.downcast_ref::<Trap>() {
         Some(Trap::Interrupt) => deadline(limits, &format_backtrace(error)),
         Some(Trap::OutOfFuel) => {

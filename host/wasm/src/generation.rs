@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
-use forebay_core::model::reading::{Reading, RecordedReads};
+use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_platform::env::Env;
 use tokio::sync::Semaphore;
 use wasmtime::component::Component;
@@ -18,15 +16,16 @@ use wasmtime::{Engine, Store, Trap};
 use super::cache::ArtifactCache;
 use super::call::{Call, FuelMeter, InstancePool, with_deadline};
 use super::contract::{ContractVersion, LinkedComponent, ReadResponse};
-use super::dry_run::{DryRunResult, DryRunStep, Outcome, PendingDryRun};
+use super::dry_run::{DryRunResult, DryRunStep, PendingDryRun};
 use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint};
+use super::journal::Stop;
 use super::long_calls::LongCallLimiter;
-use super::output::{validate_output, validate_prepared};
+use super::output::{validate_output, validate_reads};
 use super::reads::{DecodedRecords, ReadRequest, replay_reads, validate_records, validate_request};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{FlowOutput, GuestOptions, LimitCeilings, LoadError, Prepared, check, engine};
+use super::{GuestOptions, Invocation, LimitCeilings, LoadError, RunOutcome, check, engine};
 use forebay_core::model::time::Timestamp;
 use http::header;
 use tokio::time::Instant;
@@ -237,66 +236,56 @@ impl LoadedGeneration {
         self.number
     }
 
-    /// Calls `prepare`. `deadline` applies to the whole flow, including this call.
-    pub async fn prepare(&self, event: &Event, attempt: u32, deadline: Instant) -> Result<Prepared, Failure> {
-        self.prepare_metered(event, attempt, deadline, &mut FuelMeter::default()).await
+    /// Calls `prepare` if the pack has readers. `deadline` applies to the whole flow, including this call.
+    pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Instant) -> Result<Vec<RequestedRead>, Failure> {
+        self.prepare_metered(invocation, deadline, &mut FuelMeter::default()).await
     }
 
     async fn prepare_metered(
         &self,
-        event: &Event,
-        attempt: u32,
+        invocation: Invocation<'_>,
         deadline: Instant,
         meter: &mut FuelMeter,
-    ) -> Result<Prepared, Failure> {
+    ) -> Result<Vec<RequestedRead>, Failure> {
+        if self.manifest.readers.is_empty() {
+            return Ok(Vec::new());
+        }
         let mut call =
-            self.start_call(CallState::for_call(&self.manifest, event, EntryPoint::Prepare), deadline).await?;
+            self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare), deadline).await?;
         call.configure_logging(meter);
-        let result = with_deadline(deadline, call.connector.prepare(&mut call.store, event, attempt)).await;
+        let result = with_deadline(deadline, call.connector.prepare(&mut call.store, invocation)).await;
         call.record_fuel(&self.manifest.limits, meter);
-        validate_prepared(call.finish(&self.manifest.limits, result)?, &self.manifest)
+        validate_reads(call.finish(&self.manifest.limits, result)?, &self.manifest)
     }
 
-    /// Calls `run` with the state returned by `prepare` and the results of its reads.
+    /// Calls `run` until the flow finishes or awaits a step that is not in its journal.
     pub async fn run(
         &self,
-        event: &Event,
-        attempt: u32,
-        state: Bytes,
+        invocation: Invocation<'_>,
         readings: &[Reading],
         deadline: Instant,
-    ) -> Result<FlowOutput, Failure> {
-        self.run_metered(event, attempt, state, readings, deadline, &mut FuelMeter::default()).await
+    ) -> Result<RunOutcome, Failure> {
+        self.run_metered(invocation, readings, deadline, &mut FuelMeter::default()).await
     }
 
     async fn run_metered(
         &self,
-        event: &Event,
-        attempt: u32,
-        state: Bytes,
+        invocation: Invocation<'_>,
         readings: &[Reading],
         deadline: Instant,
         meter: &mut FuelMeter,
-    ) -> Result<FlowOutput, Failure> {
-        let mut call = self.start_call(CallState::for_call(&self.manifest, event, EntryPoint::Run), deadline).await?;
+    ) -> Result<RunOutcome, Failure> {
+        let mut call =
+            self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Run), deadline).await?;
         call.configure_logging(meter);
-        let result =
-            with_deadline(deadline, call.connector.run(&mut call.store, event, attempt, &state, readings)).await;
+        let result = with_deadline(deadline, call.connector.run(&mut call.store, invocation, readings)).await;
         call.record_fuel(&self.manifest.limits, meter);
-        validate_output(call.finish(&self.manifest.limits, result)?, &self.manifest, event.received_at)
-    }
-
-    /// Calls `apply` for a due action that originated from `event`.
-    pub async fn apply(
-        &self,
-        event: &Event,
-        action: &DueAction,
-        attempt: u32,
-        deadline: Instant,
-    ) -> Result<FlowOutput, Failure> {
-        let mut call = self.start_call(CallState::for_action(&self.manifest, event, action), deadline).await?;
-        let result = with_deadline(deadline, call.connector.apply(&mut call.store, event, action, attempt)).await;
-        validate_output(call.finish(&self.manifest.limits, result)?, &self.manifest, action.due_at)
+        let journal = call.store.data_mut().journal.take().unwrap_or_default();
+        let result = result.map(|returned| match returned {
+            Ok(output) => Ok(validate_output(output, &self.manifest, invocation, &journal)),
+            Err(error) => error.downcast::<Stop>().map(|Stop(outcome)| outcome),
+        });
+        call.finish(&self.manifest.limits, result)?
     }
 
     /// Calls `encode-read` to build the request for `keys`. The guest's clock returns `now`.
@@ -331,45 +320,38 @@ impl LoadedGeneration {
         validate_records(call.finish(&self.manifest.limits, result)?, keys, self.manifest())
     }
 
-    /// Dry-runs the given attempt of an event, using the reads recorded by the original run.
-    pub async fn dry_run(&self, event: &Event, attempt: u32, reads: &RecordedReads, deadline: Instant) -> DryRunResult {
-        match self.start_dry_run(event, attempt, deadline).await {
+    /// Dry-runs a flow, using the reads recorded by the original run.
+    pub async fn dry_run(&self, invocation: Invocation<'_>, reads: &RecordedReads, deadline: Instant) -> DryRunResult {
+        match self.start_dry_run(invocation, deadline).await {
             DryRunStep::Finished(result) => result,
             DryRunStep::Pending(pending) => {
                 let readings = replay_reads(&pending.reads, reads);
-                self.finish_dry_run(event, attempt, pending, readings, deadline).await
+                self.finish_dry_run(invocation, pending, readings, deadline).await
             }
         }
     }
 
     /// Starts a dry run by calling `prepare`.
-    pub async fn start_dry_run(&self, event: &Event, attempt: u32, deadline: Instant) -> DryRunStep {
+    pub async fn start_dry_run(&self, invocation: Invocation<'_>, deadline: Instant) -> DryRunStep {
         let mut meter = FuelMeter { fuel: 0, muted: true };
-        let outcome = match self.prepare_metered(event, attempt, deadline, &mut meter).await {
-            Ok(Prepared::Run { state, reads }) => return DryRunStep::Pending(PendingDryRun { reads, state, meter }),
-            Ok(Prepared::Ignore { reason }) => Outcome::Ignored { reason },
-            Err(failure) => Outcome::Failed(failure),
-        };
-        DryRunStep::Finished(DryRunResult { outcome, fuel: meter.fuel })
+        match self.prepare_metered(invocation, deadline, &mut meter).await {
+            Ok(reads) => DryRunStep::Pending(PendingDryRun { reads, meter }),
+            Err(failure) => DryRunStep::Finished(DryRunResult { outcome: Err(failure), fuel: meter.fuel }),
+        }
     }
 
     /// Finishes a dry run by calling `run`. If `readings` is an error, it becomes the outcome instead.
     pub async fn finish_dry_run(
         &self,
-        event: &Event,
-        attempt: u32,
+        invocation: Invocation<'_>,
         pending: PendingDryRun,
         readings: Result<Vec<Reading>, Failure>,
         deadline: Instant,
     ) -> DryRunResult {
-        let PendingDryRun { reads: _, state, mut meter } = pending;
-        let result = match readings {
-            Ok(readings) => self.run_metered(event, attempt, state, &readings, deadline, &mut meter).await,
+        let mut meter = pending.meter;
+        let outcome = match readings {
+            Ok(readings) => self.run_metered(invocation, &readings, deadline, &mut meter).await,
             Err(failure) => Err(failure),
-        };
-        let outcome = match result {
-            Ok(output) => Outcome::Completed(output),
-            Err(failure) => Outcome::Failed(failure),
         };
         DryRunResult { outcome, fuel: meter.fuel }
     }

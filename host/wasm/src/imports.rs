@@ -4,17 +4,21 @@
 //! - Imports perform no I/O and return the same values on every attempt of an event (GST-5).
 //! - A log line contains only the guest's message and its origin. The host adds no event content.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
+use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
 
+use super::Invocation;
+use super::contract::raw;
+use super::journal::{JournalCursor, Stop};
 use super::limits::MemoryLimiter;
+use super::output::bad_output;
 
 /// The export being called. Each export has its own random sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -28,8 +32,6 @@ pub(super) enum EntryPoint {
     DecodeRead,
     /// `flow.run`.
     Run,
-    /// `flow.apply`.
-    Apply,
 }
 
 impl EntryPoint {
@@ -45,8 +47,11 @@ pub(super) struct CallState {
     pub(super) panic: Option<String>,
     /// Whether log lines are dropped.
     pub(super) muted: bool,
+    /// Present only in `run`.
+    pub(super) journal: Option<JournalCursor>,
+    pub(super) manifest: Arc<Manifest>,
+    setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
-    manifest: Arc<Manifest>,
     now: Timestamp,
     random: DeterministicRng,
     log: LogBudget,
@@ -61,15 +66,21 @@ struct LogOrigin {
 
 impl CallState {
     /// Creates the state for a call that handles one event.
-    pub(super) fn for_call(manifest: &Arc<Manifest>, event: &Event, entry: EntryPoint) -> Self {
+    pub(super) fn for_call(manifest: &Arc<Manifest>, invocation: Invocation<'_>, entry: EntryPoint) -> Self {
+        let event = invocation.event;
         let origin = LogOrigin {
             generation: super::generation_label(&event.pack, event.generation),
             event: event.id.to_string(),
             call: entry.as_str(),
         };
         let generation = event.generation.0;
-        let random = DeterministicRng { seed: *event.id.as_bytes(), generation, call: entry.as_str(), counter: 0 };
-        Self::new(manifest, origin, event.received_at, random)
+        let seed = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
+        let random = DeterministicRng { seed, generation, call: entry.as_str(), counter: 0 };
+        Self {
+            journal: (entry == EntryPoint::Run).then(|| JournalCursor::new(invocation.journal)),
+            setting_overrides: invocation.settings.cloned(),
+            ..Self::new(manifest, origin, invocation.started_at(), random)
+        }
     }
 
     /// Creates the state for a batch read call, which serves many events.
@@ -99,13 +110,6 @@ impl CallState {
         Self::new(manifest, origin, now, random)
     }
 
-    /// Creates the state for `apply`. The clock returns the action's due time and the RNG is seeded from its ID.
-    pub(super) fn for_action(manifest: &Arc<Manifest>, event: &Event, action: &DueAction) -> Self {
-        let base = Self::for_call(manifest, event, EntryPoint::Apply);
-        let random = DeterministicRng { seed: *action.id.as_bytes(), ..base.random };
-        Self { now: action.due_at, random, ..base }
-    }
-
     /// Creates the state for a trial instantiation, in which no export is called.
     pub(super) fn for_trial(manifest: &Arc<Manifest>) -> Self {
         let origin = LogOrigin { generation: manifest.name.to_string(), event: String::new(), call: "load" };
@@ -118,6 +122,8 @@ impl CallState {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
             muted: false,
+            journal: None,
+            setting_overrides: None,
             origin,
             now,
             random,
@@ -128,7 +134,7 @@ impl CallState {
 
     /// Logs a single warning if the call exceeded its log budget.
     pub(super) fn report_log_truncation(&self) {
-        if self.log.lines_truncated > 0 && !self.muted {
+        if self.log.lines_truncated > 0 {
             let LogOrigin { generation, event, call } = &self.origin;
             let (lines, bytes) = (self.log.lines_truncated, self.log.bytes_truncated);
             tracing::warn!(target: "guest", generation, event, call, lines, bytes, "guest log output truncated");
@@ -148,12 +154,20 @@ pub(super) enum LogLevel {
 
 /// Host functions, called by each version's bindings.
 impl CallState {
+    /// Returns the recorded results of `steps` and advances the clock past them, or stops the guest.
+    pub(super) fn perform_steps(&mut self, steps: Vec<raw::Step>) -> Result<&[JournalEntry], Stop> {
+        let journal = self.journal.as_mut().ok_or_else(|| bad_output("steps are available only in `run`"))?;
+        let entries = journal.advance(steps, &self.manifest)?;
+        self.now = entries.iter().map(|entry| entry.finished_at).fold(self.now, Timestamp::max);
+        Ok(entries)
+    }
+
     /// Writes a line to the host's log, truncated to the remaining budget.
     pub(super) fn write_log(&mut self, level: LogLevel, message: &str) {
-        let Some(line) = self.log.admit(message) else { return };
-        if self.muted {
+        if self.muted || self.journal.as_ref().is_some_and(JournalCursor::is_replaying) {
             return;
         }
+        let Some(line) = self.log.admit(message) else { return };
         let LogOrigin { generation, event, call } = &self.origin;
         match level {
             LogLevel::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),
@@ -166,10 +180,11 @@ impl CallState {
 
     /// Returns the value of a pack setting.
     pub(super) fn setting(&self, name: &str) -> Option<String> {
-        self.manifest.settings.get(name).cloned()
+        let overridden = self.setting_overrides.as_ref().and_then(|settings| settings.get(name));
+        overridden.or_else(|| self.manifest.settings.get(name)).cloned()
     }
 
-    /// Returns the call's fixed timestamp.
+    /// Returns the time on the guest's clock.
     pub(super) fn time(&self) -> Timestamp {
         self.now
     }

@@ -4,7 +4,7 @@
 //! - Every call runs in a fresh instance with a fuel limit, a wall-clock deadline and size limits. A failed call
 //!   affects only its own store.
 //! - A guest can access only what its manifest declares.
-//! - The same event, state and generation always produce the same output.
+//! - The same event, state, journal and generation always produce the same output.
 
 mod artifact;
 mod baseline;
@@ -18,6 +18,7 @@ mod engine;
 mod failure;
 mod generation;
 mod imports;
+mod journal;
 mod limits;
 mod long_calls;
 mod manifest;
@@ -31,14 +32,17 @@ mod tests;
 mod ticker;
 mod waiting;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
+use forebay_core::model::event::{Event, Header};
+use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_core::model::reading::RequestedRead;
+use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_core::model::time::Timestamp;
 
 pub use self::baseline::BaselineGuest;
@@ -50,7 +54,7 @@ pub use self::contract::{ContractVersion, ReadResponse};
 pub use self::dry_run::{DryRunResult, DryRunStep, Outcome, PendingDryRun, ignored_digest};
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::long_calls::long_calls_max;
-pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, parse_manifest};
+pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest};
 pub use self::package::PACK_BYTES_MAX;
 pub use self::reads::{DecodedRecords, ReadRequest};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
@@ -100,50 +104,112 @@ impl LimitCeilings {
 #[error("{0}")]
 pub struct LoadError(pub String);
 
-/// Validated result of `prepare`.
+/// The inputs of one execution of a flow.
+#[derive(Debug, Clone, Copy)]
+pub struct Invocation<'a> {
+    /// The event, or the originating event of a timer.
+    pub event: &'a Event,
+    /// Attempt number, starting at 1.
+    pub attempt: u32,
+    /// The timer that triggered the flow, if any.
+    pub timer: Option<&'a DueAction>,
+    /// State of the event's source.
+    pub state: Option<&'a [u8]>,
+    /// The namespace's overrides of the manifest's settings.
+    pub settings: Option<&'a Arc<BTreeMap<String, String>>>,
+    /// Finished steps.
+    pub journal: &'a [JournalEntry],
+}
+
+impl<'a> Invocation<'a> {
+    /// Creates an invocation with no timer, state, overrides or finished steps.
+    pub fn new(event: &'a Event, attempt: u32) -> Self {
+        Self { event, attempt, timer: None, state: None, settings: None, journal: &[] }
+    }
+
+    /// Returns the time on the guest's clock before the first step.
+    fn started_at(&self) -> Timestamp {
+        self.timer.map_or(self.event.received_at, |timer| timer.due_at)
+    }
+}
+
+/// Validated result of `run`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Prepared {
-    /// Ignore the event.
-    Ignore {
+pub enum RunOutcome {
+    /// The event is of no interest.
+    Ignored {
         /// Human-readable reason.
         reason: String,
     },
-    /// Continue with `run`.
-    Run {
-        /// Opaque state to pass to `run`.
-        state: Bytes,
-        /// Reads to perform before `run`.
-        reads: Vec<RequestedRead>,
+    /// The flow finished.
+    Completed(FlowOutput),
+    /// The flow awaits steps that are not in its journal.
+    Suspended {
+        /// Index of the first of `steps`. Inherited journal entries from this index on are obsolete.
+        first: u32,
+        /// Requests to send concurrently. Never empty.
+        steps: Vec<StepRequest>,
+    },
+    /// The flow declared one of the responses that it received last to be retryable.
+    RetryStep {
+        /// Index of the step in the journal.
+        index: u32,
+        /// Minimum delay, for which the destination should be throttled.
+        delay: Option<Duration>,
+        /// Human-readable reason.
+        reason: String,
     },
 }
 
-/// Validated result of `run` or `apply`.
+/// The effects of a finished flow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlowOutput {
     /// Short note for operators.
     pub note: Option<String>,
     /// Messages to deliver. Every destination is declared in the manifest.
     pub messages: Vec<EmittedMessage>,
-    /// Actions to schedule.
-    pub actions: Vec<EmittedAction>,
+    /// Timer changes, at most one per name.
+    pub timers: Vec<TimerChange>,
+    /// Change to the source's state.
+    pub state: StateChange,
+    /// Number of journal entries that the flow used.
+    pub steps: u32,
 }
 
 impl FlowOutput {
-    /// An output with no note, messages or actions.
-    pub const EMPTY: FlowOutput = FlowOutput { note: None, messages: Vec::new(), actions: Vec::new() };
+    /// An output with no effects.
+    pub const EMPTY: FlowOutput =
+        FlowOutput { note: None, messages: Vec::new(), timers: Vec::new(), state: StateChange::Keep, steps: 0 };
 }
 
-/// An action emitted by a flow.
+/// A change to one of a source's timers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EmittedAction {
-    /// Pack-defined action name.
-    pub name: String,
-    /// Payload passed to `apply`.
-    pub body: Bytes,
-    /// Deduplication key. A second action with the same key is not stored.
-    pub idempotency_key: Option<String>,
-    /// Due time.
-    pub due: Due,
+pub enum TimerChange {
+    /// Creates or replaces a timer.
+    Set {
+        /// Timer name.
+        name: String,
+        /// Payload for the flow that the timer triggers.
+        body: Bytes,
+        /// Due time.
+        due: Due,
+    },
+    /// Cancels a timer if it exists.
+    Cancel {
+        /// Timer name.
+        name: String,
+    },
+}
+
+/// A change to a source's state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StateChange {
+    /// Leaves the state as it is.
+    Keep,
+    /// Replaces the state.
+    Set(Bytes),
+    /// Deletes the state.
+    Delete,
 }
 
 /// A message emitted by a flow.
@@ -167,7 +233,7 @@ pub struct EmittedMessage {
     pub expire_at: Option<Timestamp>,
 }
 
-/// Due time of an emitted message or action.
+/// Due time of an emitted message or timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     /// As soon as it is stored.

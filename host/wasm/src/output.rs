@@ -2,6 +2,7 @@
 //!
 //! Output that passes validation can always be stored and sent.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,20 +11,28 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Manifest, Reader};
+use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
-use http::{HeaderName, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{HeaderName, HeaderValue, Method};
 
 use super::contract::raw::{self, GuestResult};
-use super::{Due, EmittedAction, EmittedMessage, FlowOutput, Prepared};
+use super::journal::JournalCursor;
+use super::{Due, EmittedMessage, FlowOutput, Invocation, RunOutcome, StateChange, TimerChange};
 use forebay_core::model::reading::RequestedRead;
 
 /// Notes and ignore reasons are truncated to this length.
 const NOTE_BYTES_MAX: usize = 1_024;
 /// Maximum length of an ordering or idempotency key.
 const KEY_BYTES_MAX: usize = 255;
-const ACTION_NAME_BYTES_MAX: usize = 255;
-/// Maximum number of headers per message.
-const HEADERS_MAX: usize = 64;
+const TIMER_NAME_BYTES_MAX: usize = 255;
+/// Allowed methods. `TRACE` is excluded because it would echo the injected secrets back to the guest.
+pub(super) const METHODS: [Method; 7] =
+    [Method::GET, Method::HEAD, Method::OPTIONS, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
+/// Maximum length of a path and query.
+pub(super) const PATH_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of headers per request.
+pub(super) const HEADERS_MAX: usize = 64;
 const HEADER_NAME_BYTES_MAX: usize = 256;
 const HEADER_VALUE_BYTES_MAX: usize = 8 * 1_024;
 /// Maximum number of keys per event, across all readers.
@@ -32,44 +41,95 @@ const READ_KEY_BYTES_MAX: usize = 512;
 /// Scheduling horizon of ten years.
 const FUTURE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// Validates the result of `prepare`.
-pub(super) fn validate_prepared(result: GuestResult<raw::Prepared>, manifest: &Manifest) -> Result<Prepared, Failure> {
-    match result.map_err(convert_failure)? {
-        raw::Prepared::Ignore(reason) => Ok(Prepared::Ignore { reason: truncate_note(reason) }),
-        raw::Prepared::Run(plan) => {
-            check_output_size(plan.state.len(), manifest)?;
-            Ok(Prepared::Run { state: Bytes::from(plan.state), reads: validate_reads(plan.reads, manifest)? })
-        }
-    }
-}
-
-/// Validates the result of `run` or `apply`.
-///
-/// The scheduling horizon starts at `since`: the event's arrival or the action's due time.
+/// Validates the result of `run`.
 pub(super) fn validate_output(
     result: GuestResult<raw::Output>,
     manifest: &Manifest,
-    since: Timestamp,
-) -> Result<FlowOutput, Failure> {
-    let output = result.map_err(convert_failure)?;
-    let (count, limit) = (output.messages.len() + output.actions.len(), manifest.limits.messages);
-    if count > limit as usize {
-        return Err(bad_output(format!("emitted {count} messages and actions: `limits.messages` is {limit}")));
+    invocation: Invocation<'_>,
+    journal: &JournalCursor,
+) -> Result<RunOutcome, Failure> {
+    let raw::Output { note, messages, timers, state, ignored } = match result {
+        Ok(output) => output,
+        Err(raw::Failure::RetryStep { index, delay_ms, reason }) => return journal.retry(index, delay_ms, reason),
+        Err(failure) => return Err(convert_failure(failure)),
+    };
+    let (steps, note) = (journal.finish()?, note.map(truncate_note));
+    let (count, limit) = (messages.len() + timers.len(), manifest.limits.messages);
+    if ignored {
+        if count > 0 || state != StateChange::Keep {
+            return Err(bad_output("an ignored event cannot send messages or change timers or state"));
+        }
+        return Ok(RunOutcome::Ignored { reason: note.unwrap_or_default() });
     }
-    let action_bytes: usize = output.actions.iter().map(action_size).sum();
-    check_output_size(output.messages.iter().map(message_size).sum::<usize>() + action_bytes, manifest)?;
-    let messages = output
-        .messages
-        .into_iter()
-        .map(|message| validate_message(message, manifest, since))
-        .collect::<Result<_, _>>()?;
-    let actions = output.actions.into_iter().map(|action| validate_action(action, since)).collect::<Result<_, _>>()?;
-    Ok(FlowOutput { note: output.note.map(truncate_note), messages, actions })
+    if count > limit as usize {
+        return Err(bad_output(format!("emitted {count} messages and timers: `limits.messages` is {limit}")));
+    }
+    let timer_bytes: usize = timers.iter().map(|timer| timer.name.len() + timer.body.len()).sum();
+    check_output_size(messages.iter().map(message_size).sum::<usize>() + timer_bytes, manifest)?;
+    check_state(&state, manifest)?;
+    let since = invocation.started_at();
+    let messages =
+        messages.into_iter().map(|message| validate_message(message, manifest, since)).collect::<Result<_, _>>()?;
+    let last_by_name: BTreeMap<_, _> = timers.into_iter().map(|timer| (timer.name.clone(), timer)).collect();
+    let timers = last_by_name.into_values().map(|timer| validate_timer(timer, since)).collect::<Result<_, _>>()?;
+    Ok(RunOutcome::Completed(FlowOutput { note, messages, timers, state, steps }))
+}
+
+fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure> {
+    match (change, manifest.state) {
+        (StateChange::Set(_) | StateChange::Delete, None) => {
+            Err(bad_output("the flow changes state: add a `[state]` table to pack.toml"))
+        }
+        (StateChange::Set(state), Some(policy)) if state.len() as u64 > policy.bytes_max => {
+            Err(bad_output(format!("the state is {} bytes: `state.max_kib` allows {}", state.len(), policy.bytes_max)))
+        }
+        (StateChange::Keep, None) | (_, Some(_)) => Ok(()),
+    }
+}
+
+/// Validates an argument of `steps.perform`.
+pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<StepRequest, Failure> {
+    let raw::HttpRequest { method, path, mut headers, body } = step.request;
+    let destination = validate_destination(&step.destination, manifest)?;
+    let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
+    let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
+    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
+    check_step_path(&path).map_err(invalid)?;
+    check_output_size(path.len() + body.len(), manifest)?;
+    let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
+        Some(header) => validate_content_type(String::from_utf8(header.value).unwrap_or_default())?,
+        None => String::new(),
+    };
+    let headers = validate_headers(headers)?;
+    if headers.iter().any(|header| header.name == "authorization") {
+        return Err(invalid("sets the reserved header `authorization`: give the destination a credential instead"));
+    }
+    let report_uncertain = step.report_uncertain;
+    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
+}
+
+/// Checks that `target` stays below any base URL that it is appended to.
+fn check_step_path(target: &str) -> Result<(), &'static str> {
+    let path = target.split_once('?').map_or(target, |(path, _)| path);
+    let is_well_formed = target.len() <= PATH_BYTES_MAX
+        && (path.is_empty() || path.starts_with('/') && !path.starts_with("//"))
+        && target.bytes().all(|byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte))
+        && format!("/{target}").parse::<PathAndQuery>().is_ok();
+    if !is_well_formed {
+        return Err("has an invalid path: it must start with a single `/`, be percent-encoded and fit in 16 KiB");
+    }
+    // Some servers and proxies decode a path, even twice, or drop `;parameters` before they resolve dot segments.
+    let escapes = [("%25", "%"), ("%2e", "."), ("%2f", "/"), ("%5c", "/"), ("%3b", ";")];
+    let decoded = escapes.iter().fold(path.to_ascii_lowercase(), |path, (escape, plain)| path.replace(escape, plain));
+    if decoded.split('/').any(|segment| matches!(segment.split(';').next(), Some("." | ".."))) {
+        return Err("has a path with a `.` or `..` segment, which could leave the destination's base URL");
+    }
+    Ok(())
 }
 
 pub(super) fn convert_failure(failure: raw::Failure) -> Failure {
     let (class, reason) = match failure {
-        raw::Failure::Retry { delay_ms, reason } => {
+        raw::Failure::Retry { delay_ms, reason } | raw::Failure::RetryStep { delay_ms, reason, .. } => {
             (FailureClass::Retry { delay: delay_ms.map(Duration::from_millis) }, reason)
         }
         raw::Failure::Reject(reason) => (FailureClass::Rejected, reason),
@@ -93,20 +153,15 @@ fn message_size(message: &raw::Message) -> usize {
     message.destination.len() + message.body.len() + message.content_type.len() + headers + keys
 }
 
-fn action_size(action: &raw::Action) -> usize {
-    action.name.len() + action.body.len() + action.idempotency_key.as_ref().map_or(0, String::len)
-}
-
-fn validate_action(action: raw::Action, since: Timestamp) -> Result<EmittedAction, Failure> {
-    if !(1..=ACTION_NAME_BYTES_MAX).contains(&action.name.len()) {
-        let bytes = action.name.len();
-        return Err(bad_output(format!("action name is {bytes} bytes long (expected 1 to {ACTION_NAME_BYTES_MAX})")));
+fn validate_timer(timer: raw::Timer, since: Timestamp) -> Result<TimerChange, Failure> {
+    let raw::Timer { name, body, due } = timer;
+    if !(1..=TIMER_NAME_BYTES_MAX).contains(&name.len()) {
+        let bytes = name.len();
+        return Err(bad_output(format!("timer name is {bytes} bytes long (expected 1 to {TIMER_NAME_BYTES_MAX})")));
     }
-    Ok(EmittedAction {
-        name: action.name,
-        body: Bytes::from(action.body),
-        idempotency_key: action.idempotency_key.map(validate_idempotency_key).transpose()?,
-        due: validate_due(action.due, since)?,
+    Ok(match due {
+        Some(due) => TimerChange::Set { name, body: body.into(), due: validate_due(due, since)? },
+        None => TimerChange::Cancel { name },
     })
 }
 
@@ -121,25 +176,33 @@ fn validate_due(due: raw::Due, since: Timestamp) -> Result<Due, Failure> {
     }
 }
 
-fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
-    if HeaderValue::from_str(&message.content_type).is_err() || message.content_type.is_empty() {
+fn validate_content_type(content_type: String) -> Result<String, Failure> {
+    if HeaderValue::from_str(&content_type).is_err() || content_type.is_empty() {
         return Err(bad_output("message has an invalid content-type"));
     }
-    if message.content_type.len() > CONTENT_TYPE_BYTES_MAX {
-        let bytes = message.content_type.len();
+    if content_type.len() > CONTENT_TYPE_BYTES_MAX {
+        let bytes = content_type.len();
         return Err(bad_output(format!(
             "message content-type is {bytes} bytes long (maximum {CONTENT_TYPE_BYTES_MAX})"
         )));
     }
-    if message.headers.len() > HEADERS_MAX {
-        return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", message.headers.len())));
+    Ok(content_type)
+}
+
+fn validate_headers(headers: Vec<raw::Header>) -> Result<Vec<Header>, Failure> {
+    if headers.len() > HEADERS_MAX {
+        return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
     }
+    headers.into_iter().map(validate_header).collect()
+}
+
+fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
     let due = validate_due(message.due, since)?;
     Ok(EmittedMessage {
         destination: validate_destination(&message.destination, manifest)?,
         body: Bytes::from(message.body),
-        content_type: message.content_type,
-        headers: message.headers.into_iter().map(validate_header).collect::<Result<_, _>>()?,
+        content_type: validate_content_type(message.content_type)?,
+        headers: validate_headers(message.headers)?,
         ordering_key: message.ordering_key.map(|key| validate_key("ordering", key)).transpose()?,
         idempotency_key: message.idempotency_key.map(validate_idempotency_key).transpose()?,
         due,
@@ -215,7 +278,11 @@ pub(super) fn bad_output(message: impl Into<String>) -> Failure {
 }
 
 /// Validates the reads requested by `prepare`, merging them per reader and removing duplicate keys.
-fn validate_reads(reads: Vec<raw::Read>, manifest: &Manifest) -> Result<Vec<RequestedRead>, Failure> {
+pub(super) fn validate_reads(
+    result: GuestResult<Vec<raw::Read>>,
+    manifest: &Manifest,
+) -> Result<Vec<RequestedRead>, Failure> {
+    let reads = result.map_err(convert_failure)?;
     let key_count: usize = reads.iter().map(|read| read.keys.len()).sum();
     if key_count > KEYS_PER_EVENT_MAX {
         return Err(bad_output(format!("requested {key_count} keys (maximum {KEYS_PER_EVENT_MAX} per event)")));

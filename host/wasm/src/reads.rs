@@ -13,13 +13,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{Method, header};
 
 use super::contract::raw::{self, GuestResult};
-use super::output::{bad_output, check_output_size, convert_failure};
-
-/// Allowed methods. `TRACE` is excluded because it would echo the injected secrets back to the guest.
-const METHODS: [Method; 6] = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
-const HEADERS_MAX: usize = 64;
-/// Maximum length of the path and query.
-const PATH_BYTES_MAX: usize = 16 * 1024;
+use super::output::{HEADERS_MAX, METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
 /// Headers that a guest may not set, in addition to the reader's secret headers.
 const RESERVED_HEADERS: [HeaderName; 8] = [
@@ -70,7 +64,7 @@ pub(super) fn validate_request(
     check_output_size(request.path.len() + request.body.len() + headers_bytes, manifest)?;
     let invalid = |problem: &str| bad_output(format!("the request for reader `{}` {problem}", reader.name));
     let method = Method::from_bytes(request.method.as_bytes()).ok().filter(|method| METHODS.contains(method));
-    let method = method.ok_or_else(|| invalid("must use GET, HEAD, POST, PUT, PATCH or DELETE"))?;
+    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
     let is_valid_path = request.path.starts_with('/') && request.path.len() <= PATH_BYTES_MAX;
     let path = request.path.parse::<PathAndQuery>().ok().filter(|_| is_valid_path);
     let path = path.ok_or_else(|| invalid("has an invalid path: it must start with `/` and be percent-encoded"))?;

@@ -12,7 +12,7 @@ use crate::{ContractVersion, InstantiationCheck, PackBuildOptions, PackFile, bui
 
 /// Returns a connector for `forebay:connector@0.2.0`.
 ///
-/// It ignores an empty body, fails on a body that starts with `!`, and reads the key that follows a leading `?`. It
+/// It fails on a body that starts with `!`, and reads the key that follows a leading `?`. It
 /// forwards the body as a message and sets the note to the record, if there is one, or else to the body.
 pub fn next_version_component() -> Bytes {
     let mut module = wat::parse_str(include_str!("tests/versions.wat")).unwrap();
@@ -29,7 +29,7 @@ pub fn example(name: &str) -> PackFile {
     let _guard = BUILD_LOCK.lock();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let file = target_directory().join("packs").join(name).with_extension("fpk");
-    let sources = ["wit", "sdk", "guest-examples"].map(|dir| latest_mtime(&root.join(dir)));
+    let sources = ["wit", "sdk/rust/src", &format!("guest-examples/{name}")].map(|dir| latest_mtime(&root.join(dir)));
     let built_at = std::fs::metadata(&file).and_then(|metadata| metadata.modified());
     if built_at.is_ok_and(|built_at| sources.iter().all(|source| *source < built_at)) {
         return PackFile::parse(&std::fs::read(&file).unwrap()).unwrap();

@@ -147,6 +147,8 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         readers: Vec::new(),
         destinations: Vec::new(),
         settings: std::collections::BTreeMap::new(),
+        state: None,
+        schedules: Vec::new(),
     }
 }
 

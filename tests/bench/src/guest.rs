@@ -19,7 +19,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
 use forebay_wasm::{
-    BaselineGuest, GuestHost, GuestOptions, LimitCeilings, LoadedGeneration, PackFile, Prepared, long_calls_max,
+    BaselineGuest, GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max,
 };
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
@@ -175,12 +175,9 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
 async fn host_flow(generation: &LoadedGeneration, event: &Event) -> anyhow::Result<()> {
     let deadline = env::deadline(DEADLINE);
     let to_anyhow = |failure: forebay_core::model::failure::Failure| anyhow::anyhow!("{failure}");
-    match generation.prepare(event, 1, deadline).await.map_err(to_anyhow)? {
-        Prepared::Run { state, .. } => {
-            generation.run(event, 1, state, &[], deadline).await.map(drop).map_err(to_anyhow)
-        }
-        Prepared::Ignore { .. } => Ok(()),
-    }
+    let invocation = Invocation::new(event, 1);
+    generation.prepare(invocation, deadline).await.map_err(to_anyhow)?;
+    generation.run(invocation, &[], deadline).await.map(drop).map_err(to_anyhow)
 }
 
 /// Measures a flow alternately through the host and on the bare component.
@@ -208,7 +205,7 @@ async fn measure_flow(
         baseline.measure(round, env, async || Ok(bare.run_flow(event).await.map(drop)?)).await?;
         instantiation.measure(round / 4, env, async || Ok(bare.instantiate(event).await?)).await?;
     }
-    let dry_run = generation.dry_run(event, 1, &RecordedReads::NONE, env::deadline(DEADLINE)).await;
+    let dry_run = generation.dry_run(Invocation::new(event, 1), &RecordedReads::NONE, env::deadline(DEADLINE)).await;
     Ok(FlowReport {
         pack: pack.manifest.name.to_string(),
         body_bytes: event.body.len(),

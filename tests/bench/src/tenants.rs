@@ -7,20 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
 use clap::Args;
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::names::Namespace;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::reading::Reading;
+use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{DisabledTransport, ExecuteOptions, ExecutorDeps, Flow, Generations};
 use forebay_platform::env::{self, Env};
 use forebay_server::supervise::Pool;
-use forebay_wasm::{FlowOutput, Prepared};
+use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use serde::Serialize;
@@ -141,22 +139,20 @@ impl Flow for BusyFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: &'a Event, _: u32, _: Instant) -> BoxFuture<'a, Result<Prepared, Failure>> {
-        ready(Ok(Prepared::Run { state: Bytes::new(), reads: Vec::new() })).boxed()
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+        ready(Ok(Vec::new())).boxed()
     }
 
     fn run<'a>(
         &'a self,
-        _: &'a Event,
-        _: u32,
-        _: Bytes,
+        _: Invocation<'a>,
         _: &'a [Reading],
         _: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
         let end = self.env.clock.monotonic() + self.duration;
         while self.env.clock.monotonic() < end {
             std::hint::spin_loop();
         }
-        ready(Ok(FlowOutput::EMPTY)).boxed()
+        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY))).boxed()
     }
 }

@@ -11,7 +11,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::reading::Reading;
 use forebay_inbound::execute::{CallOutcome, Flow, ReadCallError, ReadTransport, ReaderCall, read_all};
 use forebay_platform::env::{self, Env};
-use forebay_wasm::{DryRunStep, LoadedGeneration, Outcome, PendingDryRun, ReadResponse};
+use forebay_wasm::{DryRunStep, Invocation, LoadedGeneration, Outcome, PendingDryRun, ReadResponse};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use http::{HeaderName, HeaderValue};
@@ -93,7 +93,7 @@ pub(super) async fn run_batch(
     let mut prepared = Vec::with_capacity(events.len());
     let mut requests = Vec::new();
     for event in events {
-        let step = generation.start_dry_run(event, 1, deadline()).await;
+        let step = generation.start_dry_run(Invocation::new(event, 1), deadline()).await;
         if let DryRunStep::Pending(PendingDryRun { reads, .. }) = &step {
             requests.push((event.namespace.clone(), event.received_at, reads.clone()));
         }
@@ -110,7 +110,7 @@ pub(super) async fn run_batch(
             DryRunStep::Finished(dry_run) => dry_run.outcome,
             DryRunStep::Pending(pending) => {
                 let readings: Result<Vec<Reading>, Failure> = readings.next().unwrap_or(Ok(Vec::new()));
-                generation.finish_dry_run(event, 1, pending, readings, deadline()).await.outcome
+                generation.finish_dry_run(Invocation::new(event, 1), pending, readings, deadline()).await.outcome
             }
         });
     }

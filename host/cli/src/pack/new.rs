@@ -102,21 +102,23 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 11] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 13] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
-    "forebay/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
-    "forebay/sdk/src/lib.rs" <- "sdk/src/lib.rs"
-    "forebay/sdk/src/event.rs" <- "sdk/src/event.rs"
-    "forebay/sdk/src/export.rs" <- "sdk/src/export.rs"
-    "forebay/sdk/src/failure.rs" <- "sdk/src/failure.rs"
-    "forebay/sdk/src/host.rs" <- "sdk/src/host.rs"
-    "forebay/sdk/src/output.rs" <- "sdk/src/output.rs"
-    "forebay/sdk/src/reads.rs" <- "sdk/src/reads.rs"
-    "forebay/sdk/src/testing.rs" <- "sdk/src/testing.rs"
-    "forebay/sdk/src/time.rs" <- "sdk/src/time.rs"
+    "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
+    "forebay/sdk/src/lib.rs" <- "sdk/rust/src/lib.rs"
+    "forebay/sdk/src/context.rs" <- "sdk/rust/src/context.rs"
+    "forebay/sdk/src/event.rs" <- "sdk/rust/src/event.rs"
+    "forebay/sdk/src/export.rs" <- "sdk/rust/src/export.rs"
+    "forebay/sdk/src/failure.rs" <- "sdk/rust/src/failure.rs"
+    "forebay/sdk/src/host.rs" <- "sdk/rust/src/host.rs"
+    "forebay/sdk/src/output.rs" <- "sdk/rust/src/output.rs"
+    "forebay/sdk/src/reads.rs" <- "sdk/rust/src/reads.rs"
+    "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
+    "forebay/sdk/src/testing.rs" <- "sdk/rust/src/testing.rs"
+    "forebay/sdk/src/time.rs" <- "sdk/rust/src/time.rs"
 };
 
-const SDK_MANIFEST: &str = include_str!("../../../../sdk/Cargo.toml");
+const SDK_MANIFEST: &str = include_str!("../../../../sdk/rust/Cargo.toml");
 
 const GITIGNORE: &str = "/target\n/target-guests\n*.fpk\n";
 
@@ -224,7 +226,7 @@ mod tests {
 
     #[test]
     fn vendors_every_sdk_source_file() {
-        let sources = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../sdk/src")).unwrap();
+        let sources = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../sdk/rust/src")).unwrap();
         let mut on_disk: Vec<String> =
             sources.map(|entry| format!("forebay/sdk/src/{}", entry.unwrap().file_name().to_str().unwrap())).collect();
         let mut vendored: Vec<&str> =

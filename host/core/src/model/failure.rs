@@ -43,6 +43,8 @@ pub enum FailureClass {
     Memory,
     /// The guest's output exceeds a limit or violates its manifest.
     BadOutput,
+    /// A resumed flow did not repeat the requests in its journal. Permanent.
+    NonDeterministic,
     /// A batch read failed transiently: the provider timed out, was overloaded or returned an error.
     ReadFailed {
         /// Delay requested by the provider, capped by the retry policy.
@@ -76,7 +78,10 @@ impl FailureClass {
     /// Returns `true` if a retry cannot succeed.
     pub const fn is_permanent(self) -> bool {
         match self {
-            FailureClass::Rejected | FailureClass::InvalidInput | FailureClass::ReadRejected => true,
+            FailureClass::Rejected
+            | FailureClass::InvalidInput
+            | FailureClass::NonDeterministic
+            | FailureClass::ReadRejected => true,
             FailureClass::Retry { .. }
             | FailureClass::Panic
             | FailureClass::Trap

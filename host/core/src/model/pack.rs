@@ -42,12 +42,49 @@ pub struct Manifest {
     pub destinations: Vec<DestinationName>,
     /// Settings that the guest reads through the `config` import.
     pub settings: BTreeMap<String, String>,
+    /// Limits on the state of each source, if the pack keeps state.
+    pub state: Option<StatePolicy>,
+    /// Sources of periodic events.
+    pub schedules: Vec<Schedule>,
+}
+
+/// Limits on the document that a pack keeps per source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StatePolicy {
+    /// Maximum size in bytes.
+    pub bytes_max: u64,
+    /// Lifetime after the last write; unlimited if `None`.
+    pub ttl: Option<Duration>,
+}
+
+/// A source of periodic events.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Schedule {
+    /// Route and source key of the events. Differs from the pack's route paths.
+    pub name: RouteName,
+    /// Times of the ticks.
+    pub cadence: Cadence,
+}
+
+/// Times at which a [`Schedule`] ticks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Cadence {
+    /// At multiples of this interval since the Unix epoch.
+    Every(Duration),
+    /// Whenever the local time matches a cron expression.
+    Cron {
+        /// Cron expression.
+        expression: String,
+        /// IANA time zone name.
+        time_zone: String,
+    },
 }
 
 impl Manifest {
-    /// Returns all queue classes that the routes can assign.
+    /// Returns all queue classes that the routes and schedules can assign.
     pub fn queue_classes(&self) -> QueueClasses {
-        self.routes.iter().fold(QueueClasses::NONE, |set, route| set.union(route.queue_class.classes()))
+        let ticks = if self.schedules.is_empty() { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
+        self.routes.iter().fold(ticks, |set, route| set.union(route.queue_class.classes()))
     }
 }
 
@@ -82,6 +119,11 @@ pub struct SecretHeader {
 }
 
 impl Manifest {
+    /// Returns the schedule called `name`.
+    pub fn schedule(&self, name: &RouteName) -> Option<&Schedule> {
+        self.schedules.iter().find(|schedule| schedule.name == *name)
+    }
+
     /// Returns the reader called `name`.
     pub fn reader(&self, name: &str) -> Option<&Reader> {
         self.readers.iter().find(|reader| reader.name.as_str() == name)
@@ -98,7 +140,7 @@ pub enum ImportName {
     Log,
     /// The pack's settings.
     Config,
-    /// The event's time, fixed for a call.
+    /// The time of the event, or of the flow's latest step.
     Clock,
     /// Random bytes seeded from event and generation.
     Random,
@@ -137,6 +179,14 @@ pub struct GuestLimits {
     pub log_bytes: u64,
     /// Maximum concurrent calls per generation and host. Further calls wait.
     pub concurrency: u32,
+    /// Maximum number of steps per flow.
+    pub steps: u32,
+    /// Maximum size of a step's response body, in bytes.
+    pub response_bytes: u64,
+    /// Maximum total size of a flow's requests and responses, in bytes.
+    pub journal_bytes: u64,
+    /// Age of a flow at which its unfinished steps expire.
+    pub flow_age: Duration,
 }
 
 impl GuestLimits {
@@ -149,6 +199,10 @@ impl GuestLimits {
         messages: 256,
         log_bytes: 64 * 1024,
         concurrency: 1_024,
+        steps: 100,
+        response_bytes: 1024 * 1024,
+        journal_bytes: 8 * 1024 * 1024,
+        flow_age: Duration::from_secs(7 * 86_400),
     };
 }
 

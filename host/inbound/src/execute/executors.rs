@@ -23,7 +23,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{Disposition, Finish, NamespaceShares, Store, SuccessorLease};
-use forebay_wasm::Prepared;
+use forebay_wasm::{Invocation, RunOutcome};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -500,7 +500,7 @@ impl Shared {
         })
     }
 
-    /// Runs either `prepare`, its reads and `run`, or `apply`, under a single deadline.
+    /// Runs `prepare`, its reads and `run` under a single deadline.
     async fn run_flow(
         &self,
         flow: &Arc<dyn Flow>,
@@ -514,24 +514,22 @@ impl Shared {
         let deadline = env::deadline(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            if let Some(action) = &input.action {
-                let output = flow.apply(event, action, item.attempt, deadline).await;
-                times.run = self.monotonic().saturating_sub(prepare_start);
-                return output.map(|output| ExecutionOutcome::completed(output, Vec::new()));
-            }
-            let prepared = flow.prepare(event, item.attempt, deadline).await;
+            let invocation = Invocation { timer: input.action.as_ref(), ..Invocation::new(event, item.attempt) };
+            let reads = flow.prepare(invocation, deadline).await;
             let prepared_at = self.monotonic();
             times.prepare = prepared_at.saturating_sub(prepare_start);
-            let (state, reads) = match prepared? {
-                Prepared::Ignore { reason } => return Ok::<_, Failure>(ExecutionOutcome::Ignored { reason }),
-                Prepared::Run { state, reads } => (state, reads),
-            };
-            let readings = self.read(flow, item, event, ticket, reads, deadline).await?;
+            let readings = self.read(flow, item, event, ticket, reads?, deadline).await?;
             let run_start = self.monotonic();
             times.read = (!readings.is_empty()).then(|| run_start.saturating_sub(prepared_at));
-            let output = flow.run(event, item.attempt, state, &readings, deadline).await;
+            let output = flow.run(invocation, &readings, deadline).await;
             times.run = self.monotonic().saturating_sub(run_start);
-            output.map(|output| ExecutionOutcome::completed(output, readings))
+            match output? {
+                RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored { reason }),
+                RunOutcome::Completed(output) => Ok(ExecutionOutcome::completed(output, readings)),
+                RunOutcome::Suspended { .. } | RunOutcome::RetryStep { .. } => {
+                    Err(Failure::new(FailureClass::Host, "steps are not supported"))
+                }
+            }
         };
         match timeout_at(deadline + DEADLINE_GRACE, execution).await {
             // Host overload is not the event's fault, so it does not consume an attempt.

@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{Manifest, Reader};
-use forebay_core::model::reading::Reading;
+use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
-use forebay_wasm::{DecodedRecords, FlowOutput, LoadedGeneration, Prepared, ReadRequest, ReadResponse};
+use forebay_wasm::{DecodedRecords, FlowOutput, Invocation, LoadedGeneration, ReadRequest, ReadResponse, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -19,13 +16,12 @@ pub trait Flow: Send + Sync {
     /// Returns the pack's manifest.
     fn manifest(&self) -> &Arc<Manifest>;
 
-    /// Inspects an event and decides whether to run it and which keys to read first.
+    /// Returns the keys to read before `run`.
     fn prepare<'a>(
         &'a self,
-        event: &'a Event,
-        attempt: u32,
+        invocation: Invocation<'a>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Prepared, Failure>>;
+    ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>>;
 
     /// Builds the request that looks up `keys`. `now` is the guest's clock. Only called on flows with readers.
     fn encode_read<'a>(
@@ -50,26 +46,13 @@ pub trait Flow: Send + Sync {
         ready(Err(no_reader(reader))).boxed()
     }
 
-    /// Processes an event, given the state from `prepare` and the results of its reads.
+    /// Runs the flow until it finishes or awaits steps.
     fn run<'a>(
         &'a self,
-        event: &'a Event,
-        attempt: u32,
-        state: Bytes,
+        invocation: Invocation<'a>,
         readings: &'a [Reading],
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>>;
-
-    /// Applies a due action that originated from `event`. Only called on flows that emit actions.
-    fn apply<'a>(
-        &'a self,
-        _event: &'a Event,
-        _action: &'a DueAction,
-        _attempt: u32,
-        _deadline: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
-        ready(Err(Failure::new(FailureClass::Rejected, "this flow has no actions"))).boxed()
-    }
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>>;
 }
 
 impl Flow for LoadedGeneration {
@@ -79,11 +62,10 @@ impl Flow for LoadedGeneration {
 
     fn prepare<'a>(
         &'a self,
-        event: &'a Event,
-        attempt: u32,
+        invocation: Invocation<'a>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Prepared, Failure>> {
-        LoadedGeneration::prepare(self, event, attempt, deadline).boxed()
+    ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+        LoadedGeneration::prepare(self, invocation, deadline).boxed()
     }
 
     fn encode_read<'a>(
@@ -109,23 +91,11 @@ impl Flow for LoadedGeneration {
 
     fn run<'a>(
         &'a self,
-        event: &'a Event,
-        attempt: u32,
-        state: Bytes,
+        invocation: Invocation<'a>,
         readings: &'a [Reading],
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
-        LoadedGeneration::run(self, event, attempt, state, readings, deadline).boxed()
-    }
-
-    fn apply<'a>(
-        &'a self,
-        event: &'a Event,
-        action: &'a DueAction,
-        attempt: u32,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
-        LoadedGeneration::apply(self, event, action, attempt, deadline).boxed()
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+        LoadedGeneration::run(self, invocation, readings, deadline).boxed()
     }
 }
 
@@ -146,19 +116,17 @@ impl Flow for NoopFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: &'a Event, _: u32, _: Instant) -> BoxFuture<'a, Result<Prepared, Failure>> {
-        ready(Ok(Prepared::Run { state: Bytes::new(), reads: Vec::new() })).boxed()
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+        ready(Ok(Vec::new())).boxed()
     }
 
     fn run<'a>(
         &'a self,
-        _: &'a Event,
-        _: u32,
-        _: Bytes,
+        _: Invocation<'a>,
         _: &'a [Reading],
         _: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
-        ready(Ok(FlowOutput::EMPTY)).boxed()
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY))).boxed()
     }
 }
 

@@ -15,7 +15,7 @@ use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{AfterFailure, ClaimedWorkItem, after_failure};
 use forebay_store::Disposition;
-use forebay_wasm::{Due, EmittedAction, EmittedMessage, FlowOutput, ignored_digest};
+use forebay_wasm::{Due, EmittedMessage, FlowOutput, TimerChange, ignored_digest};
 use sha2::{Digest, Sha256};
 
 /// Outcome of one execution.
@@ -35,7 +35,7 @@ pub(super) enum ExecutionOutcome {
         /// Output digest and reads, used to compare runs.
         record: Box<RunRecord>,
         /// Emitted deferred actions.
-        actions: Vec<EmittedAction>,
+        actions: Vec<TimerChange>,
     },
     /// The execution failed.
     Failed(Failure),
@@ -49,7 +49,7 @@ impl ExecutionOutcome {
     /// Builds a successful outcome from a flow's output and the readings it was given.
     pub(super) fn completed(output: FlowOutput, readings: Vec<Reading>) -> Self {
         let record = Box::new(RunRecord { output_digest: output.digest(), reads: RecordedReads::new(readings) });
-        ExecutionOutcome::Completed { note: output.note, messages: output.messages, actions: output.actions, record }
+        ExecutionOutcome::Completed { note: output.note, messages: output.messages, actions: output.timers, record }
     }
 }
 
@@ -148,26 +148,27 @@ impl Emitter<'_> {
     }
 
     /// Converts actions into messages to the pack's own flow. Their positions start at `message_count`.
-    fn actions(&self, actions: Vec<EmittedAction>, message_count: usize, now: Timestamp) -> Vec<NewMessage> {
+    fn actions(&self, actions: Vec<TimerChange>, message_count: usize, now: Timestamp) -> Vec<NewMessage> {
         let pack = &self.event.pack;
         let first = u32::try_from(message_count).expect("a flow emits a bounded number of messages");
         let with_position = (first..).zip(actions);
         with_position
-            .map(|(position, action)| NewMessage {
-                id: match &action.idempotency_key {
-                    Some(key) => self.keyed_id(key),
-                    None => self.id(position),
-                },
+            .filter_map(|(position, timer)| match timer {
+                TimerChange::Set { name, body, due } => Some((position, name, body, due)),
+                TimerChange::Cancel { .. } => None,
+            })
+            .map(|(position, name, body, due)| NewMessage {
+                id: self.id(position),
                 destination: DestinationName::for_flow(pack),
-                body: action.body,
+                body,
                 content_type: String::new(),
                 headers: Vec::new(),
                 ordering_key: None,
-                idempotency_key: action.idempotency_key,
-                due_at: due_at(action.due, now),
-                due_after: due_after(action.due),
+                idempotency_key: None,
+                due_at: due_at(due, now),
+                due_after: due_after(due),
                 expire_at: None,
-                action: Some(NewAction { name: action.name, pack: pack.clone(), generation: self.generation }),
+                action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
             })
             .collect()
     }
@@ -187,25 +188,6 @@ impl Emitter<'_> {
         let mut entropy = [0; 10];
         entropy.copy_from_slice(&digest.finalize()[..10]);
         MessageId::new(self.event.received_at, entropy)
-    }
-
-    /// Returns the id of an action with an idempotency key.
-    ///
-    /// The id does not depend on the emitting event, so the store drops a second action with the same key.
-    fn keyed_id(&self, key: &str) -> MessageId {
-        let (namespace, pack) = (self.event.namespace.as_str(), self.event.pack.as_str());
-        let digest = Sha256::new()
-            .chain_update("action")
-            // NUL is a safe separator because names cannot contain it.
-            .chain_update(namespace)
-            .chain_update([0])
-            .chain_update(pack)
-            .chain_update([0])
-            .chain_update(key)
-            .finalize();
-        let mut bytes = [0; 16];
-        bytes.copy_from_slice(&digest[..16]);
-        MessageId::from_bytes(bytes)
     }
 }
 
@@ -273,45 +255,20 @@ mod tests {
         Emitter { event, generation: GenerationNumber(5), id_salt }
     }
 
-    fn emitted_action(key: Option<&str>) -> EmittedAction {
-        EmittedAction {
-            name: "remind".to_owned(),
-            body: Bytes::from_static(b"body"),
-            idempotency_key: key.map(str::to_owned),
-            due: Due::Now,
-        }
+    fn timer() -> TimerChange {
+        TimerChange::Set { name: "remind".to_owned(), body: Bytes::from_static(b"body"), due: Due::Now }
     }
 
     // GST-6
     #[test]
     fn action_targets_emitting_pack_and_generation() {
         let event = event(1);
-        let [action] = &emitter(&event, None).actions(vec![emitted_action(None)], 0, RECEIVED)[..] else {
+        let [action] = &emitter(&event, None).actions(vec![timer()], 0, RECEIVED)[..] else {
             panic!("expected one action")
         };
         assert_eq!(action.destination.as_str(), "flow:github");
         let NewAction { name, pack, generation } = action.action.clone().unwrap();
         assert_eq!((name.as_str(), pack.as_str(), generation), ("remind", "github", GenerationNumber(5)));
-    }
-
-    // GST-5
-    #[test]
-    fn action_ids_derive_from_position_or_key() {
-        let (event_a, event_b) = (event(1), event(2));
-        let ids = |event: &Event, key| -> Vec<MessageId> {
-            let emitter = emitter(event, None);
-            let mut messages = emitter.messages(vec![emitted_message(Due::Now)], RECEIVED);
-            messages.extend(emitter.actions(vec![emitted_action(key), emitted_action(None)], 1, RECEIVED));
-            messages.into_iter().map(|message| message.id).collect()
-        };
-        let unkeyed = ids(&event_a, None);
-        assert_eq!(unkeyed, ids(&event_a, None));
-        assert!(unkeyed[0] != unkeyed[1] && unkeyed[1] != unkeyed[2] && unkeyed[0] != unkeyed[2]);
-        assert_ne!(unkeyed[1], ids(&event_b, None)[1]);
-        assert_eq!(ids(&event_a, Some("k"))[1], ids(&event_b, Some("k"))[1], "keyed ids do not depend on the event");
-        assert_ne!(ids(&event_a, Some("k"))[1], ids(&event_a, Some("l"))[1]);
-        let other_tenant = Event { namespace: "other".parse().unwrap(), ..event(1) };
-        assert_ne!(ids(&event_a, Some("k"))[1], ids(&other_tenant, Some("k"))[1], "keys are scoped to a namespace");
     }
 
     // GST-5

@@ -3,25 +3,23 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{
     AckResponse, Coalescing, FailedHeadPolicy, GenerationNumber, GuestLimits, KeyRule, Manifest, Ordering,
     QueueClassRule, ReusedKey, Route,
 };
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::reading::Reading;
+use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
 use forebay_store::{ClaimRequest, Delivery, EnqueueOutcome, NewEvent, Store, WorkItemDetail};
-use forebay_wasm::{FlowOutput, Prepared};
+use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -93,6 +91,8 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
         readers: Vec::new(),
         destinations: vec!["sink".parse().unwrap()],
         settings: std::collections::BTreeMap::new(),
+        state: None,
+        schedules: Vec::new(),
     }
 }
 
@@ -284,60 +284,36 @@ impl Flow for ScriptedFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, event: &'a Event, attempt: u32, _: Instant) -> BoxFuture<'a, Result<Prepared, Failure>> {
-        async move {
-            match (self.script)(event, attempt) {
-                Step::Ignore => Ok(Prepared::Ignore { reason: "of no interest".to_owned() }),
-                Step::Succeed(_) | Step::Fail(_) | Step::Panic | Step::Hang | Step::Wait(_) => {
-                    Ok(Prepared::Run { state: Bytes::from_static(b"state"), reads: Vec::new() })
-                }
-            }
-        }
-        .boxed()
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+        async { Ok(Vec::new()) }.boxed()
     }
 
     fn run<'a>(
         &'a self,
-        event: &'a Event,
-        attempt: u32,
-        state: Bytes,
+        invocation: Invocation<'a>,
         _: &'a [Reading],
         _: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
         async move {
-            assert_eq!(state, "state");
-            // The test may have dropped the receiver.
-            let _ = self.starts_tx.send(event.id);
-            let empty_output = FlowOutput::EMPTY;
-            match (self.script)(event, attempt) {
-                Step::Succeed(output) => Ok(output),
-                Step::Ignore => panic!("ignored event must not run"),
+            let Invocation { event, attempt, timer, .. } = invocation;
+            let step = (self.script)(event, attempt);
+            if !matches!(step, Step::Ignore) {
+                // The test may have dropped the receiver.
+                let _ = self.starts_tx.send(event.id);
+            }
+            match step {
+                Step::Succeed(output) => {
+                    let note = timer.map(|timer| timer.name.clone()).or(output.note);
+                    Ok(RunOutcome::Completed(FlowOutput { note, ..output }))
+                }
+                Step::Ignore => Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }),
                 Step::Fail(class) => Err(Failure::new(class, "scripted failure")),
                 Step::Panic => panic!("scripted panic"),
                 Step::Hang => std::future::pending().await,
                 Step::Wait(gate) => {
                     gate.acquire().await.unwrap().forget();
-                    Ok(empty_output)
+                    Ok(RunOutcome::Completed(FlowOutput::EMPTY))
                 }
-            }
-        }
-        .boxed()
-    }
-
-    /// Follows the script like `run`, and uses the action's name as the note.
-    fn apply<'a>(
-        &'a self,
-        event: &'a Event,
-        action: &'a DueAction,
-        attempt: u32,
-        _: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
-        async move {
-            let _ = self.starts_tx.send(event.id);
-            match (self.script)(event, attempt) {
-                Step::Succeed(output) => Ok(FlowOutput { note: Some(action.name.clone()), ..output }),
-                Step::Fail(class) => Err(Failure::new(class, "scripted failure")),
-                Step::Ignore | Step::Panic | Step::Hang | Step::Wait(_) => panic!("step is not supported for actions"),
             }
         }
         .boxed()

@@ -39,7 +39,7 @@ fn message(due: Due) -> EmittedMessage {
 }
 
 fn emit_one() -> Step {
-    Step::Succeed(FlowOutput { note: Some("sent".to_owned()), messages: vec![message(Due::Now)], actions: Vec::new() })
+    Step::Succeed(FlowOutput { note: Some("sent".to_owned()), messages: vec![message(Due::Now)], ..FlowOutput::EMPTY })
 }
 
 async fn run_all(harness: &Harness, executors: &Executors) -> usize {

@@ -18,7 +18,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::RecordedReads;
 use forebay_platform::env::{self, Env};
 use forebay_store::{EventFilter, PageRequest, Store, WorkItemDetail};
-use forebay_wasm::{LoadedGeneration, Outcome};
+use forebay_wasm::{Invocation, LoadedGeneration, Outcome};
 use futures_util::{StreamExt, stream};
 
 use super::SupervisorDeps;
@@ -228,15 +228,12 @@ impl Previewer {
     async fn dry_run(&self, generation: &LoadedGeneration, event: &Event, reads: &RecordedReads) -> (Outcome, Cost) {
         if !generation.manifest().routes.iter().any(|route| route.path == event.route) {
             let reason = format!("the pack does not declare the route `{}`", event.route);
-            return (
-                Outcome::Failed(Failure::new(FailureClass::Host, reason)),
-                Cost { failures: 1, ..Cost::default() },
-            );
+            return (Err(Failure::new(FailureClass::Host, reason)), Cost { failures: 1, ..Cost::default() });
         }
         let limit = generation.manifest().limits.deadline.min(self.deadline_max);
         let start = self.env.clock.monotonic();
-        let result = generation.dry_run(event, 1, reads, env::deadline(limit)).await;
-        let failures = u64::from(matches!(result.outcome, Outcome::Failed(_)));
+        let result = generation.dry_run(Invocation::new(event, 1), reads, env::deadline(limit)).await;
+        let failures = u64::from(result.outcome.is_err());
         let time = self.env.clock.monotonic().saturating_sub(start);
         (result.outcome, Cost { fuel: result.fuel, time, failures })
     }

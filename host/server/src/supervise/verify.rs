@@ -18,7 +18,7 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, WorkItemDetail};
-use forebay_wasm::{LoadedGeneration, Outcome};
+use forebay_wasm::{Invocation, LoadedGeneration, Outcome};
 use futures_util::{StreamExt, stream};
 
 use super::SupervisorDeps;
@@ -191,13 +191,13 @@ impl Verifier {
         recorded: [u8; 32],
     ) -> RunComparison {
         let limit = flow.manifest().limits.deadline.min(self.deadline_max);
-        let outcome = flow.dry_run(event, attempt, reads, env::deadline(limit)).await.outcome;
-        if let Outcome::Failed(failure) = &outcome
+        let outcome = flow.dry_run(Invocation::new(event, attempt), reads, env::deadline(limit)).await.outcome;
+        if let Err(failure) = &outcome
             && matches!(failure.class, FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host)
         {
             return RunComparison::Unknown { reason: format!("the re-run did not complete: {failure}") };
         }
-        if outcome.digest() == Some(recorded) {
+        if outcome.as_ref().is_ok_and(|outcome| outcome.digest() == Some(recorded)) {
             RunComparison::Same
         } else {
             RunComparison::Differs { recorded, actual: outcome }

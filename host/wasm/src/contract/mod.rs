@@ -19,8 +19,6 @@ mod v0_2;
 
 use std::fmt;
 
-use forebay_core::model::event::Event;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{ImportName, Reader};
 use forebay_core::model::reading::Reading;
 use wasmtime::component::{Component, Instance, InstancePre, Linker};
@@ -28,6 +26,7 @@ use wasmtime::{Engine, Store};
 use wit_parser::PackageName;
 
 use self::raw::GuestResult;
+use super::Invocation;
 use super::imports::CallState;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
@@ -186,10 +185,9 @@ impl Connector {
     pub(super) async fn prepare(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Prepared>> {
-        by_version!(Self, self, inner => inner.prepare(store, event, attempt).await)
+        invocation: Invocation<'_>,
+    ) -> wasmtime::Result<GuestResult<Vec<raw::Read>>> {
+        by_version!(Self, self, inner => inner.prepare(store, invocation).await)
     }
 
     pub(super) async fn encode_read(
@@ -214,21 +212,9 @@ impl Connector {
     pub(super) async fn run(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-        state: &[u8],
+        invocation: Invocation<'_>,
         readings: &[Reading],
     ) -> wasmtime::Result<GuestResult<raw::Output>> {
-        by_version!(Self, self, inner => inner.run(store, event, attempt, state, readings).await)
-    }
-
-    pub(super) async fn apply(
-        &self,
-        store: &mut Store<CallState>,
-        event: &Event,
-        action: &DueAction,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Output>> {
-        by_version!(Self, self, inner => inner.apply(store, event, action, attempt).await)
+        by_version!(Self, self, inner => inner.run(store, invocation, readings).await)
     }
 }

@@ -2,25 +2,13 @@
 //!
 //! These types are unvalidated: names may be invalid, timestamps out of range and lists too long.
 
+use crate::StateChange;
+
 /// Result of a call, as reported by the guest.
 pub(crate) type GuestResult<T> = Result<T, Failure>;
 
 /// Key-value pairs returned by `decode-read`. Keys may be unrequested or duplicated.
 pub(crate) type Records = Vec<(String, Vec<u8>)>;
-
-/// Result of `prepare`.
-pub(crate) enum Prepared {
-    /// Ignore the event for the given reason.
-    Ignore(String),
-    /// Continue with `run`.
-    Run(Plan),
-}
-
-/// State to pass to `run`, and the reads to perform first.
-pub(crate) struct Plan {
-    pub(crate) state: Vec<u8>,
-    pub(crate) reads: Vec<Read>,
-}
 
 /// Keys to look up with one reader.
 pub(crate) struct Read {
@@ -28,7 +16,14 @@ pub(crate) struct Read {
     pub(crate) keys: Vec<String>,
 }
 
-/// A batch read request returned by `encode-read`.
+/// An argument of `steps.perform`.
+pub(crate) struct Step {
+    pub(crate) destination: String,
+    pub(crate) request: HttpRequest,
+    pub(crate) report_uncertain: bool,
+}
+
+/// The request of a step or batch read.
 pub(crate) struct HttpRequest {
     pub(crate) method: String,
     pub(crate) path: String,
@@ -42,11 +37,13 @@ pub(crate) struct Header {
     pub(crate) value: Vec<u8>,
 }
 
-/// Result of `run` or `apply`.
+/// Result of `run`.
 pub(crate) struct Output {
     pub(crate) note: Option<String>,
     pub(crate) messages: Vec<Message>,
-    pub(crate) actions: Vec<Action>,
+    pub(crate) timers: Vec<Timer>,
+    pub(crate) state: StateChange,
+    pub(crate) ignored: bool,
 }
 
 /// A message for a destination.
@@ -62,15 +59,15 @@ pub(crate) struct Message {
     pub(crate) expire_at: Option<i64>,
 }
 
-/// A deferred call to the pack's `apply` export.
-pub(crate) struct Action {
+/// A change to a timer.
+pub(crate) struct Timer {
     pub(crate) name: String,
     pub(crate) body: Vec<u8>,
-    pub(crate) idempotency_key: Option<String>,
-    pub(crate) due: Due,
+    /// `None` cancels the timer.
+    pub(crate) due: Option<Due>,
 }
 
-/// Due time of a message or action.
+/// Due time of a message or timer.
 pub(crate) enum Due {
     /// As soon as it is stored.
     Now,
@@ -91,4 +88,6 @@ pub(crate) enum Failure {
     InvalidInput(String),
     /// Any other failure.
     Other(String),
+    /// Send a step again.
+    RetryStep { index: u32, delay_ms: Option<u64>, reason: String },
 }

@@ -1,24 +1,25 @@
 //! Bindings and type conversions for `forebay:connector@0.1.0`, defined in `wit/`.
 
-use forebay_core::model::event::Event;
-use forebay_core::model::message::DueAction;
-use forebay_core::model::pack::{ImportName, Reader};
+use forebay_core::model::event::Header;
+use forebay_core::model::pack::{ImportName, Manifest, Reader};
 use forebay_core::model::reading::Reading;
+use forebay_core::model::step::{JournalEntry, StepErrorKind};
 use http::header::{HeaderName, HeaderValue};
 use wasmtime::Store;
 use wasmtime::component::{HasSelf, Linker};
 
-use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, types};
+use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types};
 pub(super) use self::bindings::{Connector, ConnectorPre};
 use super::raw::{self, GuestResult};
-use crate::ReadResponse;
 use crate::imports::{CallState, LogLevel};
+use crate::{Invocation, ReadResponse, StateChange};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated from wit/, which is documented")]
 mod bindings {
     wasmtime::component::bindgen!({
         path: "../../wit",
         world: "connector",
+        imports: { "forebay:connector/steps": trappable },
         exports: { default: async },
     });
 }
@@ -26,6 +27,7 @@ mod bindings {
 /// Adds the implicit and declared imports to the linker.
 pub(super) fn add_imports(linker: &mut Linker<CallState>, declared: &[ImportName]) -> wasmtime::Result<()> {
     types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    steps::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     for import in declared {
         match import {
@@ -42,11 +44,11 @@ impl Connector {
     pub(super) async fn prepare(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Prepared>> {
-        let result = self.forebay_connector_flow().call_prepare(store, &lower_event(event, attempt)).await?;
-        Ok(result.map(lift_prepared).map_err(lift_failure))
+        invocation: Invocation<'_>,
+    ) -> wasmtime::Result<GuestResult<Vec<raw::Read>>> {
+        let event = lower_event(invocation, &store.data().manifest);
+        let result = self.forebay_connector_flow().call_prepare(store, &event, invocation.state).await?;
+        Ok(result.map(lift_reads).map_err(lift_failure))
     }
 
     pub(super) async fn encode_read(
@@ -75,30 +77,22 @@ impl Connector {
     pub(super) async fn run(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-        state: &[u8],
+        invocation: Invocation<'_>,
         readings: &[Reading],
     ) -> wasmtime::Result<GuestResult<raw::Output>> {
-        let (event, readings) = (lower_event(event, attempt), lower_readings(readings));
-        let result = self.forebay_connector_flow().call_run(store, &event, state, &readings).await?;
-        Ok(result.map(lift_output).map_err(lift_failure))
-    }
-
-    pub(super) async fn apply(
-        &self,
-        store: &mut Store<CallState>,
-        event: &Event,
-        action: &DueAction,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Output>> {
-        let action = lower_action(event, action, attempt);
-        let result = self.forebay_connector_flow().call_apply(store, &action).await?;
+        let (event, readings) = (lower_event(invocation, &store.data().manifest), lower_readings(readings));
+        let result = self.forebay_connector_flow().call_run(store, &event, invocation.state, &readings).await?;
         Ok(result.map(lift_output).map_err(lift_failure))
     }
 }
 
-fn lower_event(event: &Event, attempt: u32) -> types::Event {
+fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> types::Event {
+    let Invocation { event, attempt, timer, .. } = invocation;
+    let (trigger, body) = match timer {
+        Some(timer) => (types::Trigger::Timer(timer.name.clone()), &timer.body),
+        None if manifest.schedule(&event.route).is_some() => (types::Trigger::Schedule, &event.body),
+        None => (types::Trigger::Webhook, &event.body),
+    };
     types::Event {
         id: event.id.to_string(),
         namespace: event.namespace.as_str().to_owned(),
@@ -108,14 +102,15 @@ fn lower_event(event: &Event, attempt: u32) -> types::Event {
         delivery_key: event.delivery_key.clone(),
         received_at: event.received_at.as_millis(),
         content_type: event.content_type.clone(),
-        headers: event
-            .headers
-            .iter()
-            .map(|header| types::Header { name: header.name.clone(), value: header.value.to_vec() })
-            .collect(),
-        body: event.body.to_vec(),
+        headers: lower_headers(&event.headers),
+        body: body.to_vec(),
         attempt,
+        trigger,
     }
+}
+
+fn lower_headers(headers: &[Header]) -> Vec<types::Header> {
+    headers.iter().map(|header| types::Header { name: header.name.clone(), value: header.value.to_vec() }).collect()
 }
 
 fn lower_response(response: &ReadResponse) -> types::HttpResponse {
@@ -139,27 +134,31 @@ fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
     readings.iter().map(lower).collect()
 }
 
-fn lower_action(event: &Event, action: &DueAction, attempt: u32) -> types::DueAction {
-    types::DueAction {
-        id: action.id.to_string(),
-        namespace: event.namespace.as_str().to_owned(),
-        event_id: event.id.to_string(),
-        name: action.name.clone(),
-        body: action.body.to_vec(),
-        due_at: action.due_at.as_millis(),
-        attempt,
-    }
+fn lower_step_result(entry: &JournalEntry) -> Result<types::HttpResponse, steps::StepError> {
+    let response = entry.outcome.as_ref().map_err(|error| steps::StepError {
+        kind: match error.kind {
+            StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
+            StepErrorKind::Failed => steps::ErrorKind::Failed,
+            StepErrorKind::Expired => steps::ErrorKind::Expired,
+            StepErrorKind::Cancelled => steps::ErrorKind::Cancelled,
+            StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
+        },
+        message: error.message.clone(),
+    })?;
+    Ok(types::HttpResponse {
+        status: response.status,
+        headers: lower_headers(&response.headers),
+        body: response.body.to_vec(),
+    })
 }
 
-fn lift_prepared(prepared: types::Prepared) -> raw::Prepared {
-    match prepared {
-        types::Prepared::Ignore(reason) => raw::Prepared::Ignore(reason),
-        types::Prepared::Run(plan) => {
-            let read = |read: types::Read| raw::Read { reader: read.reader, keys: read.keys };
-            let reads = plan.reads.into_iter().map(read).collect();
-            raw::Prepared::Run(raw::Plan { state: plan.state, reads })
-        }
-    }
+fn lift_reads(reads: Vec<types::Read>) -> Vec<raw::Read> {
+    reads.into_iter().map(|types::Read { reader, keys }| raw::Read { reader, keys }).collect()
+}
+
+fn lift_step(step: steps::Step) -> raw::Step {
+    let steps::Step { destination, request, report_uncertain } = step;
+    raw::Step { destination, request: lift_request(request), report_uncertain }
 }
 
 fn lift_request(request: types::HttpRequest) -> raw::HttpRequest {
@@ -171,7 +170,13 @@ fn lift_output(output: types::Output) -> raw::Output {
     raw::Output {
         note: output.note,
         messages: output.messages.into_iter().map(lift_message).collect(),
-        actions: output.actions.into_iter().map(lift_action).collect(),
+        timers: output.timers.into_iter().map(lift_timer).collect(),
+        state: match output.state {
+            types::StateChange::Keep => StateChange::Keep,
+            types::StateChange::Set(state) => StateChange::Set(state.into()),
+            types::StateChange::Delete => StateChange::Delete,
+        },
+        ignored: output.ignored,
     }
 }
 
@@ -188,9 +193,8 @@ fn lift_message(message: types::Message) -> raw::Message {
     }
 }
 
-fn lift_action(action: types::Action) -> raw::Action {
-    let types::Action { name, body, idempotency_key, due } = action;
-    raw::Action { name, body, idempotency_key, due: lift_due(due) }
+fn lift_timer(timer: types::Timer) -> raw::Timer {
+    raw::Timer { name: timer.name, body: timer.body, due: timer.due.map(lift_due) }
 }
 
 fn lift_header(header: types::Header) -> raw::Header {
@@ -211,10 +215,23 @@ fn lift_failure(failure: types::Failure) -> raw::Failure {
         types::Failure::Reject(reason) => raw::Failure::Reject(reason),
         types::Failure::InvalidInput(reason) => raw::Failure::InvalidInput(reason),
         types::Failure::Other(reason) => raw::Failure::Other(reason),
+        types::Failure::RetryStep((index, retry)) => {
+            raw::Failure::RetryStep { index, delay_ms: retry.delay, reason: retry.reason }
+        }
     }
 }
 
 impl types::Host for CallState {}
+
+impl steps::Host for CallState {
+    fn perform(
+        &mut self,
+        steps: Vec<steps::Step>,
+    ) -> wasmtime::Result<Vec<Result<types::HttpResponse, steps::StepError>>> {
+        let entries = self.perform_steps(steps.into_iter().map(lift_step).collect())?;
+        Ok(entries.iter().map(lower_step_result).collect())
+    }
+}
 
 impl log::Host for CallState {
     fn write(&mut self, level: log::Level, message: String) {

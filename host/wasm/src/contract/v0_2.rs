@@ -1,7 +1,6 @@
 //! Test-only bindings for `forebay:connector@0.2.0` (`v0_2.wit`), used to exercise multi-version support.
 
 use forebay_core::model::event::Event;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{ImportName, Reader};
 use forebay_core::model::reading::Reading;
 use wasmtime::Store;
@@ -10,8 +9,8 @@ use wasmtime::component::{HasSelf, Linker};
 use self::bindings::forebay::connector::{clock, diagnostics, log, types};
 pub(super) use self::bindings::{Connector, ConnectorPre};
 use super::raw::{self, GuestResult};
-use crate::ReadResponse;
 use crate::imports::{CallState, LogLevel};
+use crate::{Invocation, ReadResponse, StateChange};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated from v0_2.wit")]
 mod bindings {
@@ -40,11 +39,11 @@ impl Connector {
     pub(super) async fn prepare(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Prepared>> {
+        invocation: Invocation<'_>,
+    ) -> wasmtime::Result<GuestResult<Vec<raw::Read>>> {
+        let Invocation { event, attempt, .. } = invocation;
         let result = self.forebay_connector_flow().call_prepare(store, &lower_event(event), attempt).await?;
-        Ok(result.map(lift_prepared).map_err(lift_failure))
+        Ok(result.map(lift_reads).map_err(lift_failure))
     }
 
     pub(super) async fn encode_read(
@@ -83,9 +82,7 @@ impl Connector {
     pub(super) async fn run(
         &self,
         store: &mut Store<CallState>,
-        event: &Event,
-        attempt: u32,
-        state: &[u8],
+        invocation: Invocation<'_>,
         readings: &[Reading],
     ) -> wasmtime::Result<GuestResult<raw::Output>> {
         let reading = |reading: &Reading| types::Reading {
@@ -94,31 +91,10 @@ impl Connector {
             value: reading.value.as_ref().map(|value| value.to_vec()),
         };
         let readings = readings.iter().map(reading).collect();
-        let call = types::Call { event: lower_event(event), attempt, state: state.to_vec(), readings };
+        let Invocation { event, attempt, state, .. } = invocation;
+        let call =
+            types::Call { event: lower_event(event), attempt, state: state.unwrap_or_default().to_vec(), readings };
         Ok(self.forebay_connector_flow().call_run(store, &call).await?.map(lift_output).map_err(lift_failure))
-    }
-
-    pub(super) async fn apply(
-        &self,
-        store: &mut Store<CallState>,
-        event: &Event,
-        action: &DueAction,
-        attempt: u32,
-    ) -> wasmtime::Result<GuestResult<raw::Output>> {
-        let action = types::DueAction {
-            id: action.id.to_string(),
-            namespace: event.namespace.as_str().to_owned(),
-            event_id: event.id.to_string(),
-            name: action.name.clone(),
-            body: action.body.to_vec(),
-            due_at: action.due_at.as_millis(),
-        };
-        Ok(self
-            .forebay_connector_flow()
-            .call_apply(store, &action, attempt)
-            .await?
-            .map(lift_output)
-            .map_err(lift_failure))
     }
 }
 
@@ -140,16 +116,13 @@ fn lower_read(reader: &Reader, keys: &[String]) -> types::Read {
     types::Read { reader: reader.name.as_str().to_owned(), keys: keys.to_vec() }
 }
 
-fn lift_prepared(plan: Option<types::Plan>) -> raw::Prepared {
-    let Some(plan) = plan else { return raw::Prepared::Ignore("not handled".to_owned()) };
-    let read = |types::Read { reader, keys }| raw::Read { reader, keys };
-    let reads = plan.reads.into_iter().map(read).collect();
-    raw::Prepared::Run(raw::Plan { state: plan.state, reads })
+fn lift_reads(reads: Option<Vec<types::Read>>) -> Vec<raw::Read> {
+    reads.into_iter().flatten().map(|types::Read { reader, keys }| raw::Read { reader, keys }).collect()
 }
 
 fn lift_output(output: types::Output) -> raw::Output {
     let messages = output.messages.into_iter().map(lift_message).collect();
-    raw::Output { note: output.note, messages, actions: Vec::new() }
+    raw::Output { note: output.note, messages, timers: Vec::new(), state: StateChange::Keep, ignored: false }
 }
 
 fn lift_message(message: types::Message) -> raw::Message {

@@ -10,6 +10,7 @@
 mod presets;
 mod reader;
 mod route;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -21,17 +22,19 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, PackName};
-use forebay_core::model::pack::{GuestLimits, ImportName, Manifest};
-use forebay_settings::units::{Kib, Mib, Millis};
+use forebay_core::model::pack::{GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy};
+use forebay_settings::units::{Kib, Mib, Millis, Seconds};
 use forebay_settings::{Report, schema, section, validate};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub use self::presets::PRESETS;
 use self::reader::RawReader;
 use self::route::RawRoute;
-use self::values::{Invalid, Parsed, invalid, unique};
+use self::schedule::RawSchedule;
+pub use self::schedule::{latest_tick, next_tick};
+use self::values::{Invalid, Parsed, default, invalid, unique};
 use super::LoadError;
 
 /// The JSON Schema of `pack.toml`.
@@ -60,9 +63,16 @@ struct RawManifest {
     imports: Vec<ImportName>,
     #[serde(default)]
     limits: RawLimits,
-    /// Webhook endpoints.
-    #[schemars(length(min = 1, max = 64), example = json!([{ "path": "hooks", "verify": "plain" }]))]
+    /// Webhook endpoints. Required unless there is a schedule.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
     routes: Vec<RawRoute>,
+    /// Sources of periodic events.
+    #[serde(default)]
+    #[schemars(length(max = 16))]
+    schedules: Vec<RawSchedule>,
+    /// Lets flows keep one document per source. Every route must have `ordering = "source"`.
+    state: Option<RawState>,
     /// APIs that the pack may read.
     #[serde(default)]
     #[schemars(length(max = 16))]
@@ -75,6 +85,18 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(extend("maxProperties" = 256))]
     settings: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawState {
+    /// Maximum size of a document.
+    #[serde(default = "default::<64>")]
+    #[schemars(range(min = 1, max = 512))]
+    max_kib: u32,
+    /// Lifetime of a document after its last write. Unlimited by default.
+    #[schemars(range(min = 1, max = 315_360_000))]
+    ttl_seconds: Option<u64>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -104,7 +126,7 @@ section! {
         #[serde(rename = "memory_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 1_024))]
         memory_bytes: usize = GuestLimits::DEFAULT.memory_bytes as usize,
-        /// Wall time of the whole flow.
+        /// Wall time of a flow, counted anew each time it resumes after a step.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 300_000))]
         deadline: Duration = GuestLimits::DEFAULT.deadline,
@@ -112,7 +134,7 @@ section! {
         #[serde(rename = "output_kib", with = "Kib")]
         #[schemars(range(min = 1, max = 65_536))]
         output_bytes: usize = GuestLimits::DEFAULT.output_bytes as usize,
-        /// Messages and actions per call.
+        /// Messages and timer changes per call.
         #[schemars(range(min = 0, max = 1_024))]
         messages: u32 = GuestLimits::DEFAULT.messages,
         /// Log size per call.
@@ -122,6 +144,21 @@ section! {
         /// Concurrent calls of the pack per host.
         #[schemars(range(min = 1, max = 1_024))]
         concurrency: u32 = GuestLimits::DEFAULT.concurrency,
+        /// Steps per flow.
+        #[schemars(range(min = 0, max = 1_000))]
+        steps: u32 = GuestLimits::DEFAULT.steps,
+        /// Size of a step's response body.
+        #[serde(rename = "response_kib", with = "Kib")]
+        #[schemars(range(min = 1, max = 4_096))]
+        response_bytes: usize = GuestLimits::DEFAULT.response_bytes as usize,
+        /// Total size of a flow's requests and responses.
+        #[serde(rename = "journal_kib", with = "Kib")]
+        #[schemars(range(min = 1, max = 32_768))]
+        journal_bytes: usize = GuestLimits::DEFAULT.journal_bytes as usize,
+        /// Age of a flow at which its unfinished steps expire.
+        #[serde(rename = "flow_age_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 31_536_000))]
+        flow_age: Duration = GuestLimits::DEFAULT.flow_age,
     }
 }
 
@@ -179,6 +216,11 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
         Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
         Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()) },
     };
+    let state = raw.state.map(|state| StatePolicy {
+        bytes_max: u64::from(state.max_kib) * 1024,
+        ttl: state.ttl_seconds.map(Duration::from_secs),
+    });
+    let check_route = |route: RawRoute| if state.is_some() { require_serial(route.check()?) } else { route.check() };
     let manifest = Manifest {
         name: raw.name.0,
         version: raw.version,
@@ -191,13 +233,30 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
             messages: raw.limits.messages,
             log_bytes: raw.limits.log_bytes as u64,
             concurrency: raw.limits.concurrency,
+            steps: raw.limits.steps,
+            response_bytes: raw.limits.response_bytes as u64,
+            journal_bytes: raw.limits.journal_bytes as u64,
+            flow_age: raw.limits.flow_age,
         },
-        routes: collect("routes", raw.routes.into_iter().map(RawRoute::check), report),
+        routes: collect("routes", raw.routes.into_iter().map(check_route), report),
         readers: collect("readers", raw.readers.into_iter().map(RawReader::check), report),
         destinations: raw.destinations.into_iter().map(|name| name.0).collect(),
         settings: raw.settings,
+        state,
+        schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
     };
     Some(ManifestWithBuild { manifest, build })
+}
+
+/// Checks that the flows of one source never overlap, which is what protects its state.
+fn require_serial(route: Route) -> Result<Route, Invalid> {
+    if route.ordering != Ordering::Source {
+        return invalid("ordering", "must be `source`, with a `source_key`, because the pack has `[state]`");
+    }
+    if route.failed_head.retrying != HeadPolicy::Block {
+        return invalid("failed_head", "must block while retrying, because the pack has `[state]`");
+    }
+    Ok(route)
 }
 
 /// Returns the valid tables of `array` and reports the others.
@@ -216,11 +275,18 @@ impl RawManifest {
             return invalid("version", "must be 1 to 64 letters, digits, `.`, `-`, `+` and `_`");
         }
         unique("imports", &self.imports)?;
-        unique("routes", self.routes.iter().map(|route| &route.path.0))?;
+        let routes = unique("routes", self.routes.iter().map(|route| &route.path.0))?;
+        let schedules = unique("schedules", self.schedules.iter().map(|schedule| &schedule.name.0))?;
+        if routes.is_empty() && schedules.is_empty() {
+            return invalid("routes", r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#);
+        }
+        if let Some(name) = schedules.iter().find(|name| routes.contains(name)) {
+            return invalid("schedules", format!("must not contain `{name}`, which is the path of a route"));
+        }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(|name| &name.0))?;
         if let Some(name) = destinations.iter().find(|name| name.is_flow()) {
-            return invalid("destinations", format!("must not contain `{name}`: actions do not need a destination"));
+            return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
         let bytes: usize = self.settings.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > SETTING_BYTES_MAX {

@@ -100,6 +100,7 @@ fn parses_all_keys() {
         messages: 1,
         log_bytes: 0,
         concurrency: 3,
+        ..GuestLimits::DEFAULT
     };
     assert_eq!(manifest.limits, limits);
     assert_eq!(manifest.settings["greeting"], "hello");
@@ -185,14 +186,13 @@ fn unknown_key_suggests_closest_match() {
     assert_rejected(
         &format!("colour = 1\n{MINIMAL}"),
         expect![
-            "pack.toml line 1: `colour` is not a known key; expected one of build, destinations, imports, limits, name, readers, routes, settings, version"
+            "pack.toml line 1: `colour` is not a known key; expected one of build, destinations, imports, limits, name, readers, routes, schedules, settings, state, version"
         ],
     );
     assert_rejected(
         &format!("{PREAMBLE}[limits]\nmemory_mb = 3\n"),
         expect![[r#"
-            pack.toml line 4: `limits.memory_mb` is not a known key; did you mean `limits.memory_mib`?
-            pack.toml: `routes` is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#]],
+            pack.toml line 4: `limits.memory_mb` is not a known key; did you mean `limits.memory_mib`?"#]],
     );
 }
 
@@ -202,8 +202,7 @@ fn missing_key_error_includes_example() {
         "",
         expect![[r#"
         pack.toml: `name` is missing: add e.g. `name = "github"`
-        pack.toml: `version` is missing: add e.g. `version = "1.0.0"`
-        pack.toml: `routes` is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#]],
+        pack.toml: `version` is missing: add e.g. `version = "1.0.0"`"#]],
     );
     assert_rejected(
         PREAMBLE,
@@ -552,4 +551,39 @@ fn secret_headers_cannot_be_renamed() {
         "verify = 'plain'\nheader_aliases = { Cookie = 'x-kept' }",
         expect!["pack.toml line 6: `routes[0].header_aliases` cannot rename `Cookie`: it carries a secret"],
     );
+}
+
+#[test]
+fn state_requires_serial_routes() {
+    let ordered = "verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }";
+    valid_route(&format!("{ordered}\n[state]"));
+    assert_route_rejected(
+        "verify = 'plain'\n[state]",
+        expect![
+            "pack.toml line 3: `routes[0].ordering` must be `source`, with a `source_key`, because the pack has `[state]`"
+        ],
+    );
+    assert_route_rejected(
+        &format!("{ordered}\nfailed_head = {{ retrying = 'skip' }}\n[state]"),
+        expect!["pack.toml line 8: `routes[0].failed_head` must block while retrying, because the pack has `[state]`"],
+    );
+}
+
+#[test]
+fn schedules_are_validated() {
+    let parse = |keys: &str| parse_manifest(&format!("{PREAMBLE}[[schedules]]\nname = 'poll'\n{keys}"));
+    assert_eq!(parse("every_seconds = 5").unwrap().schedules[0].cadence, Cadence::Every(Duration::from_secs(5)));
+    parse("cron = '0 9 * * MON-FRI'\ntime_zone = 'Asia/Tokyo'").unwrap();
+    for (keys, expected) in [
+        ("", "or `cron` is required"),
+        ("every_seconds = 5\ncron = '* * * * *'", "cannot be combined"),
+        ("every_seconds = 5\ntime_zone = 'UTC'", "has no effect"),
+        ("cron = 'daily'", "is invalid"),
+        ("cron = '0 0 30 2 *'", "matches no date"),
+        ("cron = '* * * * *'\ntime_zone = 'Mars'", "IANA"),
+        ("every_seconds = 5\n[[routes]]\npath = 'poll'\nverify = 'plain'", "the path of a route"),
+    ] {
+        let error = parse(keys).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }

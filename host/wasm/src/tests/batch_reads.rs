@@ -53,7 +53,7 @@ async fn batch_read_round_trip() {
     let engine = TestEngine::start();
     let generation = engine.load("hostile", |_| ()).await;
     let event = event("hostile", &[], json!({ "do": "prepare_read", "keys": ["a", "b", "a"] }).to_string());
-    let Prepared::Run { state, reads } = generation.prepare(&event, 1, far_deadline()).await.unwrap() else { panic!() };
+    let reads = generation.prepare(Invocation::new(&event, 1), far_deadline()).await.unwrap();
     assert_eq!(reads.len(), 1);
     assert_eq!(reads[0].keys, ["a", "b"], "keys should be deduplicated");
 
@@ -66,7 +66,7 @@ async fn batch_read_round_trip() {
     let name = &reader(&generation).name;
     let reading = |key: &str, value| Reading { reader: name.clone(), key: key.to_owned(), value };
     let readings = [reading("a", Some(Bytes::from_static(b"1"))), reading("b", None)];
-    let output = generation.run(&event, 1, state, &readings, far_deadline()).await.unwrap();
+    let output = completed(generation.run(Invocation::new(&event, 1), &readings, far_deadline()).await.unwrap());
     assert_eq!(output.note.as_deref(), Some("a=1, b not found"));
 }
 
@@ -75,7 +75,7 @@ async fn batch_read_round_trip() {
 async fn requested_reads_are_validated() {
     let engine = TestEngine::start();
     let generation = engine.load("hostile", |_| ()).await;
-    let prepare = async |event| generation.prepare(&event, 1, far_deadline()).await;
+    let prepare = async |event| generation.prepare(Invocation::new(&event, 1), far_deadline()).await;
     assert_fails(
         prepare(read_event("unknown", &["a"])).await,
         expect!["bad_output: reader `unknown` is not in the manifest's `readers` [records]"],
@@ -95,7 +95,7 @@ async fn requested_reads_are_validated() {
         prepare(read_event("records", &many)).await,
         expect!["bad_output: requested 1001 keys (maximum 1000 per event)"],
     );
-    let Prepared::Run { reads, .. } = prepare(read_event("records", &[])).await.unwrap() else { panic!() };
+    let reads = prepare(read_event("records", &[])).await.unwrap();
     assert!(reads.is_empty(), "a read without keys should be dropped");
 }
 
@@ -116,7 +116,7 @@ async fn encoded_request_is_validated() {
     );
     assert_fails(
         encode(&generation, &["encode-trace"]).await,
-        expect!["bad_output: the request for reader `records` must use GET, HEAD, POST, PUT, PATCH or DELETE"],
+        expect!["bad_output: the request for reader `records` must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"],
     );
     assert_fails(
         encode(&generation, &["encode-path"]).await,
@@ -187,16 +187,12 @@ async fn dry_run_uses_only_recorded_reads() {
     let value = Some(Bytes::from_static(b"1"));
     let reading = Reading { reader: reader(&generation).name, key: "a".to_owned(), value };
     let recording = RecordedReads::Retained(vec![reading]);
-    let first = generation.dry_run(&event, 1, &recording, far_deadline()).await.outcome;
-    assert_eq!(generation.dry_run(&event, 1, &recording, far_deadline()).await.outcome.digest(), first.digest());
-    let Outcome::Completed(output) = &first else { panic!("{first:?}") };
+    let first = generation.dry_run(Invocation::new(&event, 1), &recording, far_deadline()).await.outcome;
+    assert_eq!(generation.dry_run(Invocation::new(&event, 1), &recording, far_deadline()).await.outcome, first);
+    let Ok(RunOutcome::Completed(output)) = &first else { panic!("{first:?}") };
     assert_eq!(output.note.as_deref(), Some("a=1"));
     for missing in [RecordedReads::NONE, RecordedReads::TooLarge { count: 1, bytes: 1 << 20 }] {
-        let outcome = generation.dry_run(&event, 1, &missing, far_deadline()).await.outcome;
-        assert!(
-            matches!(&outcome, Outcome::Failed(failure) if failure.class == FailureClass::ReadRejected),
-            "{outcome:?}"
-        );
-        assert_eq!(outcome.digest(), None);
+        let outcome = generation.dry_run(Invocation::new(&event, 1), &missing, far_deadline()).await.outcome;
+        assert!(matches!(&outcome, Err(failure) if failure.class == FailureClass::ReadRejected), "{outcome:?}");
     }
 }

@@ -117,12 +117,6 @@ async fn output_size_is_checked_before_copying() {
         expect!["bad_output: returned 300014 bytes: `limits.output_kib` allows 262144"],
     )
     .await;
-    assert_fails(
-        &small,
-        json!({ "do": "prepare_state", "bytes": 300_000 }),
-        expect!["bad_output: returned 300023 bytes: `limits.output_kib` allows 262144"],
-    )
-    .await;
 }
 
 // GST-3
@@ -180,7 +174,7 @@ async fn output_is_validated_against_manifest() {
     assert_fails(
         &generation,
         emit(9, "sink"),
-        expect![["bad_output: emitted 9 messages and actions: `limits.messages` is 8"]],
+        expect![["bad_output: emitted 9 messages and timers: `limits.messages` is 8"]],
     )
     .await;
     assert_fails(
@@ -208,8 +202,8 @@ async fn output_is_validated_against_manifest() {
     }
     assert_fails(
         &generation,
-        json!({ "do": "act", "key": "not visible" }),
-        expect!["bad_output: idempotency key must contain only visible ASCII characters"],
+        json!({ "do": "act", "key": "" }),
+        expect!["bad_output: timer name is 0 bytes long (expected 1 to 255)"],
     )
     .await;
 }
@@ -235,17 +229,15 @@ async fn due_and_expiry_times_are_validated() {
 
 // GST-1, GST-2
 #[tokio::test]
-async fn actions_are_applied_under_call_limits() {
+async fn timers_run_under_call_limits() {
     let engine = TestEngine::start();
     let generation = engine.load("hostile", |_| ()).await;
     let act = |behavior: Value| hostile_event(json!({ "do": "act", "after_ms": 7, "key": "k", "behavior": behavior }));
     let apply = async |behavior: Value| {
         let event = act(behavior);
         let output = run_flow(&generation, &event).await.unwrap().unwrap();
-        let [EmittedAction { name, body, idempotency_key, due }] = &output.actions[..] else {
-            panic!("expected one action")
-        };
-        assert_eq!((name.as_str(), idempotency_key.as_deref()), ("later", Some("k")));
+        let [TimerChange::Set { name, body, due }] = &output.timers[..] else { panic!("expected one timer") };
+        assert_eq!(name, "k");
         assert_eq!(*due, Due::After(Duration::from_millis(7)));
         let action = DueAction {
             id: MessageId::from_bytes([5; 16]),
@@ -253,7 +245,8 @@ async fn actions_are_applied_under_call_limits() {
             body: body.clone(),
             due_at: Timestamp::from_millis(1_800_000_000_000),
         };
-        generation.apply(&event, &action, 3, deadline(LONG_TIMEOUT)).await
+        let invocation = Invocation { timer: Some(&action), ..Invocation::new(&event, 3) };
+        generation.run(invocation, &[], deadline(LONG_TIMEOUT)).await.map(completed)
     };
     let output = apply(json!({ "do": "until", "attempt": 3 })).await.unwrap();
     assert_eq!(output.note.as_deref(), Some("attempt 3"));
@@ -275,10 +268,8 @@ async fn randomness_is_deterministic_per_event() {
     let first = run_flow(&generation, &random_event).await.unwrap();
     assert_eq!(run_flow(&generation, &random_event).await.unwrap(), first);
     let deadline = deadline(LONG_TIMEOUT);
-    let Prepared::Run { state, .. } = generation.prepare(&random_event, 7, deadline).await.unwrap() else {
-        panic!("ignored")
-    };
-    assert_eq!(Some(generation.run(&random_event, 7, state, &[], deadline).await.unwrap()), first);
+    let retried = generation.run(Invocation::new(&random_event, 7), &[], deadline).await.unwrap();
+    assert_eq!(Some(completed(retried)), first);
     random_event.id = EventId::from_bytes([9; 16]);
     let other = run_flow(&generation, &random_event).await.unwrap();
     assert_ne!(other, first);

@@ -53,8 +53,8 @@ async fn unhandled_event_is_ignored_with_reason() {
     let engine = TestEngine::start();
     let generation = engine.load("github", |_| ()).await;
     let star = event("github", &[("x-github-event", "star")], "{}");
-    let prepared = generation.prepare(&star, 1, deadline(LONG_TIMEOUT)).await.unwrap();
-    assert_eq!(prepared, Prepared::Ignore { reason: "`star` is not handled".to_owned() });
+    let outcome = generation.run(Invocation::new(&star, 1), &[], deadline(LONG_TIMEOUT)).await.unwrap();
+    assert_eq!(outcome, RunOutcome::Ignored { reason: "`star` is not handled".to_owned() });
 }
 
 // GST-1, GST-6

@@ -42,8 +42,8 @@ const BUMP_ALLOCATOR: &str = "(local $at i32)
     global.set $free
     local.get $at";
 
-/// Valid results: `prepare` returns `run` with no state or reads, and `run` returns an empty output.
-const EMPTY_PLAN: &str = "(i32.store8 offset=8 (i32.const 1024) (i32.const 1)) (i32.const 1024)";
+/// Valid results: `prepare` returns no reads, and `run` returns an empty output.
+const NO_READS: &str = "(i32.const 1024)";
 const EMPTY_OUTPUT: &str = "(i32.const 2048)";
 
 pub(super) const NOOP_GUEST: WatGuest = WatGuest {
@@ -51,7 +51,7 @@ pub(super) const NOOP_GUEST: WatGuest = WatGuest {
     memory: "(memory (export \"memory\") 2)",
     extra: "",
     realloc: BUMP_ALLOCATOR,
-    prepare: EMPTY_PLAN,
+    prepare: NO_READS,
     run: EMPTY_OUTPUT,
     post_return: "",
 };
@@ -71,9 +71,7 @@ impl WatGuest {
                 (func (export "{flow}#encode-read") (param i32 i32 i32 i32) (result i32) unreachable)
                 (func (export "{flow}#decode-read") (param i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32) unreachable)
                 (func (export "{flow}#run") (param i32) (result i32) {run})
-                (func (export "cabi_post_{flow}#run") (param i32) {post_return})
-                (func (export "{flow}#apply")
-                    (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i64 i32) (result i32) unreachable))"#
+                (func (export "cabi_post_{flow}#run") (param i32) {post_return}))"#
         );
         let mut module = wat::parse_str(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         let mut resolve = Resolve::default();
@@ -117,7 +115,7 @@ impl WatGuest {
 #[tokio::test]
 async fn noop_guest_returns_empty_output() {
     let output = NOOP_GUEST.outcome().await.unwrap().unwrap();
-    assert_eq!(output, FlowOutput { note: None, messages: Vec::new(), actions: Vec::new() });
+    assert_eq!(output, FlowOutput::EMPTY);
 }
 
 // GST-2, GST-6

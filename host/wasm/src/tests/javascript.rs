@@ -42,7 +42,7 @@ async fn output_is_deterministic() {
     let generation = load(&engine, pack).await;
     let hello = greeting(json!({ "kind": "greeting", "subject": "wörld" }));
     let output = run_flow(&generation, &hello).await.unwrap().unwrap();
-    assert_eq!(output, FlowOutput { note: Some("hello, wörld".to_owned()), messages: Vec::new(), actions: Vec::new() });
+    assert_eq!(output, FlowOutput { note: Some("hello, wörld".to_owned()), ..FlowOutput::EMPTY });
     assert_eq!(run_flow(&generation, &hello).await.unwrap(), Some(output));
     assert_eq!(run_flow(&generation, &greeting(json!({ "kind": "farewell" }))).await.unwrap(), None);
 }

@@ -7,15 +7,14 @@ mod examples;
 mod hostile;
 mod javascript;
 mod packages;
+mod steps;
 mod validation;
 mod versions;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_platform::env::{Env, deadline};
@@ -103,8 +102,15 @@ async fn run_flow_with_timeout(
     timeout: Duration,
 ) -> Result<Option<FlowOutput>, Failure> {
     let deadline = deadline(timeout);
-    match generation.prepare(event, 1, deadline).await? {
-        Prepared::Ignore { .. } => Ok(None),
-        Prepared::Run { state, .. } => generation.run(event, 1, state, &[], deadline).await.map(Some),
-    }
+    let invocation = Invocation::new(event, 1);
+    generation.prepare(invocation, deadline).await?;
+    Ok(match generation.run(invocation, &[], deadline).await? {
+        RunOutcome::Ignored { .. } => None,
+        outcome => Some(completed(outcome)),
+    })
+}
+
+fn completed(outcome: RunOutcome) -> FlowOutput {
+    let RunOutcome::Completed(output) = outcome else { panic!("{outcome:?}") };
+    output
 }

@@ -13,7 +13,7 @@ const STUB_FLOW: &str = r#"
     (func $f (canon lift (core func $instance "f")))
     (instance $flow
         (export "prepare" (func $f)) (export "encode-read" (func $f)) (export "decode-read" (func $f))
-        (export "run" (func $f)) (export "apply" (func $f)))
+        (export "run" (func $f)))
     (export "forebay:connector/flow@0.1.0" (instance $flow))
 "#;
 
@@ -206,18 +206,18 @@ fn rejects_missing_export() {
     assert_rejected(
         "(component)",
         expect![
-            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports nothing. In Rust: `forebay_sdk::export!(..)`; in JavaScript: `export const flow = connector({ .. })`"
+            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports nothing. In Rust: `forebay_sdk::export!(..)`"
         ],
     );
     assert_rejected(
         &format!("(component {})", STUB_FLOW.replace("forebay:connector/flow@", "acme:other/flow@")),
         expect![
-            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports `acme:other/flow@0.1.0`. In Rust: `forebay_sdk::export!(..)`; in JavaScript: `export const flow = connector({ .. })`"
+            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports `acme:other/flow@0.1.0`. In Rust: `forebay_sdk::export!(..)`"
         ],
     );
     assert_rejected(
-        &format!("(component {})", STUB_FLOW.replace(r#"(export "apply" (func $f))"#, "")),
-        expect!["exports `forebay:connector/flow@0.1.0` without its function `apply`"],
+        &format!("(component {})", STUB_FLOW.replace(r#"(export "run" (func $f))"#, "")),
+        expect!["exports `forebay:connector/flow@0.1.0` without its function `run`"],
     );
 }
 
@@ -228,7 +228,7 @@ async fn rejects_export_with_wrong_type() {
     let component = Bytes::from(wat::parse_str(format!("(component {STUB_FLOW})")).unwrap());
     let manifest = Arc::new(example("hostile").manifest);
     let error = engine.host.load(GenerationNumber(1), manifest, component).await.unwrap_err();
-    expect!["the component is incompatible with forebay:connector@0.1.0: failed to convert function to given type: type mismatch with parameters: expected 1-tuple, found 0-tuple. Rebuild it against a supported contract version"].assert_eq(&error.to_string());
+    expect!["the component is incompatible with forebay:connector@0.1.0: failed to convert function to given type: type mismatch with parameters: expected 2-tuple, found 0-tuple. Rebuild it against a supported contract version"].assert_eq(&error.to_string());
 }
 
 // GST-3

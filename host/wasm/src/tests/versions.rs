@@ -1,8 +1,6 @@
 //! Tests that one host can run two incompatible contract versions, using a hand-written 0.2.0 connector.
 
 use expect_test::expect;
-use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::pack::{ImportName, Reader};
 use forebay_core::model::reading::Reading;
 use serde_json::json;
@@ -33,15 +31,12 @@ async fn v0_2_bindings_convert_all_calls() {
     // The guest adds `now - received_at` to the delay, so this also checks its clock.
     assert_eq!(message.due, Due::After(Duration::from_millis(1_500)));
 
-    let prepared = generation.prepare(&event("hostile", &[], ""), 1, call_deadline).await.unwrap();
-    assert_eq!(prepared, Prepared::Ignore { reason: "not handled".to_owned() });
     let failure = run_flow(&generation, &event("hostile", &[], "!later")).await.unwrap_err();
     assert_eq!(failure, Failure::new(FailureClass::Retry { delay: Some(Duration::from_secs(7)) }, "!later"));
 
     let read_event = event("hostile", &[], "?a");
-    let Prepared::Run { state, reads } = generation.prepare(&read_event, 1, call_deadline).await.unwrap() else {
-        panic!()
-    };
+    let invocation = Invocation::new(&read_event, 1);
+    let reads = generation.prepare(invocation, call_deadline).await.unwrap();
     assert_eq!((reads.len(), reads[0].reader.as_str(), &reads[0].keys[..]), (1, "records", &["a".to_owned()][..]));
     let reader: Reader = generation.manifest().reader("records").unwrap().clone();
     let request = generation.encode_read(&reader, &reads[0].keys, read_event.received_at, call_deadline).await.unwrap();
@@ -55,17 +50,8 @@ async fn v0_2_bindings_convert_all_calls() {
         generation.decode_read(&reader, &reads[0].keys, response, read_event.received_at, call_deadline).await.unwrap();
     let value = Some(decoded.records["a"].clone());
     let readings = [Reading { reader: reader.name, key: "a".to_owned(), value }];
-    let output = generation.run(&read_event, 1, state, &readings, call_deadline).await.unwrap();
+    let output = completed(generation.run(invocation, &readings, call_deadline).await.unwrap());
     assert_eq!(output.note.as_deref(), Some("record value"));
-
-    let action = DueAction {
-        id: MessageId::from_bytes([7; 16]),
-        name: "remind".to_owned(),
-        body: Bytes::new(),
-        due_at: read_event.received_at,
-    };
-    let applied = generation.apply(&read_event, &action, 1, call_deadline).await.unwrap();
-    assert_eq!(applied, FlowOutput { note: Some("remind".to_owned()), ..FlowOutput::EMPTY });
 }
 
 // GST-6

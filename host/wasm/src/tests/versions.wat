@@ -27,7 +27,7 @@
     (func $copy (param $at i32) (param $from i32)
         (call $store_slice (local.get $at) (i32.load (local.get $from)) (i32.load offset=4 (local.get $from))))
 
-    ;; Argument offsets: body 72. Result offsets: discriminant 0, plan or failure 8.
+    ;; Argument offsets: body 72. Result offsets: discriminant 0, reads or failure 8.
     (func (export "forebay:connector/flow@0.2.0#prepare") (param $call i32) (result i32) (local $first i32)
         (if (i32.eqz (i32.load offset=76 (local.get $call))) (then (return (i32.const 2048))))
         (local.set $first (i32.load8_u (i32.load offset=72 (local.get $call))))
@@ -39,9 +39,8 @@
             (i64.store offset=32 (i32.const 2048) (i64.const 7000))
             (return (i32.const 2048))))
         (i32.store8 offset=8 (i32.const 2048) (i32.const 1))
-        (call $copy (i32.const 2060) (i32.add (local.get $call) (i32.const 72)))
         (if (i32.eq (local.get $first) (i32.const 63)) (then
-            (call $store_slice (i32.const 2068) (i32.const 2112) (i32.const 1))
+            (call $store_slice (i32.const 2060) (i32.const 2112) (i32.const 1))
             (call $store_slice (i32.const 2112) (i32.const 1024) (i32.const 7))
             (call $store_slice (i32.const 2120) (i32.const 2128) (i32.const 1))
             (call $store_slice (i32.const 2128)
@@ -62,12 +61,12 @@
         (call $store_slice (i32.const 2120) (local.get $body) (local.get $length))
         (i32.const 2048))
 
-    ;; Argument offsets: delivery key 28, received-at 48, content 64, state 84, readings 92.
+    ;; Argument offsets: delivery key 28, received-at 48, content 64, body 72, readings 92.
     ;; Result offsets: note 8, messages 20. The message is built at address 2112.
     (func (export "forebay:connector/flow@0.2.0#run") (param $call i32) (result i32)
         (call $log (i32.load offset=64 (local.get $call)) (i32.load offset=68 (local.get $call)) (i32.const 1))
         (i32.store8 offset=8 (i32.const 2048) (i32.const 1))
-        (call $copy (i32.const 2060) (i32.add (local.get $call) (i32.const 84)))
+        (call $copy (i32.const 2060) (i32.add (local.get $call) (i32.const 72)))
         (if (i32.load offset=96 (local.get $call)) (then
             (call $copy (i32.const 2060) (i32.add (i32.load offset=92 (local.get $call)) (i32.const 20)))))
         (call $store_slice (i32.const 2068) (i32.const 2112) (i32.const 1))
@@ -78,10 +77,4 @@
         (call $copy (i32.const 2148) (i32.add (local.get $call) (i32.const 28)))
         (i64.store (i32.const 2168)
             (i64.add (i64.const 1500) (i64.sub (call $now) (i64.load offset=48 (local.get $call)))))
-        (i32.const 2048))
-
-    (func (export "forebay:connector/flow@0.2.0#apply")
-        (param i32 i32 i32 i32 i32 i32) (param $name i32) (param $length i32) (param i32 i32 i64 i32) (result i32)
-        (i32.store8 offset=8 (i32.const 2048) (i32.const 1))
-        (call $store_slice (i32.const 2060) (local.get $name) (local.get $length))
         (i32.const 2048)))

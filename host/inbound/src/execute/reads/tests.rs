@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
@@ -16,7 +15,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::deadline;
 use forebay_store::WorkItemDetail;
 use forebay_store::testing::pack;
-use forebay_wasm::{DecodedRecords, FlowOutput, Prepared, ReadRequest, ReadResponse};
+use forebay_wasm::{DecodedRecords, FlowOutput, Invocation, ReadRequest, ReadResponse, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{HeaderMap, HeaderValue, RETRY_AFTER};
@@ -72,14 +71,18 @@ impl Flow for ReadingFlow {
         &self.0
     }
 
-    fn prepare<'a>(&'a self, event: &'a Event, _: u32, _: Instant) -> BoxFuture<'a, Result<Prepared, Failure>> {
+    fn prepare<'a>(
+        &'a self,
+        invocation: Invocation<'a>,
+        _: Instant,
+    ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         async move {
-            match std::str::from_utf8(&event.body).unwrap() {
+            match std::str::from_utf8(&invocation.event.body).unwrap() {
                 "hang" => std::future::pending().await,
-                "ignore" => Ok(Prepared::Ignore { reason: "of no interest".to_owned() }),
+                "ignore" => Ok(Vec::new()),
                 keys => {
                     let keys: Vec<&str> = keys.split(',').filter(|key| !key.is_empty()).collect();
-                    Ok(Prepared::Run { state: Bytes::new(), reads: reads_for(&keys) })
+                    Ok(reads_for(&keys))
                 }
             }
         }
@@ -125,18 +128,19 @@ impl Flow for ReadingFlow {
 
     fn run<'a>(
         &'a self,
-        _: &'a Event,
-        _: u32,
-        _: Bytes,
+        invocation: Invocation<'a>,
         readings: &'a [Reading],
         _: Instant,
-    ) -> BoxFuture<'a, Result<FlowOutput, Failure>> {
+    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+        if invocation.event.body == "ignore" {
+            return async { Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }) }.boxed();
+        }
         let format_reading = |reading: &Reading| match &reading.value {
             Some(value) => format!("{}={}", reading.key, String::from_utf8_lossy(value)),
             None => format!("{} not found", reading.key),
         };
         let note = readings.iter().map(format_reading).collect::<Vec<_>>().join(", ");
-        async move { Ok(FlowOutput { note: Some(note), ..FlowOutput::EMPTY }) }.boxed()
+        async move { Ok(RunOutcome::Completed(FlowOutput { note: Some(note), ..FlowOutput::EMPTY })) }.boxed()
     }
 }
 

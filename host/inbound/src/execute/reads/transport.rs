@@ -120,6 +120,7 @@ impl ReadCallError {
             | FailureClass::Trap
             | FailureClass::OutOfFuel
             | FailureClass::Memory
+            | FailureClass::NonDeterministic
             | FailureClass::BadOutput => SuspectedCause::Key,
             FailureClass::Retry { delay: Some(_) }
             | FailureClass::Deadline

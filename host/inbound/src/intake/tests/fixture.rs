@@ -81,6 +81,8 @@ pub(in crate::intake) fn manifest(pack: &str, routes: Vec<Route>) -> Manifest {
         readers: Vec::new(),
         destinations: Vec::new(),
         settings: BTreeMap::new(),
+        state: None,
+        schedules: Vec::new(),
     }
 }
 

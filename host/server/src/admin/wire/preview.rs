@@ -1,6 +1,6 @@
 //! Request and response types for previews and flow outcomes. Pack test fixtures use the same outcome format.
 
-use forebay_wasm::{self as guest, Due};
+use forebay_wasm::{self as guest, Due, RunOutcome, StateChange, TimerChange};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -65,7 +65,7 @@ pub struct Difference {
 /// Outcome of a flow. At most one of `ignored` and `failure` is present.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Outcome {
-    /// Reason why `prepare` ignored the event.
+    /// Reason why the flow ignored the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ignored: Option<String>,
     /// Error message, if the flow failed.
@@ -77,24 +77,25 @@ pub struct Outcome {
     /// Emitted messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub messages: Vec<Message>,
-    /// Emitted actions.
+    /// Timer changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub actions: Vec<Action>,
+    pub timers: Vec<Timer>,
+    /// The new state, encoded in the same way as a message body, or `deleted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<serde_json::Value>,
 }
 
-/// An action that a flow emits.
+/// A change to a timer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = EmittedAction)]
-pub struct Action {
-    /// Action name, as defined by the pack.
+#[schema(as = TimerChange)]
+pub struct Timer {
+    /// Timer name.
     pub name: String,
-    /// Due time: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
+    /// `cancelled`, or the due time: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
     pub due: String,
-    /// Key that the host uses to drop duplicates.
+    /// Payload, encoded in the same way as a message body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub idempotency_key: Option<String>,
-    /// Action body, encoded in the same way as a message body.
-    pub body: serde_json::Value,
+    pub body: Option<serde_json::Value>,
 }
 
 /// A message that a flow emits.
@@ -158,14 +159,23 @@ impl From<supervise::Difference> for Difference {
 
 impl From<&guest::Outcome> for Outcome {
     fn from(outcome: &guest::Outcome) -> Self {
-        let empty = Self { ignored: None, failure: None, note: None, messages: Vec::new(), actions: Vec::new() };
+        let empty =
+            Self { ignored: None, failure: None, note: None, messages: Vec::new(), timers: Vec::new(), state: None };
         match outcome {
-            guest::Outcome::Ignored { reason } => Self { ignored: Some(reason.clone()), ..empty },
-            guest::Outcome::Failed(failure) => Self { failure: Some(failure.to_string()), ..empty },
-            guest::Outcome::Completed(output) => Self {
+            Ok(RunOutcome::Ignored { reason }) => Self { ignored: Some(reason.clone()), ..empty },
+            Err(failure) => Self { failure: Some(failure.to_string()), ..empty },
+            Ok(RunOutcome::Suspended { .. } | RunOutcome::RetryStep { .. }) => {
+                Self { failure: Some("the flow awaits a step".to_owned()), ..empty }
+            }
+            Ok(RunOutcome::Completed(output)) => Self {
                 note: output.note.clone(),
                 messages: output.messages.iter().map(Message::from).collect(),
-                actions: output.actions.iter().map(Action::from).collect(),
+                timers: output.timers.iter().map(Timer::from).collect(),
+                state: match &output.state {
+                    StateChange::Keep => None,
+                    StateChange::Set(state) => Some(body_to_json(state)),
+                    StateChange::Delete => Some("deleted".into()),
+                },
                 ..empty
             },
         }
@@ -191,13 +201,13 @@ impl From<&guest::EmittedMessage> for Message {
     }
 }
 
-impl From<&guest::EmittedAction> for Action {
-    fn from(action: &guest::EmittedAction) -> Self {
-        Self {
-            name: action.name.clone(),
-            due: format_due(action.due),
-            idempotency_key: action.idempotency_key.clone(),
-            body: body_to_json(&action.body),
+impl From<&TimerChange> for Timer {
+    fn from(timer: &TimerChange) -> Self {
+        match timer {
+            TimerChange::Set { name, body, due } => {
+                Self { name: name.clone(), due: format_due(*due), body: Some(body_to_json(body)) }
+            }
+            TimerChange::Cancel { name } => Self { name: name.clone(), due: "cancelled".to_owned(), body: None },
         }
     }
 }

@@ -139,7 +139,7 @@ impl From<supervise::VerifiedRun> for VerifiedRun {
             supervise::RunComparison::Differs { recorded, actual } => Self {
                 result: "differs".to_owned(),
                 recorded_sha256: Some(hex(&recorded)),
-                actual_sha256: actual.digest().as_ref().map(hex),
+                actual_sha256: actual.as_ref().ok().and_then(forebay_wasm::RunOutcome::digest).as_ref().map(hex),
                 actual: Some((&actual).into()),
                 ..run
             },

@@ -1,6 +1,6 @@
 //! Tests for previewing generations on past events.
 
-use forebay_wasm::Outcome;
+use forebay_wasm::RunOutcome;
 
 use super::rollout::{TestNode, hostile, version, with_manifest};
 use super::*;
@@ -53,8 +53,8 @@ async fn differences_include_both_outcomes() {
         assert_eq!((preview.events, preview.changed), (5, 5));
         assert_eq!((preview.before.failures, preview.after.failures), (0, 5));
         let difference = &preview.differences[0];
-        assert!(matches!(difference.before, Outcome::Completed(_)), "{difference:?}");
-        assert!(matches!(&difference.after, Outcome::Failed(failure) if failure.to_string().contains(reason)));
+        assert!(matches!(difference.before, Ok(RunOutcome::Completed(_))), "{difference:?}");
+        assert!(matches!(&difference.after, Err(failure) if failure.to_string().contains(reason)));
     }
     node.supervisor.drain().await;
 }

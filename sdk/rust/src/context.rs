@@ -1,0 +1,111 @@
+//! A flow's view of its event, its source and its destinations.
+
+use std::cell::RefCell;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::event::read_json;
+use crate::step::StepQueue;
+use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};
+
+/// The inputs and effects of a flow. Messages, timers and state take effect together, when the flow returns `Ok`.
+pub struct Context {
+    event: Event,
+    state: Option<Vec<u8>>,
+    readings: Vec<Reading>,
+    pub(crate) output: RefCell<Output>,
+    pub(crate) steps: StepQueue,
+}
+
+impl Context {
+    pub(crate) fn new(event: Event, state: Option<Vec<u8>>, readings: Vec<Reading>) -> Self {
+        Self { event, state, readings, output: RefCell::default(), steps: StepQueue::default() }
+    }
+
+    /// Returns the event.
+    pub fn event(&self) -> &Event {
+        &self.event
+    }
+
+    /// Returns the name of the timer that triggered this flow, if one did. Its payload is the event's body.
+    pub fn timer(&self) -> Option<&str> {
+        match &self.event.trigger {
+            Trigger::Timer(name) => Some(name),
+            Trigger::Webhook | Trigger::Schedule => None,
+        }
+    }
+
+    /// Returns a client for one of the `destinations` in `pack.toml`.
+    pub fn destination<'a>(&'a self, name: &'a str) -> Destination<'a> {
+        Destination { queue: &self.steps, name }
+    }
+
+    /// Sends a message after the flow has finished.
+    pub fn send(&self, message: Message) {
+        self.output.borrow_mut().messages.push(message);
+    }
+
+    /// Returns the state of the event's source, including this flow's changes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::InvalidInput`] if the stored JSON does not match `T`.
+    pub fn state<T: DeserializeOwned>(&self) -> Result<Option<T>, Failure> {
+        let output = self.output.borrow();
+        let state = match &output.state {
+            StateChange::Keep => self.state.as_ref(),
+            StateChange::Set(state) => Some(state),
+            StateChange::Delete => None,
+        };
+        state.map(|state| read_json("state", state)).transpose()
+    }
+
+    /// Replaces the state of the event's source. Requires `[state]` in `pack.toml`.
+    pub fn set_state(&self, state: &impl Serialize) -> Result<(), Failure> {
+        self.output.borrow_mut().state = StateChange::Set(serde_json::to_vec(state)?);
+        Ok(())
+    }
+
+    /// Deletes the state of the event's source.
+    pub fn delete_state(&self) {
+        self.output.borrow_mut().state = StateChange::Delete;
+    }
+
+    /// Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name.
+    pub fn set_timer(&self, name: &str, due: impl Into<Due>, payload: &impl Serialize) -> Result<(), Failure> {
+        let timer = Timer { due: due.into(), body: serde_json::to_vec(payload)? };
+        self.output.borrow_mut().timers.insert(name.to_owned(), Some(timer));
+        Ok(())
+    }
+
+    /// Cancels a timer of this source, if it is pending.
+    pub fn cancel_timer(&self, name: &str) {
+        self.output.borrow_mut().timers.insert(name.to_owned(), None);
+    }
+
+    /// Returns the results of the reads that [`prepare`](crate::Connector::prepare) requested.
+    pub fn readings(&self) -> &[Reading] {
+        &self.readings
+    }
+
+    /// Deserializes one of the [`readings`](Self::readings) as JSON. Returns `None` if there is no such record.
+    pub fn record<T: DeserializeOwned>(&self, reader: &str, key: &str) -> Result<Option<T>, Failure> {
+        let found = self.readings.iter().find(|reading| reading.reader == reader && reading.key == key);
+        found.and_then(|reading| reading.value.as_ref()).map(|value| read_json("record", value)).transpose()
+    }
+
+    /// Sets a short note for operators.
+    pub fn note(&self, note: impl Into<String>) {
+        self.output.borrow_mut().note = Some(note.into());
+    }
+
+    /// Marks the event as being of no interest: `return ctx.ignore("..")`.
+    ///
+    /// The flow must not also send messages or change timers or state.
+    pub fn ignore(&self, reason: impl Into<String>) -> Result<(), Failure> {
+        self.note(reason);
+        self.output.borrow_mut().ignored = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,217 @@
+//! Conversions between the generated bindings and the SDK's types. An implementation detail of [`crate::export!`].
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use self::bindings::exports::forebay::connector::flow::Guest;
+use self::bindings::forebay::connector::{steps, types as wire};
+use crate::step::{Step, StepResult, drive};
+use crate::{
+    Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Message, Output, Read, Reading,
+    StateChange, StepErrorKind, Timestamp, Trigger,
+};
+
+#[allow(missing_docs, reason = "generated from wit/, which is documented")]
+pub mod bindings {
+    wit_bindgen::generate!({
+        path: "wit",
+        world: "connector",
+        pub_export_macro: true,
+        export_macro_name: "export_component",
+        default_bindings_module: "forebay_sdk::export::bindings",
+    });
+}
+
+pub use self::bindings::export_component;
+
+/// Type-checks the argument of [`crate::export!`], even on native targets.
+pub fn assert_connector<C: Connector>() {}
+
+/// The component's exports, implemented by connector `C`.
+pub struct Exported<C>(PhantomData<C>);
+
+impl<C: Connector> Guest for Exported<C> {
+    fn prepare(event: wire::Event, state: Option<Vec<u8>>) -> Result<Vec<wire::Read>, wire::Failure> {
+        install_panic_hook();
+        let reads = C::prepare(&Context::new(event.into(), state, Vec::new()))?;
+        Ok(reads.into_iter().map(wire::Read::from).collect())
+    }
+
+    fn encode_read(reader: String, keys: Vec<String>) -> Result<wire::HttpRequest, wire::Failure> {
+        install_panic_hook();
+        Ok(C::encode_read(&reader, &keys)?.into())
+    }
+
+    fn decode_read(
+        reader: String,
+        keys: Vec<String>,
+        response: wire::HttpResponse,
+    ) -> Result<Vec<(String, Vec<u8>)>, wire::Failure> {
+        install_panic_hook();
+        Ok(C::decode_read(&reader, &keys, &response.into())?)
+    }
+
+    fn run(
+        event: wire::Event,
+        state: Option<Vec<u8>>,
+        readings: Vec<wire::Reading>,
+    ) -> Result<wire::Output, wire::Failure> {
+        install_panic_hook();
+        let ctx = Context::new(event.into(), state, readings.into_iter().map(Reading::from).collect());
+        Ok(drive::<C>(&ctx, perform)?.into())
+    }
+}
+
+fn perform(group: Vec<Step>) -> Vec<StepResult> {
+    let group: Vec<_> = group.into_iter().map(steps::Step::from).collect();
+    let results = steps::perform(&group).into_iter();
+    results.map(|result| result.map(HttpResponse::from).map_err(|error| (error.kind.into(), error.message))).collect()
+}
+
+/// Installs a hook that reports panic messages to the host, because the resulting trap carries none.
+fn install_panic_hook() {
+    #[cfg(target_arch = "wasm32")]
+    std::panic::set_hook(Box::new(|panic| bindings::forebay::connector::diagnostics::panicked(&panic.to_string())));
+}
+
+impl From<wire::Event> for Event {
+    fn from(event: wire::Event) -> Self {
+        Self {
+            id: event.id,
+            namespace: event.namespace,
+            route: event.route,
+            route_version: event.route_version,
+            source_key: event.source_key,
+            delivery_key: event.delivery_key,
+            received_at: Timestamp::from_millis(event.received_at),
+            content_type: event.content_type,
+            headers: event.headers.into_iter().map(Header::from).collect(),
+            body: event.body,
+            attempt: event.attempt,
+            trigger: match event.trigger {
+                wire::Trigger::Webhook => Trigger::Webhook,
+                wire::Trigger::Timer(name) => Trigger::Timer(name),
+                wire::Trigger::Schedule => Trigger::Schedule,
+            },
+        }
+    }
+}
+
+impl From<wire::Header> for Header {
+    fn from(header: wire::Header) -> Self {
+        Self { name: header.name, value: header.value }
+    }
+}
+
+impl From<Header> for wire::Header {
+    fn from(header: Header) -> Self {
+        Self { name: header.name, value: header.value }
+    }
+}
+
+impl From<Read> for wire::Read {
+    fn from(read: Read) -> Self {
+        Self { reader: read.reader, keys: read.keys }
+    }
+}
+
+impl From<wire::Reading> for Reading {
+    fn from(reading: wire::Reading) -> Self {
+        Self { reader: reading.reader, key: reading.key, value: reading.value }
+    }
+}
+
+impl From<HttpRequest> for wire::HttpRequest {
+    fn from(request: HttpRequest) -> Self {
+        let headers = request.headers.into_iter().map(wire::Header::from).collect();
+        Self { method: request.method, path: request.path, headers, body: request.body }
+    }
+}
+
+impl From<wire::HttpResponse> for HttpResponse {
+    fn from(response: wire::HttpResponse) -> Self {
+        let headers = response.headers.into_iter().map(Header::from).collect();
+        Self { status: response.status, headers, body: response.body }
+    }
+}
+
+impl From<Output> for wire::Output {
+    fn from(output: Output) -> Self {
+        let timers = output.timers.into_iter().map(|(name, timer)| match timer {
+            Some(timer) => wire::Timer { name, body: timer.body, due: Some(timer.due.into()) },
+            None => wire::Timer { name, body: Vec::new(), due: None },
+        });
+        Self {
+            note: output.note,
+            messages: output.messages.into_iter().map(wire::Message::from).collect(),
+            timers: timers.collect(),
+            state: match output.state {
+                StateChange::Keep => wire::StateChange::Keep,
+                StateChange::Set(state) => wire::StateChange::Set(state),
+                StateChange::Delete => wire::StateChange::Delete,
+            },
+            ignored: output.ignored,
+        }
+    }
+}
+
+impl From<Message> for wire::Message {
+    fn from(message: Message) -> Self {
+        Self {
+            destination: message.destination,
+            body: message.body,
+            content_type: message.content_type,
+            headers: message.headers.into_iter().map(wire::Header::from).collect(),
+            ordering_key: message.ordering_key,
+            idempotency_key: message.idempotency_key,
+            due: message.due.into(),
+            expire_at: message.expire_at.map(Timestamp::as_millis),
+        }
+    }
+}
+
+impl From<Step> for steps::Step {
+    fn from(step: Step) -> Self {
+        Self { destination: step.destination, request: step.request.into(), report_uncertain: step.report_uncertain }
+    }
+}
+
+impl From<steps::ErrorKind> for StepErrorKind {
+    fn from(kind: steps::ErrorKind) -> Self {
+        match kind {
+            steps::ErrorKind::Uncertain => Self::Uncertain,
+            steps::ErrorKind::Failed => Self::Failed,
+            steps::ErrorKind::Expired => Self::Expired,
+            steps::ErrorKind::Cancelled => Self::Cancelled,
+            steps::ErrorKind::TooLarge => Self::TooLarge,
+        }
+    }
+}
+
+impl From<Due> for wire::Due {
+    fn from(due: Due) -> Self {
+        match due {
+            Due::Now => wire::Due::Now,
+            Due::After(delay) => wire::Due::After(millis(delay)),
+            Due::At(time) => wire::Due::At(time.as_millis()),
+        }
+    }
+}
+
+impl From<Failure> for wire::Failure {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Retry { delay, reason } => wire::Failure::Retry(wire::Retry { delay: delay.map(millis), reason }),
+            Failure::RetryStep { index, delay, reason } => {
+                wire::Failure::RetryStep((index, wire::Retry { delay: Some(millis(delay)), reason }))
+            }
+            Failure::Reject(reason) | Failure::Step { reason, .. } => wire::Failure::Reject(reason),
+            Failure::InvalidInput(reason) => wire::Failure::InvalidInput(reason),
+            Failure::Other(reason) => wire::Failure::Other(reason),
+        }
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

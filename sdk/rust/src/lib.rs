@@ -1,0 +1,106 @@
+//! Write a connector for Forebay.
+//!
+//! Implement [`Connector`], pass the type to [`export!`], and build the crate with `forebay pack build`.
+//!
+//! ```
+//! use forebay_sdk::{Connector, Context, Failure};
+//! use serde_json::{Value, json};
+//!
+//! struct Orders;
+//!
+//! impl Connector for Orders {
+//!     async fn run(ctx: &Context) -> Result<(), Failure> {
+//!         let order: Value = ctx.event().json()?;
+//!         let warehouse = ctx.destination("warehouse");
+//!         let pick: Value = warehouse.post("/picks").json(&json!({ "order": order["id"] })).await?.json()?;
+//!         ctx.set_state(&pick["id"])
+//!     }
+//! }
+//!
+//! forebay_sdk::export!(Orders);
+//!
+//! // A test is a plain function and needs no host.
+//! use forebay_sdk::testing::{TestHost, event};
+//!
+//! let mut host = TestHost::new().respond("warehouse", 201, &json!({ "id": 42 }));
+//! host.flow::<Orders>(&event(&[], r#"{"id":7}"#)).unwrap();
+//! assert_eq!(host.requests()[0].1.body, br#"{"order":7}"#);
+//! assert_eq!(host.state(), Some(42));
+//! ```
+//!
+//! # Execution model
+//!
+//! - Awaiting a [`Request`] is a *step*. The host stops the flow, sends the request and records the response. It then
+//!   runs the flow again from the start, answering finished steps from the record. Use [`join`] and its relatives to
+//!   send requests concurrently.
+//! - Messages, timers and state take effect together, when the flow returns `Ok`.
+//! - Each run has a fresh instance. Statics are reset, and a panic affects no other flow.
+//! - [`clock`], [`random`] and [`config`] return the same values on every run.
+//! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
+//! - A panic fails the event with its message. Prefer returning a [`Failure`], which controls whether it is retried.
+
+mod context;
+mod event;
+#[doc(hidden)]
+pub mod export;
+mod failure;
+mod host;
+mod output;
+mod reads;
+mod step;
+#[cfg(not(target_arch = "wasm32"))]
+pub mod testing;
+mod time;
+
+pub use futures_util::future::{join, join_all, try_join, try_join_all};
+
+pub use self::context::Context;
+pub use self::event::{Event, Header, Trigger};
+pub use self::failure::Failure;
+pub use self::host::{clock, config, log, random};
+pub use self::output::{Due, Message, Output, StateChange, Timer};
+pub use self::reads::{HttpRequest, HttpResponse, Read, Reading};
+pub use self::step::{Destination, Request, Response, StepErrorKind, escape};
+pub use self::time::Timestamp;
+
+/// The event-handling logic of a pack. The implementing type is never instantiated.
+pub trait Connector {
+    /// Handles a webhook, a timer or a tick of a schedule. Implement it as an `async fn`.
+    fn run(ctx: &Context) -> impl Future<Output = Result<(), Failure>>;
+
+    /// Returns the records to fetch in a batch with those of other events. `run` gets them from [`Context::record`].
+    ///
+    /// Called only if `pack.toml` declares readers. Changes made through `ctx` are discarded.
+    fn prepare(ctx: &Context) -> Result<Vec<Read>, Failure> {
+        let _ = ctx;
+        Ok(Vec::new())
+    }
+
+    /// Builds the batch read request for `keys`. Required only if `prepare` requests reads.
+    fn encode_read(reader: &str, keys: &[String]) -> Result<HttpRequest, Failure> {
+        let _ = keys;
+        Err(Failure::reject(format!("this connector has no reader `{reader}`")))
+    }
+
+    /// Parses a batch read response into key-record pairs, omitting keys that were not found.
+    fn decode_read(reader: &str, keys: &[String], response: &HttpResponse) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        let _ = (keys, response);
+        Err(Failure::reject(format!("this connector has no reader `{reader}`")))
+    }
+}
+
+/// Exports a [`Connector`] as the component's entry point. Invoke it once, at the crate root.
+// rustfmt does not know `with_types_in` and would undo the indentation.
+#[rustfmt::skip]
+#[macro_export]
+macro_rules! export {
+    ($connector:ty) => {
+        const _: fn() = $crate::export::assert_connector::<$connector>;
+        // A native linker does not accept the export names of the component model.
+        #[cfg(target_arch = "wasm32")]
+        const _: () = {
+            type Exported = $crate::export::Exported<$connector>;
+            $crate::export::export_component!(Exported with_types_in $crate::export::bindings);
+        };
+    };
+}

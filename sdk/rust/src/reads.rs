@@ -1,0 +1,104 @@
+//! Batch reads.
+//!
+//! `prepare` requests keys from readers declared in `pack.toml`. The host merges the keys of many events, builds one
+//! request with [`Connector::encode_read`](crate::Connector::encode_read), sends it, and parses the response with
+//! [`Connector::decode_read`](crate::Connector::decode_read). Each event receives only the records it requested.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{Failure, Header};
+
+/// A request to fetch records before `run`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Read {
+    /// Name of the reader, declared in the manifest.
+    pub reader: String,
+    /// Keys to look up. The host batches and deduplicates keys across events.
+    pub keys: Vec<String>,
+}
+
+impl Read {
+    /// Creates a read for one key.
+    pub fn one(reader: impl Into<String>, key: impl Into<String>) -> Self {
+        Self { reader: reader.into(), keys: vec![key.into()] }
+    }
+
+    /// Creates a read for several keys.
+    pub fn keys<K: Into<String>>(reader: impl Into<String>, keys: impl IntoIterator<Item = K>) -> Self {
+        Self { reader: reader.into(), keys: keys.into_iter().map(K::into).collect() }
+    }
+}
+
+/// Result of looking up one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reading {
+    /// Name of the reader.
+    pub reader: String,
+    /// Requested key.
+    pub key: String,
+    /// The record, or `None` if it was not found.
+    pub value: Option<Vec<u8>>,
+}
+
+/// An HTTP request of a step or reader. The host adds the credentials and sends it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpRequest {
+    /// Uppercase HTTP method.
+    pub method: String,
+    /// Path and query, beginning with `/`. The operator sets origin and credentials.
+    pub path: String,
+    /// Request headers. An optional `host` header selects one of the reader's hosts.
+    pub headers: Vec<Header>,
+    /// Request body. May be empty.
+    pub body: Vec<u8>,
+}
+
+impl HttpRequest {
+    /// Creates a `GET` request. `path` may include a query.
+    pub fn get(path: impl Into<String>) -> Self {
+        Self { method: "GET".to_owned(), path: path.into(), headers: Vec::new(), body: Vec::new() }
+    }
+
+    /// Creates a `POST` request with a JSON body.
+    pub fn post_json(path: impl Into<String>, value: &impl Serialize) -> Result<Self, Failure> {
+        Ok(Self {
+            method: "POST".to_owned(),
+            path: path.into(),
+            headers: vec![Header::new("content-type", "application/json")],
+            body: serde_json::to_vec(value)?,
+        })
+    }
+
+    /// Adds a header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push(Header::new(name, value));
+        self
+    }
+}
+
+/// A provider's response to an [`HttpRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpResponse {
+    /// HTTP status code.
+    pub status: u16,
+    /// Response headers.
+    pub headers: Vec<Header>,
+    /// Response body. May be empty.
+    pub body: Vec<u8>,
+}
+
+impl HttpResponse {
+    /// Creates a response with a JSON body, for tests.
+    pub fn json_body(status: u16, value: &impl Serialize) -> Result<Self, Failure> {
+        let headers = vec![Header::new("content-type", "application/json")];
+        Ok(Self { status, headers, body: serde_json::to_vec(value)? })
+    }
+
+    /// Deserializes the body as JSON. Errors are retryable and never quote the body.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        serde_json::from_slice(&self.body).map_err(|error| {
+            Failure::Other(format!("invalid JSON in response: {}", crate::event::redact_json_error(&error)))
+        })
+    }
+}
