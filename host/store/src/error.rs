@@ -1,5 +1,7 @@
 //! Store errors, classified by how the caller should react.
 
+use crate::engine::errors::{code, is_unstorable};
+
 /// Error returned by store operations.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
@@ -35,44 +37,17 @@ impl From<sqlx::Error> for StoreError {
                 "failed to decode a stored row ({error}): fix the row or restore a backup"
             )),
             // Report only the code, because the database's message may quote provider data.
-            error if is_unstorable(&error) => {
-                StoreError::Unstorable(format!("rejected by the database ({})", code(&error)))
-            }
+            error if is_unstorable(&error) => StoreError::Unstorable(
+                code(&error)
+                    .map_or_else(|| error.to_string(), |code| format!("rejected by the database (error {code})")),
+            ),
             error => StoreError::Unavailable(error.to_string()),
         }
-    }
-}
-
-/// Formats the engine-specific error code.
-fn code(error: &sqlx::Error) -> String {
-    let sqlx::Error::Database(error) = error else { return String::new() };
-    match error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        Some(error) => format!("error {}", error.number()),
-        None => format!("code {}", error.code().unwrap_or_default()),
     }
 }
 
 impl From<std::io::Error> for StoreError {
     fn from(error: std::io::Error) -> Self {
         StoreError::Unavailable(error.to_string())
-    }
-}
-
-/// Returns `true` if the database permanently rejects the request's data.
-///
-/// - MariaDB and MySQL: 1048 (unexpected NULL), 1153 (packet too large), 1264 and 1690 (number out of range), 1366
-///   (invalid string), 1406 (string too long).
-/// - SQLite: 18 (too big), 19 (constraint violation), 20 (type mismatch).
-pub(crate) fn is_unstorable(error: &sqlx::Error) -> bool {
-    const CODES: [u16; 6] = [1048, 1153, 1264, 1366, 1406, 1690];
-    const SQLITE_CODES: [u32; 3] = [18, 19, 20];
-    let sqlx::Error::Database(error) = error else { return false };
-    match error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        Some(error) => CODES.contains(&error.number()),
-        None => {
-            let code = error.code().and_then(|code| code.parse::<u32>().ok());
-            // The low byte of an extended result code is the primary code.
-            code.is_some_and(|code| SQLITE_CODES.contains(&(code & 0xff)))
-        }
     }
 }

@@ -43,8 +43,8 @@ pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
 pub use engine::readers::PoolWaits;
 pub use engine::schema::is_missing;
-pub use engine::server::DatabaseUrl;
 pub use engine::timeouts::TransactionTimeouts;
+pub use engine::url::DatabaseUrl;
 pub use error::StoreError;
 use forebay_platform::env::{self, Env};
 pub use maintenance::counters::CounterMismatch;
@@ -284,10 +284,8 @@ impl Store {
         read: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let query = async {
-            let mut reader = self.readers.acquire_reserved().await?.close_on_drop();
-            let result = read(&mut reader.connection()).await?;
-            reader.reuse_on_drop();
-            Ok(result)
+            let mut reader = self.readers.acquire_reserved().await?;
+            read(&mut reader.connection()).await
         };
         let on_timeout = |_| Err(StoreError::Unavailable("database read timed out".to_owned()));
         // Allow one timeout for acquiring the connection and one for the query.

@@ -8,7 +8,8 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use super::row::{Column, corrupt};
-use super::values::Value;
+use super::template::PLACEHOLDERS;
+use super::values::{Kind, Nullable, Value};
 
 /// An enum that is stored as an integer.
 pub(crate) trait Coded {
@@ -32,6 +33,10 @@ macro_rules! codes {
                 fn from(value: $type) -> Self {
                     Value::Integer(value.code())
                 }
+            }
+
+            impl Nullable for $type {
+                const KIND: Kind = Kind::Integer;
             }
 
             impl Column for $type {
@@ -97,8 +102,6 @@ const FRAGMENTS: &[(&str, &str)] = &[
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `materialize`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
-    ("join", "{join}"),
-    ("limit", "{limit}"),
 ];
 
 /// Expands `{name}` placeholders in an SQL string at compile time.
@@ -120,7 +123,7 @@ pub(crate) const fn expanded_len(template: &str) -> usize {
     let template = template.as_bytes();
     let (mut index, mut length) = (0, 0);
     while index < template.len() {
-        if template[index] == b'{' {
+        if starts_code(template, index) {
             let end = placeholder_end(template, index);
             length += lookup(template, index + 1, end).len();
             index = end + 1;
@@ -138,7 +141,7 @@ pub(crate) const fn expand<const N: usize>(template: &str) -> [u8; N] {
     let mut output = [0; N];
     let (mut index, mut length) = (0, 0);
     while index < template.len() {
-        if template[index] == b'{' {
+        if starts_code(template, index) {
             let end = placeholder_end(template, index);
             let code = lookup(template, index + 1, end).as_bytes();
             let mut copied = 0;
@@ -155,6 +158,18 @@ pub(crate) const fn expand<const N: usize>(template: &str) -> [u8; N] {
         }
     }
     output
+}
+
+/// Returns `true` if a placeholder starts at `index` and does not depend on the engine.
+const fn starts_code(template: &[u8], index: usize) -> bool {
+    if template[index] != b'{' {
+        return false;
+    }
+    let (end, mut row) = (placeholder_end(template, index), 0);
+    while row < PLACEHOLDERS.len() && !name_matches(template, index + 1, end, PLACEHOLDERS[row].as_bytes()) {
+        row += 1;
+    }
+    row == PLACEHOLDERS.len()
 }
 
 /// Returns the index of the brace that closes the placeholder at `index`.
@@ -240,6 +255,7 @@ mod tests {
     #[test]
     fn placeholder_names_are_unique() {
         let mut names: Vec<&str> = CODES.iter().chain(FRAGMENTS).map(|(name, _)| *name).collect();
+        names.extend(PLACEHOLDERS);
         names.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "{names:?}");
     }

@@ -1,90 +1,73 @@
-//! A common connection type for SQLite and MySQL.
+//! A connection to any engine, which buffers statements until a result is needed.
+//!
+//! `BEGIN` and writes are sent, in order, with the next query or the commit. A transaction that reads once and then
+//! writes therefore takes two round trips. All SQL is a [template](super::template).
 
 use forebay_core::model::time::Timestamp;
-use futures_util::TryStreamExt as _;
-use sqlx::mysql::MySqlConnection;
-use sqlx::sqlite::SqliteConnection;
-use sqlx::{AssertSqlSafe, Either, Executor as _};
+use futures_util::future::BoxFuture;
+use sqlx::sqlite::{SqliteConnection, SqliteQueryResult};
+use sqlx::{AssertSqlSafe, Executor as _};
 
 use super::dialect::Engine;
+pub(crate) use super::request::CommitError;
+use super::request::{COMMIT, Command, Output, Response};
 use super::row::{FromColumns, Row};
+use super::session::Session;
 use super::values::{Values, values};
 use crate::LeaseClock;
 
 const BEGIN_SQLITE: &str = "BEGIN IMMEDIATE";
 
-/// A borrowed connection.
-pub(crate) enum Connection<'c> {
-    /// Connection to the embedded SQLite database.
-    Sqlite {
-        /// Driver connection.
-        connection: &'c mut SqliteConnection,
-        /// Buffered writes, sent along with the next statement.
-        deferred: Deferred,
-    },
-    /// Connection to a MySQL-compatible server.
-    MySql {
-        /// Driver connection.
-        connection: &'c mut MySqlConnection,
-        /// Dialect detected for this server.
-        engine: Engine,
-    },
+const SELECT_NOW: &str = "SELECT {now}";
+
+/// A borrowed connection. Dropping it discards buffered writes.
+pub(crate) struct Connection<'c> {
+    target: Target<'c>,
+    buffered: Vec<Command<'static>>,
+    time: Option<Timestamp>,
+    #[cfg(test)]
+    round_trips: u64,
 }
 
-/// Buffered SQLite statements, sent to the driver thread in a single round trip.
-#[derive(Default)]
-pub(crate) struct Deferred {
-    sql: String,
-    values: Values,
-    statements: usize,
-}
-
-impl Deferred {
-    fn push(&mut self, sql: &str, values: Values) {
-        self.sql.push_str(&super::dialect::select(Engine::Sqlite, sql));
-        self.sql.push(';');
-        self.values.append(values);
-        self.statements += 1;
-    }
-}
-
-impl From<CommitError> for sqlx::Error {
-    fn from(error: CommitError) -> Self {
-        match error {
-            CommitError::BeforeCommit(error) | CommitError::DuringCommit(error) => error,
-        }
-    }
-}
-
-#[derive(Default)]
-struct StatementResult {
-    rows: Vec<Row>,
-    affected: u64,
-}
-
-/// Error returned by [`Connection::commit`].
-#[derive(Debug)]
-pub(crate) enum CommitError {
-    /// A buffered write failed before the commit. Nothing was committed.
-    BeforeCommit(sqlx::Error),
-    /// The commit itself failed. Its outcome is unknown.
-    DuringCommit(sqlx::Error),
+enum Target<'c> {
+    Sqlite(&'c mut SqliteConnection),
+    Server(&'c mut Session),
 }
 
 impl<'c> Connection<'c> {
     /// Wraps an SQLite connection.
     pub(crate) fn sqlite(connection: &'c mut SqliteConnection) -> Self {
-        Connection::Sqlite { connection, deferred: Deferred::default() }
+        Self::new(Target::Sqlite(connection))
+    }
+
+    pub(super) fn server(session: &'c mut Session) -> Self {
+        Self::new(Target::Server(session))
+    }
+
+    fn new(target: Target<'c>) -> Self {
+        Self {
+            target,
+            buffered: Vec::new(),
+            time: None,
+            #[cfg(test)]
+            round_trips: 0,
+        }
     }
 }
 
 impl Connection<'_> {
     /// Returns the engine behind this connection.
     pub(crate) fn engine(&self) -> Engine {
-        match self {
-            Connection::Sqlite { .. } => Engine::Sqlite,
-            Connection::MySql { engine, .. } => *engine,
+        match &self.target {
+            Target::Sqlite(_) => Engine::Sqlite,
+            Target::Server(session) => session.engine(),
         }
+    }
+
+    /// Returns how often this borrow has sent statements.
+    #[cfg(test)]
+    pub(crate) fn round_trips(&self) -> u64 {
+        self.round_trips
     }
 
     /// Reborrows the connection for the duration of one transaction.
@@ -93,89 +76,90 @@ impl Connection<'_> {
     ///
     /// Panics if writes are still buffered.
     pub(crate) fn reborrow(&mut self) -> Connection<'_> {
-        match self {
-            Connection::Sqlite { connection, deferred } => {
-                assert!(deferred.sql.is_empty(), "cannot reborrow a connection with buffered writes");
-                Connection::sqlite(connection)
-            }
-            Connection::MySql { connection, engine } => Connection::MySql { connection, engine: *engine },
+        assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
+        match &mut self.target {
+            Target::Sqlite(connection) => Connection::sqlite(connection),
+            Target::Server(session) => Connection::server(session),
         }
     }
 
-    /// Begins a transaction. On SQLite, `BEGIN IMMEDIATE` is buffered and sent with the first statement.
+    /// Begins a transaction with the next request.
     pub(crate) async fn begin(&mut self) -> Result<(), sqlx::Error> {
-        match self {
-            Connection::Sqlite { deferred, .. } => {
-                deferred.push(BEGIN_SQLITE, Values::default());
-                Ok(())
-            }
-            Connection::MySql { .. } => self.execute_raw("START TRANSACTION").await,
+        match &mut self.target {
+            Target::Sqlite(_) => self.buffered.insert(0, Command::plain(BEGIN_SQLITE)),
+            Target::Server(session) => session.begin(),
         }
+        Ok(())
     }
 
-    /// Flushes buffered writes and commits.
+    /// Sends the buffered writes and commits.
     pub(crate) async fn commit(&mut self) -> Result<(), CommitError> {
-        match self {
-            Connection::Sqlite { connection, deferred } => {
-                let mut batch = std::mem::take(deferred);
-                let deferred_count = batch.statements;
-                batch.push("COMMIT", Values::default());
-                let mut results = Vec::new();
-                execute_sqlite_batch(connection, batch, &mut results).await.map_err(|error| {
-                    match results.len() < deferred_count {
-                        true => CommitError::BeforeCommit(error),
-                        false => CommitError::DuringCommit(error),
-                    }
-                })
-            }
-            Connection::MySql { .. } => self.execute_raw("COMMIT").await.map_err(CommitError::DuringCommit),
-        }
+        self.run(vec![Command::plain(COMMIT)]).await.map(drop)
     }
 
     /// Discards buffered writes and rolls back.
     pub(crate) async fn rollback(&mut self) -> Result<(), sqlx::Error> {
-        if let Connection::Sqlite { deferred, .. } = self {
-            let unsent = std::mem::take(deferred);
-            if unsent.sql.starts_with(BEGIN_SQLITE) {
-                return Ok(());
-            }
+        let unsent = std::mem::take(&mut self.buffered);
+        match &mut self.target {
+            Target::Sqlite(_) if unsent.first().is_some_and(|command| command.template == BEGIN_SQLITE) => Ok(()),
+            Target::Sqlite(_) => self.execute_raw("ROLLBACK").await,
+            Target::Server(session) => session.rollback().await,
         }
-        self.execute_raw("ROLLBACK").await
     }
 
-    /// Executes a write whose result is not needed. On SQLite it is buffered until the next query or the commit.
+    /// Reads the database's clock with the next request.
+    pub(crate) fn request_time(&mut self) {
+        self.buffer(Command::plain(SELECT_NOW));
+    }
+
+    /// Returns the result of [`Connection::request_time`], once a request has been sent.
+    pub(crate) fn time(&self) -> Option<Timestamp> {
+        self.time
+    }
+
+    /// Buffers a write whose result is not needed.
     pub(crate) async fn write(&mut self, sql: &'static str, values: Values) -> Result<(), sqlx::Error> {
-        match self {
-            Connection::Sqlite { deferred, .. } => {
-                deferred.push(sql, values);
-                Ok(())
-            }
-            Connection::MySql { .. } => self.execute(sql, values).await.map(|_| ()),
-        }
+        self.buffer(Command::new(sql, values));
+        Ok(())
     }
 
-    /// Executes an unprepared statement without parameters.
+    /// Buffers a compare-and-swap. Unless it matches exactly `rows` rows, its request stops there with a conflict.
+    pub(crate) async fn write_expecting(
+        &mut self,
+        sql: &'static str,
+        values: Values,
+        rows: usize,
+    ) -> Result<(), sqlx::Error> {
+        self.buffer(Command { expected_rows: Some(rows), ..Command::new(sql, values) });
+        Ok(())
+    }
+
+    pub(super) fn buffer(&mut self, command: Command<'static>) {
+        self.buffered.push(command);
+    }
+
+    /// Sends the buffered statements, if there are any.
+    pub(crate) async fn flush(&mut self) -> Result<(), sqlx::Error> {
+        Ok(self.run(Vec::new()).await.map(drop)?)
+    }
+
+    /// Executes a script verbatim. It must not contain stored data, because its errors are not redacted.
     pub(crate) async fn execute_raw(&mut self, sql: &str) -> Result<(), sqlx::Error> {
-        let sql = AssertSqlSafe(sql);
-        match self {
-            Connection::Sqlite { connection, .. } => sqlx::raw_sql(sql).execute(&mut **connection).await.map(|_| ()),
-            Connection::MySql { connection, .. } => sqlx::raw_sql(sql).execute(&mut **connection).await.map(|_| ()),
+        self.flush().await?;
+        match &mut self.target {
+            Target::Sqlite(connection) => connection.execute(sqlx::raw_sql(AssertSqlSafe(sql))).await.map(drop),
+            Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
     }
 
     /// Executes a statement and returns the number of matched rows, whether or not they changed.
     pub(crate) async fn execute(&mut self, sql: &str, values: Values) -> Result<u64, sqlx::Error> {
-        Ok(self.execute_batch(vec![(sql, values)]).await?.pop().unwrap_or_default().affected)
+        Ok(self.run(vec![Command::new(sql, values)]).await?.pop().unwrap_or_default().affected)
     }
 
     /// Returns all rows of a query.
     pub(crate) async fn fetch_all(&mut self, sql: &str, values: Values) -> Result<Vec<Row>, sqlx::Error> {
-        Ok(self.execute_batch(vec![(sql, values)]).await?.pop().unwrap_or_default().rows)
-    }
-
-    /// Runs several queries and returns the rows of each.
-    pub(crate) async fn fetch_each(&mut self, reads: Vec<(&str, Values)>) -> Result<Vec<Vec<Row>>, sqlx::Error> {
-        Ok(self.execute_batch(reads).await?.into_iter().map(|result| result.rows).collect())
+        Ok(self.run(vec![Command::new(sql, values)]).await?.pop().unwrap_or_default().rows)
     }
 
     /// Returns the first row of a query, if any.
@@ -202,59 +186,50 @@ impl Connection<'_> {
         self.read_optional(sql, values).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Executes the statements and returns one result for each. On SQLite this takes a single round trip.
-    async fn execute_batch(&mut self, statements: Vec<(&str, Values)>) -> Result<Vec<StatementResult>, sqlx::Error> {
-        let mut results = Vec::with_capacity(statements.len());
-        match self {
-            Connection::Sqlite { connection, deferred } => {
-                let mut batch = std::mem::take(deferred);
-                let deferred_count = batch.statements;
-                statements.into_iter().for_each(|(sql, values)| batch.push(sql, values));
-                execute_sqlite_batch(connection, batch, &mut results).await?;
-                results.drain(..deferred_count.min(results.len()));
+    /// Sends the buffer followed by `commands`, and returns the output of each of `commands`.
+    ///
+    /// The future is boxed to keep the state of three drivers out of every caller's future.
+    pub(super) fn run<'a>(&'a mut self, commands: Vec<Command<'a>>) -> BoxFuture<'a, Result<Vec<Output>, CommitError>> {
+        Box::pin(async move {
+            let mut all: Vec<Command<'a>> = std::mem::take(&mut self.buffered);
+            let (buffered, clock) = (all.len(), all.iter().rposition(|command| command.template == SELECT_NOW));
+            all.extend(commands);
+            #[cfg(test)]
+            {
+                self.round_trips += u64::from(!all.is_empty());
             }
-            Connection::MySql { connection, .. } => {
-                for (sql, values) in statements {
-                    let mut stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), values.into_mysql()));
-                    let mut result = StatementResult::default();
-                    while let Some(step) = stream.try_next().await? {
-                        match step {
-                            Either::Left(summary) => result.affected = summary.rows_affected(),
-                            Either::Right(row) => result.rows.push(Row::MySql(row)),
-                        }
-                    }
-                    results.push(result);
-                }
+            let mut outputs = match &mut self.target {
+                Target::Sqlite(connection) => run_sqlite(connection, all).await?,
+                Target::Server(session) => session.run(all).await?,
+            };
+            if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {
+                self.time = Some(row.read().map_err(CommitError::DuringCommit)?);
             }
-        }
-        Ok(results)
+            outputs.drain(..buffered);
+            Ok(outputs)
+        })
     }
 }
 
-/// Sends a batch to SQLite. Pushes a result for each statement that completed, even if a later one fails.
-async fn execute_sqlite_batch(
+/// Sends `commands` to the driver thread as one list of prepared statements.
+async fn run_sqlite(
     connection: &mut SqliteConnection,
-    batch: Deferred,
-    results: &mut Vec<StatementResult>,
-) -> Result<(), sqlx::Error> {
-    if batch.statements == 0 {
-        return Ok(());
+    mut commands: Vec<Command<'_>>,
+) -> Result<Vec<Output>, CommitError> {
+    if commands.is_empty() {
+        return Ok(Vec::new());
     }
-    let mut stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(batch.sql), batch.values.into_sqlite()));
-    let mut rows = Vec::new();
-    while let Some(step) = stream.try_next().await? {
-        match step {
-            Either::Left(summary) => {
-                results.push(StatementResult { rows: std::mem::take(&mut rows), affected: summary.rows_affected() });
-            }
-            Either::Right(row) => rows.push(Row::Sqlite(row)),
+    let (mut sql, mut values) = (String::new(), Values::default());
+    for command in &mut commands {
+        command.render(&mut sql, Engine::Sqlite).map_err(CommitError::BeforeCommit)?;
+        values.append(std::mem::take(&mut command.values));
+        if let Some(rows) = command.expected_rows {
+            values.push(rows as u64);
         }
     }
-    Ok(())
+    let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), values.into_sqlite()));
+    Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, &commands)
 }
-
-/// Selects the server's clock in Unix milliseconds.
-const DATABASE_NOW: &str = "SELECT CAST(UNIX_TIMESTAMP(NOW(3)) * 1000 AS SIGNED)";
 
 /// Returns the database's time, or `None` if leases use the host's clock (always the case on SQLite).
 pub(crate) async fn database_now(
@@ -263,6 +238,6 @@ pub(crate) async fn database_now(
 ) -> Result<Option<Timestamp>, sqlx::Error> {
     match (connection.engine(), lease_clock) {
         (Engine::Sqlite, _) | (_, LeaseClock::Node) => Ok(None),
-        (Engine::MySql { .. }, LeaseClock::Database) => connection.read_one(DATABASE_NOW, values![]).await.map(Some),
+        (_, LeaseClock::Database) => connection.read_one(SELECT_NOW, values![]).await.map(Some),
     }
 }

@@ -76,6 +76,7 @@ fn dialect(engine: Engine) -> &'static Dialect {
     match engine {
         Engine::Sqlite => &SQLITE,
         Engine::MySql { .. } => &MYSQL,
+        Engine::Postgres => &POSTGRES,
     }
 }
 

@@ -5,24 +5,30 @@
 pub(super) mod codes;
 pub(super) mod connection;
 pub(super) mod dialect;
+pub(super) mod errors;
 pub(super) mod row;
 pub(super) mod statement;
 pub(super) mod values;
 
 mod headers;
+mod literal;
+mod probe;
+mod request;
+mod template;
 
 pub(super) mod file_identity;
 pub(super) mod migrations;
-pub(super) mod probe;
 mod quota;
 pub(super) mod readers;
 pub(super) mod schema;
 pub(super) mod sequences;
 pub(super) mod server;
+pub(super) mod session;
 pub(super) mod timeouts;
+pub(super) mod url;
 
 use self::migrations::MigrationReport;
-use self::server::DatabaseUrl;
+use self::url::DatabaseUrl;
 use crate::error::StoreError;
 use std::path::Path;
 

@@ -1,236 +1,157 @@
 //! Startup probes that verify a server's transaction semantics, using two sessions and a scratch row.
 //!
+//! The probes use the same statement shapes as the store, because TiDB honours a lock in some shapes only.
+//!
 //! | property | if it does not hold |
 //! |---|---|
-//! | rollback discards writes | server rejected: transactions would not be atomic |
-//! | statements report matched rows, changed or not | server rejected: a compare-and-swap could not detect success |
-//! | row locks block other writers | server rejected: a row could have two owners |
-//! | locking reads see the latest commit | server rejected: conflict retries would not converge |
+//! | a request stops at a failed row count check, and rollback discards writes | rejected: no atomic transactions |
+//! | statements report matched rows, changed or not | rejected: a compare-and-swap could not detect success |
+//! | row locks block other writers | rejected: a row could have two owners |
+//! | locking reads see the latest commit | rejected: conflict retries would not converge |
 //! | shared locks block writers | exclusive locks are used instead |
-//! | idle transactions time out | a crashed host's locks last until the server drops its connection |
+//! | `SKIP LOCKED` skips locked rows | locking reads wait instead |
 
-use std::time::Duration;
-
-use forebay_platform::env;
-use sqlx::mysql::MySqlConnection;
-
-use super::connection::Connection;
-use super::dialect::Engine;
-use super::row::Column;
-use super::values::values;
+use super::connection::{CommitError, Connection};
+use super::dialect::{Engine, Lock};
+use super::errors::{self, Class, is_conflict};
+use super::row::FromColumns;
+use super::statement::Statement;
+use super::values::{Values, values};
 use crate::StoreError;
 
-/// Engine to assume before probing. Exclusive locks are correct on every server.
-pub(crate) const UNPROBED: Engine = Engine::MySql { shared_locks: false };
+const SELECT: &str = "SELECT sequence.last FROM requested {join} sequence ON sequence.name = requested.name";
 
-/// Server capabilities detected by the probes.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Capabilities {
-    /// Engine to render statements for.
-    pub(crate) engine: Engine,
-    /// The server's `max_allowed_packet`.
-    pub(crate) packet_bytes: u64,
-    /// Session variable that limits idle transactions, if the server enforces one.
-    pub(crate) idle_timeout: Option<&'static str>,
-}
+static READ: Statement = Statement::select("(name)", SELECT);
+static LOCK: Statement = Statement::lock("(name)", SELECT, Lock::Update);
+static SHARE: Statement = Statement::lock("(name)", SELECT, Lock::Share);
+static SKIP: Statement = Statement::lock("(name)", SELECT, Lock::SkipLocked);
 
-/// Idle transaction timeout variables (in seconds) of MariaDB and TiDB, respectively.
-const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
+static SET: Statement =
+    Statement::update("sequence", "last = probed.last", "probed (name, last)", "sequence.name = probed.name");
 
-/// Interval between checks on the idle transaction, which should be aborted after one second.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-const IDLE_POLLS_MAX: u32 = 16;
-
-/// Leaves a transaction open to test whether the server aborts it.
-struct IdleProbe {
-    variable: &'static str,
-    row: String,
-}
+const DELETE: &str = "DELETE FROM sequence WHERE name = ?";
 
 /// Two sessions that contend for a scratch row in the `sequence` table.
-struct IsolationProbe<'c> {
+struct Probe<'c> {
     first: Connection<'c>,
     second: Connection<'c>,
     row: String,
 }
 
-/// Verifies the required transaction semantics and detects optional capabilities.
+/// Verifies the required semantics. Returns the connections' engine, less the optional features that do not work.
 ///
 /// # Errors
 ///
-/// [`StoreError::InvalidState`] if the server could lose data or its packet limit is below `packet_bytes_min`.
-pub(crate) async fn probe(
-    first: &mut MySqlConnection,
-    second: &mut MySqlConnection,
-    idle: Option<&mut MySqlConnection>,
-    packet_bytes_min: u64,
-) -> Result<Capabilities, StoreError> {
-    let mut first = Connection::MySql { connection: first, engine: UNPROBED };
-    let second = Connection::MySql { connection: second, engine: UNPROBED };
-    let packet_bytes = check_packet(&mut first, packet_bytes_min).await?;
-    // Use a row per connection, because other hosts may be probing concurrently.
-    let ConnectionId(connection_id) = first.read_one("SELECT CONNECTION_ID()", values![]).await?;
-    let mut isolation_probe = IsolationProbe { first, second, row: format!("proof-{connection_id}") };
-    let idle_probe = match idle {
-        Some(connection) => IdleProbe::begin(Connection::MySql { connection, engine: UNPROBED }, connection_id).await?,
-        None => None,
-    };
-    isolation_probe.setup().await?;
-    let engine = isolation_probe.run().await;
-    isolation_probe.cleanup().await?;
-    let engine = engine?;
-    let idle_timeout = match idle_probe {
-        Some(idle_probe) => idle_probe.wait_for_abort(&mut isolation_probe.second).await?,
-        None => None,
-    };
-    Ok(Capabilities { engine, packet_bytes, idle_timeout })
+/// [`StoreError::InvalidState`] if the server could lose data.
+pub(super) async fn probe<'c>(mut first: Connection<'c>, second: Connection<'c>) -> Result<Engine, StoreError> {
+    // Other hosts may be probing concurrently.
+    let unique = if first.engine() == Engine::Postgres { "SELECT txid_current()" } else { "SELECT CONNECTION_ID()" };
+    let row = format!("probe-{}", first.read_one::<String>(unique, values![]).await?);
+    first.write(DELETE, values![row.as_str()]).await?;
+    first.execute("INSERT INTO sequence (name, last) VALUES (?, 0)", values![row.as_str()]).await?;
+    let mut probe = Probe { first, second, row };
+    let engine = probe.run().await;
+    let cleanup = probe.cleanup().await;
+    engine.and_then(|engine| Ok(cleanup.map(|()| engine)?))
 }
 
-struct ConnectionId(i64);
-
-impl Column for ConnectionId {
-    type Stored<'r> = u64;
-
-    fn from_stored(stored: u64) -> Result<Self, sqlx::Error> {
-        Ok(Self(stored.cast_signed()))
-    }
-}
-
-impl IdleProbe {
-    /// Opens a transaction with a one-second idle timeout. Returns `None` if the server has no such setting.
-    async fn begin(mut session: Connection<'_>, connection_id: i64) -> Result<Option<Self>, sqlx::Error> {
-        for variable in IDLE_TIMEOUTS {
-            if session.execute(&format!("SET SESSION {variable} = 1"), values![]).await.is_ok() {
-                let row = format!("idle-{connection_id}");
-                session.begin().await?;
-                session.execute("INSERT INTO sequence (name, last) VALUES (?, 0)", values![row.as_str()]).await?;
-                return Ok(Some(Self { variable, row }));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Waits for the idle transaction's row lock to be released. Returns the timeout variable if it was enforced.
-    async fn wait_for_abort(self, observer: &mut Connection<'_>) -> Result<Option<&'static str>, sqlx::Error> {
-        for _ in 0..IDLE_POLLS_MAX {
-            env::sleep(IDLE_POLL_INTERVAL).await;
-            let insert = "INSERT INTO sequence (name, last) VALUES (?, 0)";
-            if observer.execute(insert, values![self.row.as_str()]).await.is_ok() {
-                observer.execute("DELETE FROM sequence WHERE name = ?", values![self.row.as_str()]).await?;
-                return Ok(Some(self.variable));
-            }
-        }
-        Ok(None)
-    }
-}
-
-async fn check_packet(connection: &mut Connection<'_>, bytes_min: u64) -> Result<u64, StoreError> {
-    let sql = "SELECT CAST(@@max_allowed_packet AS SIGNED)";
-    let bytes = connection.read_one(sql, values![]).await?;
-    if bytes >= bytes_min {
-        return Ok(bytes);
-    }
-    Err(StoreError::InvalidState(format!(
-        "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {bytes_min}"
-    )))
-}
-
-impl<'c> IsolationProbe<'c> {
-    async fn setup(&mut self) -> Result<(), sqlx::Error> {
-        self.first.execute("DELETE FROM sequence WHERE name = ?", values![self.row.as_str()]).await?;
-        self.first.execute("INSERT INTO sequence (name, last) VALUES (?, 0)", values![self.row.as_str()]).await?;
-        // Fail immediately on a locked row. Some servers treat 0 as one second.
-        self.second.execute_raw("SET SESSION innodb_lock_wait_timeout = 0").await
-    }
-
-    async fn cleanup(&mut self) -> Result<(), sqlx::Error> {
-        self.first.execute("DELETE FROM sequence WHERE name = ?", values![self.row.as_str()]).await?;
-        Ok(())
-    }
-
+impl Probe<'_> {
     async fn run(&mut self) -> Result<Engine, StoreError> {
-        self.check_rollback().await?;
-        self.check_matched_rows().await?;
-        self.check_row_locks().await?;
-        self.check_locking_reads().await?;
-        Ok(Engine::MySql { shared_locks: self.supports_shared_locks().await? })
-    }
-
-    async fn check_rollback(&mut self) -> Result<(), StoreError> {
-        self.first.begin().await?;
-        self.set(Session::First, 7).await?;
-        self.first.rollback().await?;
-        let rolled_back = self.get(Session::First, "").await? == 0;
-        rolled_back.then_some(()).ok_or_else(|| {
-            unsupported("rollback does not discard writes; use a transactional storage engine (InnoDB, TiDB)")
+        require(self.counts_matched_rows().await?, "statements do not report the number of matched rows")?;
+        require(self.is_atomic().await?, "a failed transaction keeps its writes; use InnoDB tables")?;
+        require(self.blocks_writers(&LOCK).await?, "row locks do not block other writers")?;
+        require(self.locks_latest_version().await?, "locking reads return stale data")?;
+        Ok(match self.first.engine() {
+            Engine::MySql { shared_locks, skip_locked } => Engine::MySql {
+                shared_locks: shared_locks && optional(self.blocks_writers(&SHARE).await)?,
+                skip_locked: skip_locked && optional(self.skips_locked_rows().await)?,
+            },
+            engine @ (Engine::Sqlite | Engine::Postgres) => engine,
         })
     }
 
-    async fn check_matched_rows(&mut self) -> Result<(), StoreError> {
-        let matched_rows = self.set(Session::First, 0).await?;
-        (matched_rows == 1)
-            .then_some(())
-            .ok_or_else(|| unsupported("statements do not report the number of matched rows"))
+    async fn cleanup(&mut self) -> Result<(), sqlx::Error> {
+        self.second.rollback().await?;
+        self.first.rollback().await?;
+        self.first.execute(DELETE, values![self.row.as_str()]).await.map(drop)
     }
 
-    async fn check_row_locks(&mut self) -> Result<(), StoreError> {
-        self.first.begin().await?;
-        self.get(Session::First, " FOR UPDATE").await?;
-        let blocked = self.set(Session::Second, 1).await.is_err();
-        self.first.rollback().await?;
-        blocked
-            .then_some(())
-            .ok_or_else(|| unsupported("row locks do not block other writers (on TiDB, use pessimistic transactions)"))
+    async fn counts_matched_rows(&mut self) -> Result<bool, sqlx::Error> {
+        set(&mut self.first, &self.row, 0).await?;
+        Ok(!conflicted(self.first.flush().await)?)
     }
 
-    /// Checks that a locking read either sees a change committed after the snapshot was taken, or fails.
-    async fn check_locking_reads(&mut self) -> Result<(), StoreError> {
+    async fn is_atomic(&mut self) -> Result<bool, sqlx::Error> {
         self.first.begin().await?;
-        self.get(Session::First, "").await?;
-        self.set(Session::Second, 2).await?;
-        // MariaDB 11.6 and later return an error, which is safe because the transaction is retried.
-        let current = self.get(Session::First, " FOR UPDATE").await;
+        set(&mut self.first, &self.row, 7).await?;
+        set(&mut self.first, "", 7).await?;
+        let stopped = match self.first.commit().await {
+            Err(CommitError::BeforeCommit(error)) if is_conflict(&error) => true,
+            result => result.map(|()| false)?,
+        };
         self.first.rollback().await?;
-        match current {
-            Ok(2) | Err(_) => Ok(()),
-            Ok(_) => Err(unsupported("locking reads return stale data")),
+        Ok(stopped && get(&mut self.first, &READ, &self.row).await? == [0])
+    }
+
+    async fn blocks_writers(&mut self, lock: &'static Statement) -> Result<bool, sqlx::Error> {
+        self.first.begin().await?;
+        get(&mut self.first, lock, &self.row).await?;
+        self.second.begin().await?;
+        let contend = "SELECT last FROM sequence WHERE name = ? FOR UPDATE NOWAIT";
+        let result = self.second.execute(contend, values![self.row.as_str()]).await;
+        self.second.rollback().await?;
+        conflicted(result)
+    }
+
+    async fn locks_latest_version(&mut self) -> Result<bool, sqlx::Error> {
+        self.first.begin().await?;
+        get(&mut self.first, &READ, &self.row).await?;
+        set(&mut self.second, &self.row, 2).await?;
+        self.second.flush().await?;
+        match get(&mut self.first, &LOCK, &self.row).await {
+            Ok(current) => Ok(current == [2]),
+            // MariaDB 11.6 and later report a conflict, which is safe because the transaction is retried.
+            error => conflicted(error),
         }
     }
 
-    async fn supports_shared_locks(&mut self) -> Result<bool, StoreError> {
+    async fn skips_locked_rows(&mut self) -> Result<bool, sqlx::Error> {
         self.first.begin().await?;
-        let locked = self.get(Session::First, " LOCK IN SHARE MODE").await.is_ok();
-        let blocked = locked && self.set(Session::Second, 3).await.is_err();
-        self.first.rollback().await?;
-        Ok(blocked)
-    }
-
-    async fn set(&mut self, session: Session, value: i64) -> Result<u64, sqlx::Error> {
-        let values = values![value, self.row.as_str()];
-        self.session(session).execute("UPDATE sequence SET last = ? WHERE name = ?", values).await
-    }
-
-    async fn get(&mut self, session: Session, lock: &'static str) -> Result<i64, sqlx::Error> {
-        let sql = format!("SELECT last FROM sequence WHERE name = ?{lock}");
-        let values = values![self.row.as_str()];
-        self.session(session).read_one(&sql, values).await
-    }
-
-    fn session(&mut self, session: Session) -> &mut Connection<'c> {
-        match session {
-            Session::First => &mut self.first,
-            Session::Second => &mut self.second,
-        }
+        get(&mut self.first, &SKIP, &self.row).await?;
+        self.second.begin().await?;
+        Ok(get(&mut self.second, &SKIP, &self.row).await?.is_empty())
     }
 }
 
-#[derive(Clone, Copy)]
-enum Session {
-    First,
-    Second,
+async fn set(connection: &mut Connection<'_>, row: &str, value: i64) -> Result<(), sqlx::Error> {
+    SET.write_exact(connection, vec![value], |values, value| {
+        values.push(row).push(value);
+    })
+    .await
 }
 
-fn unsupported(reason: &str) -> StoreError {
-    StoreError::InvalidState(format!("unsupported database server: {reason}"))
+/// Reads the row through a list of two keys, which the server cannot reduce to a point lookup.
+async fn get(connection: &mut Connection<'_>, query: &'static Statement, row: &str) -> Result<Vec<i64>, sqlx::Error> {
+    let mut found = query.fetch(connection, vec![row.to_owned(); 2], Values::bind_one, FromColumns::read).await?;
+    found.dedup();
+    Ok(found)
+}
+
+fn conflicted<T>(result: Result<T, sqlx::Error>) -> Result<bool, sqlx::Error> {
+    match result {
+        Err(error) if is_conflict(&error) => Ok(true),
+        result => result.map(|_| false),
+    }
+}
+
+/// Treats a feature as missing if the server rejects its syntax or waits where it should not.
+fn optional(result: Result<bool, sqlx::Error>) -> Result<bool, sqlx::Error> {
+    match result {
+        Err(error) if matches!(errors::class(&error), Class::Other | Class::Conflict) => Ok(false),
+        result => result,
+    }
+}
+
+fn require(holds: bool, otherwise: &str) -> Result<(), StoreError> {
+    holds.then_some(()).ok_or_else(|| StoreError::InvalidState(format!("unsupported database server: {otherwise}")))
 }

@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use forebay_platform::env::Env;
-use parking_lot::RwLock;
-use sqlx::mysql::{MySqlPool, MySqlPoolOptions};
+use forebay_platform::env::{self, Env};
+use parking_lot::{Mutex, RwLock};
 use sqlx::pool::PoolConnection;
 use sqlx::sqlite::SqlitePoolOptions;
-use sqlx::{MySql, Sqlite, SqlitePool};
+use sqlx::{Sqlite, SqlitePool};
+use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
 use super::dialect::Engine;
@@ -18,6 +18,10 @@ use super::file_identity::FileIdentity;
 use super::quota::{Quota, QuotaPermit};
 use super::schema;
 use super::server::Server;
+use super::session::{Session, SessionOptions};
+
+/// Age at which a server connection is replaced, so that the pool follows changes in DNS or a load balancer.
+const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
 pub(crate) const RESERVED_CONNECTIONS: u32 = 2;
@@ -54,55 +58,69 @@ enum Pool {
         path: PathBuf,
         current: RwLock<(FileIdentity, SqlitePool)>,
     },
-    Server {
-        pool: MySqlPool,
-        engine: Engine,
-    },
+    Server(Arc<SessionPool>),
 }
 
-/// A pooled connection. Returns to the pool on drop, unless [`Reader::close_on_drop`] is in effect.
-pub(crate) struct Reader {
-    connection: Option<PooledConnection>,
-    close_on_drop: bool,
-    permit: Option<QuotaPermit>,
+/// Pool of server connections. Unlike the driver's pool, it spends no round trips on pings: a session reconnects by
+/// itself if the server has closed it.
+struct SessionPool {
+    options: Arc<SessionOptions>,
+    closed: AtomicBool,
+    idle: Mutex<Vec<(Session, Instant)>>,
 }
+
+impl SessionPool {
+    async fn acquire(self: &Arc<Self>) -> Result<PooledSession, sqlx::Error> {
+        if self.closed.load(Ordering::Relaxed) { return Err(sqlx::Error::PoolClosed); }
+        let idle = self.idle.lock().pop().filter(|(_, expires_at)| !env::has_passed(*expires_at));
+        let (session, expires_at) = match idle {
+            Some(idle) => idle,
+            None => (Session::connect(Arc::clone(&self.options)).await?, env::deadline(SESSION_LIFETIME)),
+        };
+        Ok(PooledSession { session: Some(session), expires_at, pool: Arc::clone(self) })
+    }
+
+    async fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        let idle = std::mem::take(&mut *self.idle.lock());
+        for (session, _) in idle {
+            session.close().await;
+        }
+    }
+}
+
+struct PooledSession {
+    session: Option<Session>,
+    expires_at: Instant,
+    pool: Arc<SessionPool>,
+}
+
+impl Drop for PooledSession {
+    fn drop(&mut self) {
+        let mut idle = self.pool.idle.lock();
+        match self.session.take() {
+            Some(session) if session.is_reusable() && !self.pool.closed.load(Ordering::Relaxed) => {
+                idle.push((session, self.expires_at));
+            }
+            // After a failover, the other connections lead to the same unresponsive or read-only server.
+            _ => idle.clear(),
+        }
+    }
+}
+
+/// A pooled connection. Returns to the pool on drop, unless a request to a server was cancelled.
+pub(crate) struct Reader { connection: PooledConnection, _permit: QuotaPermit }
 
 enum PooledConnection {
     File(PoolConnection<Sqlite>),
-    Server(PoolConnection<MySql>, Engine),
+    Server(PooledSession),
 }
 
 impl Reader {
-    fn new(connection: PooledConnection) -> Self {
-        Self { connection: Some(connection), close_on_drop: false, permit: None }
-    }
-
     pub(crate) fn connection(&mut self) -> Connection<'_> {
-        match self.connection.as_mut().expect("connection is only taken on drop") {
+        match &mut self.connection {
             PooledConnection::File(connection) => Connection::sqlite(connection),
-            PooledConnection::Server(connection, engine) => Connection::MySql { connection, engine: *engine },
-        }
-    }
-
-    /// Closes the connection on drop instead of reusing it.
-    ///
-    /// If a query is cancelled because the server stopped responding, the connection's next user would hang too.
-    pub(crate) fn close_on_drop(mut self) -> Self {
-        self.close_on_drop = true;
-        self
-    }
-
-    /// Reverts [`Reader::close_on_drop`] once the query has completed.
-    pub(crate) fn reuse_on_drop(&mut self) {
-        self.close_on_drop = false;
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        match self.connection.take() {
-            Some(PooledConnection::Server(connection, _)) if self.close_on_drop => drop(connection.detach()),
-            Some(_) | None => {}
+            PooledConnection::Server(pooled) => pooled.session.as_mut().expect("only taken on drop").connection(),
         }
     }
 }
@@ -115,12 +133,12 @@ impl ReaderPool {
     }
 
     pub(crate) fn for_server(server: &Arc<Server>, connections: u32, timeout: Duration, env: Env) -> Self {
-        let pool = MySqlPoolOptions::new()
-            .max_connections(connections + RESERVED_CONNECTIONS)
-            .acquire_timeout(timeout)
-            .connect_lazy_with(server.options());
-        let pool = Pool::Server { pool, engine: server.engine() };
-        Self::new(pool, connections, timeout, env)
+        let pool = Pool::Server(Arc::new(SessionPool {
+            options: Arc::new(server.reader_options()),
+closed: AtomicBool::new(false),
+            idle: Mutex::default(),
+}));
+Self::new(pool, connections, timeout, env)
     }
 
     fn new(pool: Pool, connections: u32, timeout: Duration, env: Env) -> Self {
@@ -143,7 +161,7 @@ impl ReaderPool {
     pub(crate) fn engine(&self) -> Engine {
         match &self.pool {
             Pool::File { .. } => Engine::Sqlite,
-            Pool::Server { engine, .. } => *engine,
+            Pool::Server(pool) => pool.options.engine,
         }
     }
 
@@ -167,9 +185,7 @@ impl ReaderPool {
 
     async fn acquire_within(&self, quota: &Quota) -> Result<Reader, sqlx::Error> {
         let permit = quota.acquire(self.timeout).await?;
-        let mut reader = self.acquire_inner().await?;
-        reader.permit = Some(permit);
-        Ok(reader)
+        Ok(Reader { connection: self.acquire_inner().await?, _permit: permit })
     }
 
     /// Returns and resets the wait statistics.
@@ -180,13 +196,16 @@ impl ReaderPool {
         }
     }
 
-    async fn acquire_inner(&self) -> Result<Reader, sqlx::Error> {
+    async fn acquire_inner(&self) -> Result<PooledConnection, sqlx::Error> {
         match &self.pool {
             Pool::File { current, .. } => {
                 let pool = current.read().1.clone();
-                Ok(Reader::new(PooledConnection::File(pool.acquire().await?)))
+                Ok(PooledConnection::File(pool.acquire().await?))
             }
-            Pool::Server { pool, engine } => Ok(Reader::new(PooledConnection::Server(pool.acquire().await?, *engine))),
+            Pool::Server(pool) => {
+                let session = timeout(self.timeout, pool.acquire()).await.map_err(|_| sqlx::Error::PoolTimedOut)??;
+                Ok(PooledConnection::Server(session))
+            }
         }
     }
 
@@ -205,7 +224,7 @@ impl ReaderPool {
                 let pool = current.read().1.clone();
                 pool.close().await;
             }
-            Pool::Server { pool, .. } => pool.close().await,
+            Pool::Server(pool) => pool.close().await,
         }
     }
 }

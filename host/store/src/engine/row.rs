@@ -3,6 +3,7 @@
 //! A malformed value produces an error, never a panic or a default. A row must also be consumed exactly, so a mismatch
 //! between a query and its decoder fails on the first row.
 
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -15,10 +16,11 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use metrics::counter;
 use sqlx::mysql::MySqlRow;
+use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Decode, MySql, Row as _, Sqlite, Type};
+use sqlx::{Decode, Row as _, Sqlite, Type};
 
-use super::headers;
+use super::{headers, literal};
 
 /// A stored value that Forebay never writes, which indicates corruption or a manual edit.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +34,14 @@ pub(crate) fn corrupt(kind: &'static str, found: impl ToString) -> sqlx::Error {
     sqlx::Error::Decode(Box::new(CorruptValue { kind, found: found.to_string() }))
 }
 
-/// A result row from either engine.
+/// A result row from any engine.
 pub(crate) enum Row {
     /// An SQLite row.
     Sqlite(SqliteRow),
     /// A MySQL row.
     MySql(MySqlRow),
+    /// A PostgreSQL row.
+    Postgres(PgRow),
 }
 
 impl Row {
@@ -61,13 +65,15 @@ impl Row {
         match self {
             Row::Sqlite(row) => row.len(),
             Row::MySql(row) => row.len(),
+            Row::Postgres(row) => row.len(),
         }
     }
 
-    fn try_get<'r, T: Stored<'r>>(&'r self, index: usize) -> Result<Option<T>, sqlx::Error> {
+    fn try_get<'r, T: Stored<'r>>(&'r self, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<T>, sqlx::Error> {
         match self {
             Row::Sqlite(row) => row.try_get(index),
-            Row::MySql(row) => row.try_get(index),
+            Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
+            Row::Postgres(row) => T::from_postgres(row, index, buffer),
         }
     }
 }
@@ -106,7 +112,7 @@ pub(crate) trait FromColumns: Sized {
 
 /// A type that is decoded from a single column.
 pub(crate) trait Column: Sized {
-    /// Representation that both drivers can decode.
+    /// Representation that all drivers can decode.
     type Stored<'r>: Stored<'r>;
 
     /// Converts from the stored representation.
@@ -118,16 +124,68 @@ pub(crate) trait Column: Sized {
     }
 }
 
-/// A type that both drivers can decode.
-pub(crate) trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> + Decode<'r, MySql> + Type<MySql> {}
+/// A type that all drivers can decode. Servers send text, so any numeric or boolean expression decodes as an integer.
+pub(crate) trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
+    /// Decodes a value of the text protocol.
+    fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error>;
 
-impl<'r, T: Decode<'r, Sqlite> + Type<Sqlite> + Decode<'r, MySql> + Type<MySql>> Stored<'r> for T {}
+    /// Decodes a PostgreSQL column, using `buffer` for a value that has to be unescaped.
+    fn from_postgres(row: &'r PgRow, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
+        let Some(stored) = row.try_get_unchecked(index)? else { return Ok(None) };
+        match literal::unescape_postgres(stored) {
+            Cow::Borrowed(text) => Self::from_text(text.as_bytes()).map(Some),
+            Cow::Owned(text) => {
+                *buffer = text.into_bytes();
+                Self::from_text(buffer).map(Some)
+            }
+        }
+    }
+}
+
+impl<'r> Stored<'r> for i64 {
+    fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
+        match <&str>::from_text(text)? {
+            "t" => Ok(1),
+            "f" => Ok(0),
+            digits => digits.parse().map_err(|error| corrupt("number", error)),
+        }
+    }
+}
+
+impl<'r> Stored<'r> for &'r str {
+    fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
+        std::str::from_utf8(text).map_err(|error| corrupt("text", error))
+    }
+}
+
+impl<'r> Stored<'r> for &'r [u8] {
+    fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
+        Ok(text)
+    }
+
+    fn from_postgres(row: &'r PgRow, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
+        let Some(bytes) = row.try_get(index)? else { return Ok(None) };
+        *buffer = bytes;
+        Ok(Some(buffer))
+    }
+}
+
+impl<'r> Stored<'r> for Vec<u8> {
+    fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
+        Ok(text.to_vec())
+    }
+
+    fn from_postgres(row: &'r PgRow, index: usize, _: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
+        row.try_get(index)
+    }
+}
 
 impl<T: Column> FromColumns for T {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let index = columns.next;
         columns.next += 1;
-        columns.row.try_get(index)?.map_or_else(T::from_null, T::from_stored)
+        let mut buffer = Vec::new();
+        columns.row.try_get(index, &mut buffer)?.map_or_else(T::from_null, T::from_stored)
     }
 }
 
@@ -173,8 +231,8 @@ macro_rules! columns {
 
 columns! {
     i64 as i64: |stored| Ok(stored);
-    bool as bool: |stored| Ok(stored);
-    String as String: |stored| Ok(stored);
+    bool as i64: |stored| Ok(stored != 0);
+    String as &'r str: |stored| Ok(stored.to_owned());
     u16 as i64: |stored| number(stored);
     u32 as i64: |stored| number(stored);
     u64 as i64: |stored| number(stored);

@@ -83,7 +83,7 @@ impl Sequences {
     pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
         match connection.engine() {
             Engine::Sqlite => Self::from_max_ordinals(connection).await,
-            Engine::MySql { .. } => Ok(Self::default()),
+            Engine::MySql { .. } | Engine::Postgres => Ok(Self::default()),
         }
     }
 

@@ -1,29 +1,50 @@
-//! Setup for MySQL-compatible servers: URL parsing, connections and migrations.
+//! Opens a database server and configures its sessions.
 //!
 //! The server's behaviour is probed on every start and not inferred from its version, because some servers accept
 //! statements without honouring them.
 
-use std::fmt;
-use std::str::FromStr;
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
-
-use sqlx::mysql::{MySqlConnectOptions, MySqlConnection};
-use sqlx::{ConnectOptions, Connection as _};
-use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::dialect::{Conflict, Engine};
 use super::migrations::{self, MIGRATIONS, MigrationReport};
-use super::probe::{self, Capabilities, UNPROBED};
+use super::probe;
+use super::session::{Session, SessionOptions};
 use super::statement::Statement;
 use super::timeouts::TransactionTimeouts;
+use super::url::DatabaseUrl;
 use super::values::values;
 use crate::StoreError;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
+/// statement is written for index lookups in a fixed join order, so the planner is given no alternatives.
+const POSTGRES_SETTINGS: [&str; 8] = [
+    "enable_seqscan = off",
+    "enable_bitmapscan = off",
+    "enable_hashjoin = off",
+    "enable_mergejoin = off",
+    "enable_material = off",
+    "join_collapse_limit = 1",
+    "jit = off",
+    "bytea_output = hex",
+];
 
-/// Statement cache capacity per connection. Exceeds the number of distinct statements.
-const STATEMENTS_MAX: usize = 512;
+/// Session variables for the MySQL family. Each is set if the server has it.
+const MYSQL_SETTINGS: [(&str, &str); 5] = [
+    ("autocommit", "1"),
+    ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
+    ("sql_safe_updates", "0"),
+    ("tidb_txn_mode", "'pessimistic'"),
+    ("tidb_opt_enable_hash_join", "OFF"),
+];
+
+/// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
+const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
+
+/// PostgreSQL's fixed limit for one message.
+const POSTGRES_PACKET_BYTES: u64 = 1 << 30;
 
 /// Timeouts for repairs, which may contend with running hosts.
 const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
@@ -35,11 +56,8 @@ const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
 
 static CREATE_SHARDS: Statement = Statement::insert("shard (id, last_seq, epoch, lease_until)", Conflict::Ignore("id"));
 
-/// A database URL of the form `mysql://user:password@host:port/database`. The `Debug` output omits credentials.
-#[derive(Clone)]
-pub struct DatabaseUrl(MySqlConnectOptions);
-
-/// Transaction isolation level.
+/// Transaction isolation level on the MySQL family. PostgreSQL always uses `READ COMMITTED`, because its locking reads
+/// cannot see past a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Isolation {
     /// `READ COMMITTED`. Used for state transitions, which either lock their rows or compare-and-swap them.
@@ -50,8 +68,10 @@ pub(crate) enum Isolation {
 
 /// Connection settings and capabilities of a database server.
 pub(crate) struct Server {
-    options: MySqlConnectOptions,
-    capabilities: Capabilities,
+    url: DatabaseUrl,
+    engine: Engine,
+    /// System variables of a MySQL-compatible server.
+    variables: HashMap<String, Option<String>>,
     timeouts: TransactionTimeouts,
 }
 
@@ -63,155 +83,135 @@ impl Server {
         packet_bytes_min: u64,
         timeouts: TransactionTimeouts,
     ) -> Result<Self, StoreError> {
-        let options = url.0.clone();
-        let mut connection = connect(&options).await.map_err(|error| connect_error(&error))?;
-        run_migrations(&mut connection).await?;
-        let mut second = connect(&options).await.map_err(|error| connect_error(&error))?;
-        let mut idle = match timeouts.idle {
-            Some(_) => Some(connect(&options).await.map_err(|error| connect_error(&error))?),
-            None => None,
-        };
-        let capabilities = probe::probe(&mut connection, &mut second, idle.as_mut(), packet_bytes_min).await?;
-        let engine = capabilities.engine;
-        init_shards(&mut Connection::MySql { connection: &mut connection, engine }, shards).await?;
-        close(connection).await;
-        close(second).await;
-        Ok(Self { options, capabilities, timeouts })
+        if url.lacks_tls_mode() {
+            tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
+        }
+        migrate(url).await?;
+        let server = Self { timeouts, ..Self::for_repair(url).await?.probe().await? };
+        let bytes = server.packet_bytes();
+        if bytes < packet_bytes_min {
+            return Err(StoreError::InvalidState(format!(
+                "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {packet_bytes_min}"
+            )));
+        }
+        let mut session = server.connect(Isolation::ReadCommitted).await?;
+        init_shards(&mut session.connection(), shards).await?;
+        session.close().await;
+        Ok(server)
     }
 
-    /// Creates a handle for repairs. Skips probing, because repairs only take exclusive locks.
-    pub(crate) fn for_repair(url: &DatabaseUrl) -> Self {
-        let capabilities = Capabilities { engine: UNPROBED, packet_bytes: 0, idle_timeout: None };
-        Self { options: url.0.clone(), capabilities, timeouts: REPAIR_TIMEOUTS }
+    /// Creates a handle that uses no optional features, and so needs neither probes nor a schema.
+    pub(crate) async fn for_repair(url: &DatabaseUrl) -> Result<Self, StoreError> {
+        let mut variables = HashMap::new();
+        if url.engine() != Engine::Postgres {
+            let mut session = session(url).await?;
+            let names = MYSQL_SETTINGS.map(|(name, _)| name);
+            let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "tidb_txn_entry_size_limit"]].concat();
+            let sql = format!("SHOW VARIABLES WHERE Variable_name IN ('{}')", names.join("', '"));
+            variables.extend(session.connection().read_all::<(String, Option<String>)>(&sql, values![]).await?);
+            session.close().await;
+        }
+        Ok(Self { url: url.clone(), engine: url.engine(), variables, timeouts: REPAIR_TIMEOUTS })
+    }
+
+    /// Verifies the server's transaction semantics and enables the optional features that work.
+    pub(crate) async fn probe(mut self) -> Result<Self, StoreError> {
+        if self.engine != Engine::Postgres && !self.is_tidb() {
+            self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
+        }
+        let connect = || self.connect(Isolation::ReadCommitted);
+        let (mut first, mut second) = tokio::try_join!(connect(), connect()).map_err(|error| connect_error(&error))?;
+        self.engine = probe::probe(first.connection(), second.connection()).await?;
+        first.close().await;
+        second.close().await;
+        Ok(self)
     }
 
     pub(crate) fn engine(&self) -> Engine {
-        self.capabilities.engine
+        self.engine
     }
 
-    /// Returns the server's `max_allowed_packet`.
+    fn is_tidb(&self) -> bool {
+        self.url.has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
+    }
+
+    fn number(&self, variable: &str) -> Option<u64> {
+        self.variables.get(variable)?.as_ref()?.parse().ok()
+    }
+
+    /// Returns the size of the largest request that the server accepts.
     pub(crate) fn packet_bytes(&self) -> u64 {
-        self.capabilities.packet_bytes
-    }
-
-    pub(crate) fn options(&self) -> MySqlConnectOptions {
-        self.options.clone()
+        self.number("max_allowed_packet").unwrap_or(POSTGRES_PACKET_BYTES)
     }
 
     /// Opens a write connection with the given isolation level.
-    pub(crate) async fn connect(&self, isolation: Isolation) -> Result<MySqlConnection, sqlx::Error> {
-        let mut connection = connect(&self.options).await?;
-        let level = match isolation {
-            Isolation::ReadCommitted => "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-            Isolation::Snapshot => "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ",
-        };
-        let mut writer = Connection::MySql { connection: &mut connection, engine: self.capabilities.engine };
-        writer.execute_raw(level).await?;
-        let lock_wait = format!("SET SESSION innodb_lock_wait_timeout = {}", self.timeouts.lock_wait.as_secs());
-        writer.execute(&lock_wait, values![]).await?;
-        // Have the server release our locks if this host disappears in the middle of a transaction.
-        if let (Some(variable), Some(idle)) = (self.capabilities.idle_timeout, self.timeouts.idle) {
-            writer.execute(&format!("SET SESSION {variable} = {}", idle.as_secs()), values![]).await?;
+    pub(crate) async fn connect(&self, isolation: Isolation) -> Result<Session, sqlx::Error> {
+        Session::connect(Arc::new(self.session_options(isolation))).await
+    }
+
+    pub(super) fn reader_options(&self) -> SessionOptions {
+        SessionOptions { repeatable: true, ..self.session_options(Isolation::ReadCommitted) }
+    }
+
+    /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
+    fn session_options(&self, isolation: Isolation) -> SessionOptions {
+        let mut options =
+            SessionOptions { engine: self.engine, packet_bytes: self.packet_bytes(), ..SessionOptions::new(&self.url) };
+        let (lock_wait, idle) = (self.timeouts.lock_wait.as_secs(), self.timeouts.idle.map(|idle| idle.as_secs()));
+        if self.engine == Engine::Postgres {
+            options.on_autocommit.extend(POSTGRES_SETTINGS.map(|setting| format!("SET LOCAL {setting}")));
+            options.on_begin.extend_from_slice(&options.on_autocommit);
+            options.on_begin.push(format!("SET LOCAL lock_timeout = '{lock_wait}s'"));
+            options
+                .on_begin
+                .extend(idle.map(|idle| format!("SET LOCAL idle_in_transaction_session_timeout = '{idle}s'")));
+            return options;
         }
-        Ok(connection)
+        let level = match isolation {
+            Isolation::ReadCommitted => "READ COMMITTED",
+            Isolation::Snapshot => "REPEATABLE READ",
+        };
+        let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
+        options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
+        options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
+        options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
+        match (idle, IDLE_TIMEOUTS.iter().find(|name| self.variables.contains_key(**name))) {
+            (Some(idle), Some(name)) => options.on_connect.push(format!("SET SESSION {name} = {idle}")),
+            // MySQL only has a timeout for idle connections, so that one is shortened during transactions.
+            (Some(idle), None) => {
+                options.on_begin.push(format!("SET SESSION wait_timeout = {idle}"));
+                options.on_end.push("SET SESSION wait_timeout = DEFAULT".to_owned());
+            }
+            (None, _) => {}
+        }
+        options
     }
 }
 
 /// Applies pending migrations to the database at `url`.
 pub(crate) async fn migrate(url: &DatabaseUrl) -> Result<MigrationReport, StoreError> {
-    let mut connection = session(url).await?;
-    let report = run_migrations(&mut connection).await?;
-    close(connection).await;
+    let mut session = session(url).await?;
+    let report = migrations::run(&mut session.connection(), MIGRATIONS).await?;
+    session.close().await;
     Ok(report)
 }
 
-impl FromStr for DatabaseUrl {
-    type Err = String;
-
-    fn from_str(url: &str) -> Result<Self, String> {
-        // The URL may contain a password, so errors must not quote it.
-        let invalid = |reason: &str| format!("{reason}: expected mysql://user:password@host:port/database");
-        if !url.starts_with("mysql://") && !url.starts_with("mariadb://") {
-            return Err(invalid("unsupported URL scheme"));
-        }
-        let malformed = || {
-            invalid("invalid database URL")
-                + "; percent-encode special characters in the password (@ as %40, # as %23, / as %2F, ? as %3F, % as %25)"
-        };
-        // An unescaped delimiter ends the authority early. Parts of the password would then be taken for the host or
-        // the database name, and appear in DNS queries and errors.
-        let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest);
-        if after_scheme.split_once(['/', '?', '#']).is_some_and(|(_, rest)| rest.contains('@')) {
-            return Err(malformed());
-        }
-        let options = MySqlConnectOptions::from_str(url).map_err(|_| malformed())?;
-        if options.get_database().is_none_or(str::is_empty) {
-            return Err(invalid("missing database name"));
-        }
-        let options = options.charset("utf8mb4").collation("utf8mb4_bin").statement_cache_capacity(STATEMENTS_MAX);
-        Ok(Self(options.disable_statement_logging()))
-    }
-}
-
-#[cfg(test)]
-impl DatabaseUrl {
-    /// Returns this URL with a different, passwordless user.
-    pub(crate) fn with_user(&self, user: &str) -> Self {
-        Self(self.0.clone().username(user))
-    }
-
-    /// Returns this URL with a different Unix socket.
-    pub(crate) fn with_socket(&self, socket: &std::path::Path) -> Self {
-        Self(self.0.clone().socket(socket))
-    }
-
-    /// Returns the Unix socket path.
-    pub(crate) fn socket(&self) -> std::path::PathBuf {
-        self.0.get_socket().expect("the test server listens on a Unix socket").clone()
-    }
-
-    /// Returns the database name.
-    pub(crate) fn database(&self) -> &str {
-        self.0.get_database().unwrap_or_default()
-    }
-}
-
-impl fmt::Debug for DatabaseUrl {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let database = self.0.get_database().unwrap_or_default();
-        write!(formatter, "DatabaseUrl({}:{}/{database})", self.0.get_host(), self.0.get_port())
-    }
-}
-
 /// Opens a connection with the server's default session settings.
-pub(crate) async fn session(url: &DatabaseUrl) -> Result<MySqlConnection, StoreError> {
-    connect(&url.0).await.map_err(|error| connect_error(&error))
-}
-
-async fn connect(options: &MySqlConnectOptions) -> Result<MySqlConnection, sqlx::Error> {
-    match timeout(CONNECT_TIMEOUT, options.connect()).await {
-        Ok(result) => result,
-        Err(_) => Err(sqlx::Error::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, "connection timed out"))),
-    }
-}
-
-pub(crate) async fn close(connection: MySqlConnection) {
-    if let Err(error) = connection.close().await {
-        tracing::debug!(%error, "failed to close database connection");
-    }
+pub(crate) async fn session(url: &DatabaseUrl) -> Result<Session, StoreError> {
+    Session::connect(Arc::new(SessionOptions::new(url))).await.map_err(|error| connect_error(&error))
 }
 
 pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
-    StoreError::Unavailable(format!("the database server cannot be reached: {error}"))
-}
-
-async fn run_migrations(connection: &mut MySqlConnection) -> Result<MigrationReport, StoreError> {
-    Ok(migrations::run(&mut Connection::MySql { connection, engine: UNPROBED }, MIGRATIONS).await?)
-}
-
-/// Returns the pending migrations. Fails if the database belongs to another application or a newer binary.
-pub(crate) async fn pending_migrations(connection: &mut MySqlConnection) -> Result<MigrationReport, StoreError> {
-    Ok(migrations::pending(&mut Connection::MySql { connection, engine: UNPROBED }, MIGRATIONS).await?)
+    let message = error.to_string();
+    let advice = match error {
+        sqlx::Error::Database(_) => "; check the user, password, database name and sslmode in the URL",
+        sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => "; check the file paths in the URL",
+        _ if message.contains("certificate") => {
+            "; set sslrootcert to the server's CA, and use a host name that its certificate lists"
+        }
+        _ => "",
+    };
+    StoreError::Unavailable(format!("the database server cannot be reached: {message}{advice}"))
 }
 
 async fn init_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), StoreError> {

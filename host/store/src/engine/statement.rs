@@ -1,41 +1,35 @@
 //! Batched statements.
 //!
-//! Each statement costs a round trip to the driver thread or the server, so requests are combined into a few large
-//! statements. Drivers cache prepared statements by their SQL, so batches come in a small set of fixed sizes.
+//! Requests are combined into a few large statements. SQLite caches prepared statements by their SQL, so its batches
+//! come in a small set of fixed sizes.
 
 use std::collections::HashSet;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use super::connection::Connection;
+use super::connection::{CommitError, Connection};
 use super::dialect::{Conflict, Engine, Lock, Shape};
-use super::row::{Columns, Row};
+use super::request::{COMMIT, Command, Output};
+use super::row::Columns;
+use super::session::REQUEST_BYTES_MAX;
 use super::values::Values;
 
-/// Batch sizes in rows. A batch is padded with NULL rows up to the next size, so every statement must treat such a row
-/// as a no-op.
-pub(crate) const SIZES: [usize; 8] = [1, 2, 4, 8, 16, 32, 64, 128];
+/// Maximum number of rows in one statement. On SQLite, a batch is padded with NULL rows up to a power of two, so every
+/// statement must treat such a row as a no-op.
+const ROWS_MAX: usize = 128;
 
-const SIZE_MAX: usize = SIZES[SIZES.len() - 1];
-
-/// Parameter bytes at which a batch is split, to stay within the server's packet limit.
-const STATEMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Number of batch sizes on SQLite.
+const SIZES: usize = ROWS_MAX.ilog2() as usize + 1;
 
 /// A statement that takes a batch of parameter rows.
 pub(crate) struct Statement {
     shape: Shape,
-    columns: usize,
-    rendered: [[OnceLock<&'static str>; SIZES.len()]; Engine::COUNT],
+    sqlite_templates: [OnceLock<String>; SIZES],
 }
 
 impl Statement {
     const fn new(shape: Shape) -> Self {
-        Self {
-            shape,
-            columns: shape.columns(),
-            rendered: [const { [const { OnceLock::new() }; SIZES.len()] }; Engine::COUNT],
-        }
+        Self { shape, sqlite_templates: [const { OnceLock::new() }; SIZES] }
     }
 
     /// Creates a batched query. `select` sees the batch as the table `requested`, whose columns are listed in
@@ -44,12 +38,15 @@ impl Statement {
         Self::new(Shape::Select { key_columns, select, lock: Lock::None })
     }
 
-    /// Like [`Statement::select`], but reads the latest row versions and locks them until the transaction ends.
+    /// Like [`Statement::select`], but locks the rows of the first `{join}` table, in batch order, and reads their
+    /// latest versions.
+    ///
+    /// On PostgreSQL, all other rows are as they were before any wait for a lock. Read those in a later statement.
     pub(crate) const fn lock(key_columns: &'static str, select: &'static str, lock: Lock) -> Self {
         Self::new(Shape::Select { key_columns, select, lock })
     }
 
-    /// Creates a query that runs `select` once per row of the batch. `select` must end with `LIMIT ?`.
+    /// Creates a query that runs `select` once per row of the batch. `select` must end with `{limit}`.
     pub(crate) const fn union(select: &'static str) -> Self {
         Self::new(Shape::Union { select })
     }
@@ -78,22 +75,34 @@ impl Statement {
         rows: Vec<T>,
         bind: impl Fn(&mut Values, T),
     ) -> Result<u64, sqlx::Error> {
-        let mut affected = 0;
-        for (sql, values) in self.chunks(connection.engine(), rows, bind) {
-            affected += connection.execute(sql, values).await?;
-        }
-        Ok(affected)
+        let mut batch = ReadBatch::new(connection.engine());
+        let handle = batch.push(self, rows, bind);
+        Ok(batch.fetch(connection).await?.affected(handle))
     }
 
-    /// Executes the statement without returning a row count, which allows the write to be buffered.
+    /// Buffers the statement for `rows`.
     pub(crate) async fn write<T>(
         &'static self,
         connection: &mut Connection<'_>,
         rows: Vec<T>,
         bind: impl Fn(&mut Values, T),
     ) -> Result<(), sqlx::Error> {
-        for (sql, values) in self.chunks(connection.engine(), rows, bind) {
-            connection.write(sql, values).await?;
+        for (command, _) in self.commands(connection.engine(), rows, bind) {
+            connection.buffer(command);
+        }
+        Ok(())
+    }
+
+    /// Buffers an update or delete as a compare-and-swap, in which each of `rows` must match one table row. See
+    /// [`Connection::write_expecting`].
+    pub(crate) async fn write_exact<T>(
+        &'static self,
+        connection: &mut Connection<'_>,
+        rows: Vec<T>,
+        bind: impl Fn(&mut Values, T),
+    ) -> Result<(), sqlx::Error> {
+        for (command, rows) in self.commands(connection.engine(), rows, bind) {
+            connection.buffer(Command { expected_rows: Some(rows), ..command });
         }
         Ok(())
     }
@@ -111,95 +120,101 @@ impl Statement {
         reads.fetch(connection).await?.decode(handle, decode)
     }
 
-    /// Returns the SQL for a batch of `size` rows. Panics if `size` is not one of [`SIZES`].
-    pub(crate) fn sql(&'static self, engine: Engine, size: usize) -> &'static str {
-        let index = SIZES.iter().position(|candidate| *candidate == size).expect("batch size must be one of SIZES");
-        // The leak is bounded: it happens once per static statement, engine and size.
-        self.rendered[engine.index()][index].get_or_init(|| self.shape.render(engine, size).leak())
+    /// Returns the template for a batch of `size` rows.
+    #[cfg(test)]
+    pub(crate) fn sql(&self, engine: Engine, size: usize) -> &'static str {
+        self.shape.render(engine, size).leak()
     }
 
-    fn chunks<T>(
+    /// Splits `rows` into statements of bounded size, and returns each with its number of rows.
+    fn commands<T>(
         &'static self,
         engine: Engine,
         rows: Vec<T>,
         bind: impl Fn(&mut Values, T),
-    ) -> impl Iterator<Item = (&'static str, Values)> {
-        let exact = self.shape.requires_exact_size(engine);
-        let bound_rows = rows.into_iter().map(|row| {
+    ) -> Vec<(Command<'static>, usize)> {
+        let mut commands = Vec::new();
+        let (mut batch, mut count, mut bytes) = (Values::default(), 0, 0);
+        for row in rows {
             let mut values = Values::default();
             bind(&mut values, row);
-            values
-        });
-        let mut bound_rows: VecDeque<Values> = bound_rows.collect();
-        std::iter::from_fn(move || {
-            let fit_count = count_fitting(&bound_rows);
-            let row_count = if exact { largest_within(fit_count) } else { fit_count };
-            let size = SIZES.into_iter().find(|size| row_count > 0 && row_count <= *size)?;
-            let mut values = Values::default();
-            bound_rows.drain(..row_count).for_each(|row| values.append(row));
-            if matches!(self.shape, Shape::Union { .. }) {
-                // A limit cannot be NULL.
-                for row in row_count + 1..=size {
-                    values.pad(row * self.columns - 1);
-                    values.push(0_i64);
-                }
+            let size = values.encoded_size();
+            if count == ROWS_MAX || (count > 0 && bytes + size > REQUEST_BYTES_MAX) {
+                commands.push((self.command(engine, std::mem::take(&mut batch), count), count));
+                (count, bytes) = (0, 0);
             }
-            values.pad(size * self.columns);
-            Some((self.sql(engine, size), values))
-        })
+            batch.append(values);
+            (count, bytes) = (count + 1, bytes + size);
+        }
+        commands.extend((count > 0).then(|| (self.command(engine, batch, count), count)));
+        commands
+    }
+
+    fn command(&'static self, engine: Engine, mut values: Values, rows: usize) -> Command<'static> {
+        if engine.is_server() {
+            return Command::new(self.shape.render(engine, rows), values);
+        }
+        let (size, columns) = (rows.next_power_of_two(), values.as_slice().len() / rows);
+        if matches!(self.shape, Shape::Union { .. }) {
+            // A limit cannot be NULL.
+            for row in rows + 1..=size {
+                values.pad(row * columns - 1);
+                values.push(0_i64);
+            }
+        }
+        values.pad(size * columns);
+        let template = self.sqlite_templates[size.ilog2() as usize].get_or_init(|| self.shape.render(engine, size));
+        Command::new(template.as_str(), values)
     }
 }
 
-/// Returns how many leading rows fit in one statement. The first row always fits.
-fn count_fitting(rows: &VecDeque<Values>) -> usize {
-    let mut bytes = 0;
-    let fits = |row: &&Values| {
-        let first = bytes == 0;
-        bytes += row.encoded_size();
-        first || bytes <= STATEMENT_BYTES_MAX
-    };
-    rows.iter().take(SIZE_MAX).take_while(fits).count()
-}
-
-/// Returns the largest of [`SIZES`] that does not exceed `rows`, or 0.
-fn largest_within(rows: usize) -> usize {
-    SIZES.into_iter().rev().find(|size| *size <= rows).unwrap_or(0)
-}
-
-/// A set of independent queries. SQLite executes them in a single round trip.
+/// Statements that are executed in order, in a single round trip.
 pub(crate) struct ReadBatch {
     engine: Engine,
-    statements: Vec<(&'static str, Values)>,
+    commands: Vec<Command<'static>>,
 }
 
-/// Identifies one query of a [`ReadBatch`].
+/// Identifies one statement of a [`ReadBatch`].
 pub(crate) struct ReadHandle(Range<usize>);
 
-/// Rows returned by a [`ReadBatch`].
-pub(crate) struct ReadResults(Vec<Vec<Row>>);
+/// Results of a [`ReadBatch`].
+pub(crate) struct ReadResults(Vec<Output>);
 
 impl ReadBatch {
     pub(crate) fn new(engine: Engine) -> Self {
-        Self { engine, statements: Vec::new() }
+        Self { engine, commands: Vec::new() }
     }
 
-    /// Adds a query and returns the handle for its results.
+    /// Adds a batched statement and returns the handle for its results.
     pub(crate) fn push<T>(
         &mut self,
         statement: &'static Statement,
         rows: Vec<T>,
         bind: impl Fn(&mut Values, T),
     ) -> ReadHandle {
-        let first = self.statements.len();
-        self.statements.extend(statement.chunks(self.engine, rows, bind));
-        ReadHandle(first..self.statements.len())
+        let first = self.commands.len();
+        self.commands.extend(statement.commands(self.engine, rows, bind).into_iter().map(|(command, _)| command));
+        ReadHandle(first..self.commands.len())
     }
 
+    /// Adds a plain statement and returns the handle for its results.
+    pub(crate) fn push_sql(&mut self, sql: &'static str, values: Values) -> ReadHandle {
+        self.commands.push(Command::new(sql, values));
+        ReadHandle(self.commands.len() - 1..self.commands.len())
+    }
+
+    /// Sends the connection's buffer and the batch. An empty batch sends nothing.
     pub(crate) async fn fetch(self, connection: &mut Connection<'_>) -> Result<ReadResults, sqlx::Error> {
-        if self.statements.is_empty() {
+        if self.commands.is_empty() {
             return Ok(ReadResults(Vec::new()));
         }
-        connection.fetch_each(self.statements).await.map(ReadResults)
+        Ok(ReadResults(connection.run(self.commands).await?))
+    }
+
+    /// Like [`ReadBatch::fetch`], but also commits.
+    pub(crate) async fn commit(mut self, connection: &mut Connection<'_>) -> Result<ReadResults, CommitError> {
+        self.commands.push(Command::plain(COMMIT));
+        connection.run(self.commands).await.map(ReadResults)
     }
 }
 
@@ -210,7 +225,12 @@ impl ReadResults {
         handle: ReadHandle,
         decode: impl Fn(&mut Columns<'_>) -> Result<U, sqlx::Error>,
     ) -> Result<Vec<U>, sqlx::Error> {
-        self.0[handle.0].iter().flatten().map(|row| row.decode(&decode)).collect()
+        self.0[handle.0].iter().flat_map(|output| &output.rows).map(|row| row.decode(&decode)).collect()
+    }
+
+    /// Returns the number of rows that a write matched.
+    pub(crate) fn affected(&self, handle: ReadHandle) -> u64 {
+        self.0[handle.0].iter().map(|output| output.affected).sum()
     }
 }
 

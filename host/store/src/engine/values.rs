@@ -8,26 +8,38 @@ use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use sqlx::mysql::MySqlArguments;
+use sqlx::Arguments as _;
 use sqlx::sqlite::SqliteArguments;
-use sqlx::{Arguments, Encode, Type};
 
 use super::headers;
 
 /// A bind parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
-    Null,
+    Null(Kind),
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
+}
+
+/// The SQL type of a value. PostgreSQL needs it even for NULL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Integer,
+    Text,
+    Blob,
+}
+
+/// A type whose `Option` can be bound.
+pub(crate) trait Nullable: Into<Value> {
+    const KIND: Kind;
 }
 
 impl Value {
     /// Returns the approximate encoded size in bytes.
     fn encoded_size(&self) -> usize {
         match self {
-            Value::Null | Value::Integer(_) => 8,
+            Value::Null(_) | Value::Integer(_) => 8,
             Value::Text(text) => text.len(),
             Value::Blob(bytes) => bytes.len(),
         }
@@ -35,51 +47,55 @@ impl Value {
 }
 
 macro_rules! impl_into_value {
-    ($($type:ty: |$value:ident| $convert:expr;)+) => {
+    ($($type:ty as $kind:ident: |$value:ident| $convert:expr;)+) => {
         $(
             impl From<$type> for Value {
                 fn from($value: $type) -> Self {
-                    $convert
+                    Value::$kind($convert)
                 }
+            }
+
+            impl Nullable for $type {
+                const KIND: Kind = Kind::$kind;
             }
         )+
     };
 }
 
 impl_into_value! {
-    i64: |number| Value::Integer(number);
-    bool: |flag| Value::Integer(i64::from(flag));
-    u16: |number| Value::Integer(i64::from(number));
-    u32: |number| Value::Integer(i64::from(number));
+    i64 as Integer: |number| number;
+    bool as Integer: |flag| i64::from(flag);
+    u16 as Integer: |number| i64::from(number);
+    u32 as Integer: |number| i64::from(number);
     // Real values never come close to `i64::MAX`.
-    u64: |number| Value::Integer(i64::try_from(number).unwrap_or(i64::MAX));
-    GenerationNumber: |number| number.0.into();
-    Blockers: |blockers| blockers.0.into();
-    Timestamp: |time| Value::Integer(time.as_millis());
-    &str: |text| Value::Text(text.to_owned());
-    String: |text| Value::Text(text);
-    &Namespace: |name| name.as_str().into();
-    &PackName: |name| name.as_str().into();
-    &RouteName: |name| name.as_str().into();
-    &DestinationName: |name| name.as_str().into();
-    FailureClass: |class| class.as_str().into();
-    &[u8]: |bytes| Value::Blob(bytes.to_vec());
-    Vec<u8>: |bytes| Value::Blob(bytes);
+    u64 as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
+    GenerationNumber as Integer: |number| number.0.into();
+    Blockers as Integer: |blockers| blockers.0.into();
+    Timestamp as Integer: |time| time.as_millis();
+    &str as Text: |text| text.to_owned();
+    String as Text: |text| text;
+    &Namespace as Text: |name| name.as_str().to_owned();
+    &PackName as Text: |name| name.as_str().to_owned();
+    &RouteName as Text: |name| name.as_str().to_owned();
+    &DestinationName as Text: |name| name.as_str().to_owned();
+    FailureClass as Text: |class| class.as_str().to_owned();
+    &[u8] as Blob: |bytes| bytes.to_vec();
+    Vec<u8> as Blob: |bytes| bytes;
     // Reuses the allocation if it is not shared, which avoids copying bodies.
-    Bytes: |bytes| Value::Blob(Vec::from(bytes));
-    [u8; 32]: |digest| Value::Blob(digest.to_vec());
-    ReceiptId: |id| Value::Blob(id.as_bytes().to_vec());
-    EventId: |id| Value::Blob(id.as_bytes().to_vec());
-    WorkItemId: |id| Value::Blob(id.as_bytes().to_vec());
-    MessageId: |id| Value::Blob(id.as_bytes().to_vec());
-    LeaseToken: |token| Value::Blob(token.as_bytes().to_vec());
-    NodeId: |id| Value::Blob(id.as_bytes().to_vec());
-    &[Header]: |list| Value::Blob(headers::encode(list));
+    Bytes as Blob: |bytes| Vec::from(bytes);
+    [u8; 32] as Blob: |digest| digest.to_vec();
+    ReceiptId as Blob: |id| id.as_bytes().to_vec();
+    EventId as Blob: |id| id.as_bytes().to_vec();
+    WorkItemId as Blob: |id| id.as_bytes().to_vec();
+    MessageId as Blob: |id| id.as_bytes().to_vec();
+    LeaseToken as Blob: |token| token.as_bytes().to_vec();
+    NodeId as Blob: |id| id.as_bytes().to_vec();
+    &[Header] as Blob: |list| headers::encode(list);
 }
 
-impl<T: Into<Value>> From<Option<T>> for Value {
+impl<T: Nullable> From<Option<T>> for Value {
     fn from(value: Option<T>) -> Self {
-        value.map_or(Value::Null, Into::into)
+        value.map_or(Value::Null(T::KIND), Into::into)
     }
 }
 
@@ -88,25 +104,15 @@ impl<T: Into<Value>> From<Option<T>> for Value {
 pub(crate) struct Values(Vec<Value>);
 
 impl Values {
+    pub(super) fn as_slice(&self) -> &[Value] {
+        &self.0
+    }
+
     pub(crate) fn into_sqlite(self) -> SqliteArguments {
-        self.into_arguments()
-    }
-
-    pub(crate) fn into_mysql(self) -> MySqlArguments {
-        self.into_arguments()
-    }
-
-    fn into_arguments<A: Arguments>(self) -> A
-    where
-        Option<i64>: Encode<'static, A::Database> + Type<A::Database>,
-        i64: Encode<'static, A::Database> + Type<A::Database>,
-        String: Encode<'static, A::Database> + Type<A::Database>,
-        Vec<u8>: Encode<'static, A::Database> + Type<A::Database>,
-    {
-        let mut arguments = A::default();
+        let mut arguments = SqliteArguments::default();
         for value in self.0 {
             let result = match value {
-                Value::Null => arguments.add(None::<i64>),
+                Value::Null(_) => arguments.add(None::<i64>),
                 Value::Integer(number) => arguments.add(number),
                 Value::Text(text) => arguments.add(text),
                 Value::Blob(bytes) => arguments.add(bytes),
@@ -128,7 +134,7 @@ impl Values {
 
     /// Pads the list with NULLs to `count` values.
     pub(crate) fn pad(&mut self, count: usize) {
-        self.0.resize(count.max(self.0.len()), Value::Null);
+        self.0.resize(count.max(self.0.len()), Value::Null(Kind::Integer));
     }
 
     /// Appends a value.

@@ -11,10 +11,10 @@ use super::counters::{self, CounterMismatch};
 use super::coverage::{self, CoverageGap, CoverageRepair, RouteRulesParser};
 use crate::engine::connection::{Connection, database_now};
 use crate::engine::dialect::Engine;
-use crate::engine::migrations::MigrationReport;
-use crate::engine::probe::{self, UNPROBED};
+use crate::engine::migrations::{self, MIGRATIONS, MigrationReport};
 use crate::engine::schema::{self, DataDir};
-use crate::engine::server::{self, DatabaseUrl, Isolation, Server};
+use crate::engine::server::{self, Isolation, Server};
+use crate::engine::url::DatabaseUrl;
 use crate::engine::values::values;
 use crate::shards::destinations::{self, DestinationRow};
 use crate::{LeaseClock, StoreError};
@@ -112,29 +112,25 @@ pub async fn inspect(data: &Path, url: Option<&DatabaseUrl>, env: &Env) -> Resul
 }
 
 async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, StoreError> {
-    let mut connection = server::session(url).await?;
-    let schema = server::pending_migrations(&mut connection).await?;
-    let mut info = server_info(&mut Connection::MySql { connection: &mut connection, engine: UNPROBED }, env).await?;
+    let server = Server::for_repair(url).await?;
+    let mut session = server::session(url).await?;
+    let schema = migrations::pending(&mut session.connection(), MIGRATIONS).await?;
+    let mut info = server_info(&mut session.connection(), server.packet_bytes(), env).await?;
     if schema.from > 0 {
-        let mut second = server::session(url).await?;
-        let mut idle = server::session(url).await?;
-        // Pass no minimum packet size, because the limit is reported separately.
-        let capabilities = probe::probe(&mut connection, &mut second, Some(&mut idle), 0).await?;
-        info.capabilities = Some(ServerCapabilities {
-            shared_locks: capabilities.engine == Engine::MySql { shared_locks: true },
-            aborts_idle_transactions: capabilities.idle_timeout.is_some(),
-        });
-        server::close(second).await;
+        let shared_locks = !matches!(server.probe().await?.engine(), Engine::MySql { shared_locks: false, .. });
+        info.capabilities = Some(ServerCapabilities { shared_locks, aborts_idle_transactions: true });
     }
-    let mut session = Connection::MySql { connection: &mut connection, engine: UNPROBED };
-    let contents = contents(&mut session, &schema).await?;
-    server::close(connection).await;
+    let contents = contents(&mut session.connection(), &schema).await?;
+    session.close().await;
     Ok(DatabaseReport { schema, server: Some(info), contents })
 }
 
-async fn server_info(connection: &mut Connection<'_>, env: &Env) -> Result<DatabaseServerInfo, StoreError> {
-    let sql = "SELECT VERSION(), @@max_allowed_packet";
-    let (version, packet_bytes) = connection.read_one(sql, values![]).await?;
+async fn server_info(
+    connection: &mut Connection<'_>,
+    packet_bytes: u64,
+    env: &Env,
+) -> Result<DatabaseServerInfo, StoreError> {
+    let version = connection.read_one("SELECT version()", values![]).await?;
     let before = env.now();
     let database_now = database_now(connection, LeaseClock::Database).await?.unwrap_or(before);
     let after = env.now();
@@ -186,10 +182,9 @@ pub async fn repair(
 }
 
 async fn repair_server(url: &DatabaseUrl, env: &Env, rules: RouteRulesParser<'_>) -> Result<RepairReport, StoreError> {
-    let server = Server::for_repair(url);
-    let mut connection = server.connect(Isolation::Snapshot).await.map_err(|error| server::connect_error(&error))?;
-    let mut session = Connection::MySql { connection: &mut connection, engine: UNPROBED };
-    let repair = repair_contents(&mut session, env, rules).await?;
-    server::close(connection).await;
+    let server = Server::for_repair(url).await?;
+    let mut session = server.connect(Isolation::ReadCommitted).await.map_err(|error| server::connect_error(&error))?;
+    let repair = repair_contents(&mut session.connection(), env, rules).await?;
+    session.close().await;
     Ok(repair)
 }

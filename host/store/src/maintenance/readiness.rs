@@ -11,7 +11,8 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 
 use super::coverage::{self, UncoveredEvent};
-use crate::engine::dialect::{Conflict, Engine, is_forbidden, is_missing_object};
+use crate::engine::dialect::{Conflict, Engine};
+use crate::engine::errors::{is_forbidden, is_missing_object};
 use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;

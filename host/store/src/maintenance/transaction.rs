@@ -9,7 +9,7 @@ use forebay_platform::env;
 
 use crate::StoreError;
 use crate::engine::connection::Connection;
-use crate::engine::dialect::is_conflict;
+use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 

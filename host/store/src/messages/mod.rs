@@ -169,7 +169,7 @@ impl Store {
         self.read_durable(async |connection| {
             let end = last_seq(connection, shard).await?;
             let engine = connection.engine();
-            let open = engine.pick(FEED_OPEN_SQLITE, FEED_OPEN_MYSQL);
+            let open = engine.unless_mysql(FEED_OPEN_SQLITE, FEED_OPEN_MYSQL);
             let query = if nonterminal_only { open } else { FEED };
             let entries = connection.read_all(query, values![shard, after, end, rows_max]).await?;
             // Read the trim watermark last, so that it covers every deletion that affected the page.

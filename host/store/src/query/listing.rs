@@ -61,7 +61,7 @@ static EVENTS_BY_TIME: Index = Index {
     kind: KeyKind::Id,
 };
 
-/// Only SQLite has this index.
+/// The MySQL family lacks this index.
 static EVENTS_BY_NAMESPACE: Index =
     Index { sqlite: "event INDEXED BY event_by_namespace", kind: KeyKind::SomeOrdinals, ..EVENTS };
 
@@ -141,14 +141,15 @@ fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
         let lower = filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at);
         let upper = filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at);
         Scan::between(&EVENTS_BY_TIME, lower, upper)
-    } else if let (Some(namespace), Engine::Sqlite) = (&filter.namespace, engine) {
+    } else if let (Some(namespace), Engine::Sqlite | Engine::Postgres) = (&filter.namespace, engine) {
         Scan::new(&EVENTS_BY_NAMESPACE).with_prefix("event.namespace = ?", namespace)
     } else {
         Scan::new(&EVENTS)
     };
-    let joins = engine.pick(
+    let joins = engine.select(
         latest_item_joins!("INDEXED BY work_item_replays"),
         latest_item_joins!("FORCE INDEX (work_item_replays)"),
+        latest_item_joins!(""),
     );
     (scan, joins)
 }
@@ -235,8 +236,10 @@ fn message_scan(engine: Engine, filter: &MessageFilter) -> Scan {
     if let Some(event_id) = filter.event_id {
         Scan::new(&MESSAGES_BY_EVENT).with_prefix("message.event_id = ?", event_id)
     } else if let Some(state @ (MessageState::Uncertain | MessageState::Dead)) = filter.state {
-        let prefix = engine
-            .pick(sql!("message.state = ? AND message.state IN ({message_needs_attention})"), "message.attention = ?");
+        let prefix = engine.unless_mysql(
+            sql!("message.state = ? AND message.state IN ({message_needs_attention})"),
+            "message.attention = ?",
+        );
         Scan::new(&MESSAGES_NEEDING_ATTENTION).with_prefix(prefix, state)
     } else {
         Scan::new(&MESSAGES)
@@ -263,7 +266,7 @@ fn message_conditions(filter: &MessageFilter) -> Conditions {
             conditions.and("message.status >= ?", Some(first)).and("message.status <= ?", Some(last))
         }
         Some(AttemptFailure::NoResponse) => {
-            conditions.and("(message.status IS NULL AND message.error IS NOT NULL) = ?", Some(true))
+            conditions.and("message.status IS NULL AND message.error IS NOT NULL", Some(true))
         }
     }
 }

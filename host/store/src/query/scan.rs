@@ -151,7 +151,9 @@ impl Scan {
         joins: &str,
         conditions: &Conditions,
     ) -> (String, Values) {
-        let (table, key) = (connection.engine().pick(self.index.sqlite, self.index.mysql), self.index.key);
+        let Index { sqlite, mysql, key, .. } = *self.index;
+        // PostgreSQL has no index hints.
+        let table = connection.engine().select(sqlite, mysql, key.split('.').next().unwrap_or(key));
         let sql = format!(
             "SELECT {columns} FROM {table} {joins} WHERE {key} >= ? AND {key} < ?{}{} ORDER BY {key} DESC",
             self.prefix.sql, conditions.sql

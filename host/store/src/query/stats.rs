@@ -84,7 +84,7 @@ impl Store {
     pub async fn oldest_uncertain(&self) -> Result<Option<Timestamp>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let sql = connection.engine().pick(OLDEST_UNCERTAIN_SQLITE, OLDEST_UNCERTAIN_MYSQL);
+        let sql = connection.engine().unless_mysql(OLDEST_UNCERTAIN_SQLITE, OLDEST_UNCERTAIN_MYSQL);
         Ok(connection.read_one(sql, values![]).await?)
     }
 

@@ -103,7 +103,7 @@ impl Store {
     async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let sql = connection.engine().pick(OPEN_SQLITE, OPEN_MYSQL);
+        let sql = connection.engine().unless_mysql(OPEN_SQLITE, OPEN_MYSQL);
         Ok(connection.read_all(sql, values![shard, after, SCAN_PAGE_ROWS]).await?)
     }
 }

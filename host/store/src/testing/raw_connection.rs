@@ -2,22 +2,22 @@
 
 use std::path::Path;
 
-use sqlx::mysql::MySqlConnection;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
 use sqlx::{ConnectOptions, Connection as _};
 
 use crate::TransactionTimeouts;
 use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
 use crate::engine::schema;
 use crate::engine::server::{Isolation, Server};
+use crate::engine::session::Session;
 use crate::engine::values::Values;
 use crate::testing::Fixture;
 
 /// A database connection that bypasses the store.
+#[allow(private_interfaces, reason = "other crates only use the methods")]
 pub enum RawConnection {
     Sqlite(SqliteConnection),
-    MariaDb(MySqlConnection),
+    Server(Session),
 }
 
 impl RawConnection {
@@ -25,7 +25,7 @@ impl RawConnection {
         if let Some(url) = &fixture.options.database_url {
             let timeouts = TransactionTimeouts { idle: None, ..fixture.options.timeouts };
             let server = Server::open(url, fixture.store.shard_count(), 0, timeouts).await.unwrap();
-            return Self::MariaDb(server.connect(Isolation::Snapshot).await.unwrap());
+            return Self::Server(server.connect(Isolation::Snapshot).await.unwrap());
         }
         // Use the writer's settings, so that measured statements get the same query plans.
         let path = fixture.directory.path().join("data").join("forebay.sqlite");
@@ -46,7 +46,7 @@ impl RawConnection {
     pub(crate) fn connection(&mut self) -> Connection<'_> {
         match self {
             Self::Sqlite(connection) => Connection::sqlite(connection),
-            Self::MariaDb(connection) => Connection::MySql { connection, engine: Engine::MySql { shared_locks: true } },
+            Self::Server(session) => session.connection(),
         }
     }
 
@@ -73,7 +73,7 @@ impl RawConnection {
     pub async fn close(self) {
         match self {
             Self::Sqlite(connection) => connection.close().await.unwrap(),
-            Self::MariaDb(connection) => connection.close().await.unwrap(),
+            Self::Server(session) => session.close().await,
         }
     }
 }

@@ -5,7 +5,7 @@ use forebay_core::model::pack::Coalescing;
 use super::multi_node::start_node;
 use super::*;
 use crate::engine::codes::sql;
-use crate::engine::dialect::is_conflict;
+use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::finalize;

@@ -213,7 +213,7 @@ impl Fixture {
             }
             // Concurrent tests can evict a table definition from the server's cache. Reloading its statistics would add
             // about 50 row reads to the next statement.
-            RawConnection::MariaDb(_) => raw.execute("SET SESSION use_stat_tables = NEVER").await,
+            RawConnection::Server(_) => raw.execute("SET SESSION use_stat_tables = NEVER").await,
         }
         let mut connection = raw.connection();
         connection.begin().await.unwrap();

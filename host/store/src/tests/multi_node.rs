@@ -5,7 +5,7 @@ use forebay_core::model::retention::{DAY, RetentionPeriods};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::engine::dialect::is_conflict;
+use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::engine::values::values;
 use crate::maintenance::transaction::in_transaction;

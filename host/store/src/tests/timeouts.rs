@@ -2,7 +2,6 @@
 //! happened.
 
 use super::*;
-use crate::engine::connection::Connection;
 use crate::engine::server::{Isolation, Server};
 use crate::engine::values::values;
 
@@ -64,7 +63,7 @@ async fn server_aborts_idle_transaction() {
     let url = fixture.options.database_url.clone().unwrap();
     let server = Server::open(&url, fixture.store.shard_count(), 0, fixture.options.timeouts).await.unwrap();
     let mut idle_connection = server.connect(Isolation::ReadCommitted).await.unwrap();
-    let mut session = Connection::MySql { connection: &mut idle_connection, engine: server.engine() };
+    let mut session = idle_connection.connection();
     session.begin().await.unwrap();
     session.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);

@@ -259,7 +259,7 @@ async fn promote(
     due: &BTreeSet<(Scope, QueueClass)>,
     now: Timestamp,
 ) -> Result<(), sqlx::Error> {
-    let sql = tx.connection.engine().pick(DUE_SQLITE, DUE_MYSQL);
+    let sql = tx.connection.engine().unless_mysql(DUE_SQLITE, DUE_MYSQL);
     for (scope, class) in due {
         let mut values = scope.values();
         values.push(*class).push(tx.time(now)).push(DUE_ROWS_MAX);

@@ -39,7 +39,7 @@ static UPSERT: Statement = Statement::insert(
 );
 
 const VARIANTS: &str = "SELECT variant.received_at, variant.count, variant.event_type, length(coalesce(variant.body, event.body)), \
-     substr(coalesce(variant.body, event.body), 1, ?) FROM event \
+     substr(coalesce(variant.body, event.body), 1, {int}) FROM event \
      {join} event_duplicate AS variant ON variant.ordinal = event.ordinal \
      WHERE event.id = ? AND variant.fingerprint <> ? ORDER BY variant.fingerprint {limit}";
 

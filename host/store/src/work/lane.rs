@@ -166,7 +166,7 @@ impl Lanes {
         keys.dedup();
         let loaded = match tx.connection.engine() {
             Engine::Sqlite => LOCK_BY_KEY.fetch(&mut tx.connection, keys.clone(), LaneKey::bind, decode_lane).await?,
-            Engine::MySql { .. } => load_shared(tx, &keys).await?,
+            Engine::MySql { .. } | Engine::Postgres => load_shared(tx, &keys).await?,
         };
         self.rows.extend(loaded);
         self.loaded_keys.extend(keys);

@@ -452,7 +452,7 @@ async fn load(
     let existing = reads.push(select, sorted(keys), EventKey::bind);
     let prefetch = match engine {
         Engine::Sqlite => Lanes::prefetch(&mut reads, sorted(lane_keys)),
-        Engine::MySql { .. } => Lanes::prefetch(&mut reads, Vec::new()),
+        Engine::MySql { .. } | Engine::Postgres => Lanes::prefetch(&mut reads, Vec::new()),
     };
     let results = reads.fetch(&mut tx.connection).await?;
     let mut existing: HashMap<_, _> = results.decode(existing, decode_event)?.into_iter().collect();

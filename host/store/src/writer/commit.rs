@@ -23,7 +23,7 @@ use super::group::Group;
 use super::requests::RetryMode;
 use super::task::{Task, TaskDeps};
 use crate::engine::connection::{CommitError, Connection};
-use crate::engine::dialect::{is_conflict, is_request_error};
+use crate::engine::errors::{is_conflict, is_request_error};
 use crate::error::StoreError;
 use crate::transaction::{Transaction, TxContext};
 

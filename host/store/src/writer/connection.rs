@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sqlx::Connection as _;
-use sqlx::mysql::MySqlConnection;
 use sqlx::sqlite::SqliteConnection;
 
 use super::class::WriteClass;
@@ -17,6 +16,7 @@ use crate::engine::readers::ReaderPool;
 use crate::engine::schema;
 use crate::engine::sequences::{Reservation, Sequences};
 use crate::engine::server::{Isolation, Server};
+use crate::engine::session::Session;
 use crate::transaction::authority::Authority;
 
 /// The database that a writer connects to.
@@ -42,8 +42,7 @@ impl Connector {
             Connector::Server(server, class, sequences) => {
                 let isolation =
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
-                let connection = server.connect(isolation).await?;
-                let database = Database::Server { connection, engine: server.engine() };
+                let database = Database::Server(server.connect(isolation).await?);
                 let (sequences, reserves_ordinals) = (sequences.clone(), class.needs_ordinals());
                 Ok(WriterConnection { database, sequences, reserves_ordinals, authority: Authority::default() })
             }
@@ -76,7 +75,7 @@ pub(crate) struct WriterConnection {
 
 enum Database {
     File { connection: SqliteConnection, file: FileIdentity, wal: Arc<WalFile> },
-    Server { connection: MySqlConnection, engine: Engine },
+    Server(Session),
 }
 
 impl Database {
@@ -91,7 +90,7 @@ impl Database {
     fn connection(&mut self) -> Connection<'_> {
         match self {
             Database::File { connection, .. } => Connection::sqlite(connection),
-            Database::Server { connection, engine } => Connection::MySql { connection, engine: *engine },
+            Database::Server(session) => session.connection(),
         }
     }
 }
@@ -141,7 +140,10 @@ impl WriterConnection {
                 }
                 connection.close().await
             }
-            Database::Server { connection, .. } => connection.close().await,
+            Database::Server(session) => {
+                session.close().await;
+                Ok(())
+            }
         }
     }
 }
