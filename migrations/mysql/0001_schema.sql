@@ -67,7 +67,7 @@ CREATE TABLE event (
     anomalies      BIGINT NOT NULL DEFAULT 0,
     replayed_at    BIGINT,
     payload_digest BINARY(32) NOT NULL,
-    body           LONGBLOB NOT NULL,
+    body_bytes     BIGINT NOT NULL,
     UNIQUE KEY event_id (id),
     UNIQUE KEY event_delivery (namespace, route, delivery_key),
     KEY event_by_receipt (receipt)
@@ -76,12 +76,21 @@ CREATE TABLE event (
 CREATE TABLE event_duplicate (
     ordinal     BIGINT NOT NULL,
     fingerprint BINARY(32) NOT NULL,
+    part        BIGINT NOT NULL,
     count       BIGINT NOT NULL,
     received_at BIGINT NOT NULL,
     event_type  VARCHAR(128),
-    body        LONGBLOB,
-    PRIMARY KEY (ordinal, fingerprint)
+    body_bytes  BIGINT NOT NULL,
+    codec       BIGINT,
+    bytes       LONGBLOB,
+    PRIMARY KEY (ordinal, fingerprint, part)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE event_body (
+    id    BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    codec BIGINT NOT NULL,
+    bytes LONGBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE lane (
     id           BIGINT NOT NULL PRIMARY KEY,
@@ -142,7 +151,7 @@ CREATE TABLE work_item (
         WHEN state = 5 THEN -finished_at END
     ) VIRTUAL,
     UNIQUE KEY work_item_id (id),
-    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_namespace, turn, id),
+    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id),
     KEY work_item_waiting_source (waiting_source, lane_ordinal),
     KEY work_item_waiting_delivery (waiting_delivery, lane_ordinal),
     UNIQUE KEY work_item_child (replay_of),
@@ -168,6 +177,11 @@ CREATE TABLE work_item_counter (
     stripe     BIGINT NOT NULL,
     count      BIGINT NOT NULL,
     PRIMARY KEY (pack, work_type, generation, state, stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE claim_budget (
+    pack   VARCHAR(63) NOT NULL PRIMARY KEY,
+    claims BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE coverage_mark (

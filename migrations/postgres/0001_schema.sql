@@ -66,7 +66,7 @@ CREATE TABLE event (
     anomalies      BIGINT NOT NULL DEFAULT 0,
     replayed_at    BIGINT,
     payload_digest BYTEA NOT NULL,
-    body           BYTEA NOT NULL,
+    body_bytes     BIGINT NOT NULL,
     CONSTRAINT event_id UNIQUE (id),
     CONSTRAINT event_delivery UNIQUE (namespace, route, delivery_key)
 );
@@ -77,12 +77,21 @@ CREATE INDEX event_by_receipt ON event (receipt);
 CREATE TABLE event_duplicate (
     ordinal     BIGINT NOT NULL,
     fingerprint BYTEA NOT NULL,
+    part        BIGINT NOT NULL,
     count       BIGINT NOT NULL,
     received_at BIGINT NOT NULL,
     event_type  TEXT COLLATE "C",
-    body        BYTEA,
-    PRIMARY KEY (ordinal, fingerprint)
+    body_bytes  BIGINT NOT NULL,
+    codec       BIGINT,
+    bytes       BYTEA,
+    PRIMARY KEY (ordinal, fingerprint, part)
 );
+
+CREATE TABLE event_body (
+    id    BIGINT PRIMARY KEY,
+    codec BIGINT NOT NULL,
+    bytes BYTEA NOT NULL
+) WITH (toast_tuple_target = 8160);
 
 CREATE TABLE lane (
     id           BIGINT PRIMARY KEY,
@@ -146,7 +155,8 @@ CREATE TABLE work_item (
     CONSTRAINT work_item_id UNIQUE (id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on, vacuum_truncate = off);
 
-CREATE INDEX work_item_claim ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, id)
+CREATE INDEX work_item_claim
+ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id)
 WHERE state IN (1, 2, 3);
 CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
 CREATE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
@@ -174,6 +184,11 @@ CREATE TABLE work_item_counter (
     count      BIGINT NOT NULL,
     PRIMARY KEY (pack, work_type, generation, state, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE claim_budget (
+    pack   TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    claims BIGINT NOT NULL
+);
 
 CREATE TABLE coverage_mark (
     id      BIGINT PRIMARY KEY,

@@ -76,8 +76,7 @@ CREATE TABLE event (
     -- Only set by the legacy protocol. Read as a fence against replaying again.
     replayed_at    INTEGER,
     payload_digest BLOB NOT NULL,
-    -- Last, so that listings do not read its overflow pages.
-    body           BLOB NOT NULL,
+    body_bytes     INTEGER NOT NULL,
     UNIQUE (id),
     UNIQUE (namespace, route, delivery_key)
 ) STRICT;
@@ -91,12 +90,24 @@ CREATE INDEX event_by_receipt ON event (receipt);
 CREATE TABLE event_duplicate (
     ordinal     INTEGER NOT NULL,
     fingerprint BLOB NOT NULL,
+    -- A large body continues in further rows, whose count is 0.
+    part        INTEGER NOT NULL,
     count       INTEGER NOT NULL,
     received_at INTEGER NOT NULL,
     event_type  TEXT,
-    -- NULL if it equals the Event's.
-    body        BLOB,
-    PRIMARY KEY (ordinal, fingerprint)
+    body_bytes  INTEGER NOT NULL,
+    -- As in event_body, or NULL if the body equals the Event's.
+    codec       INTEGER,
+    bytes       BLOB,
+    PRIMARY KEY (ordinal, fingerprint, part)
+) STRICT;
+
+-- Bodies in parts of 1 MiB. `id` is the Event's ordinal times 4096, plus the position of the part.
+CREATE TABLE event_body (
+    id    INTEGER PRIMARY KEY,
+    -- 0 verbatim, 1 zstd.
+    codec INTEGER NOT NULL,
+    bytes BLOB NOT NULL
 ) STRICT;
 
 -- A FIFO queue of WorkItems. Both enqueue and completion update this row.
@@ -182,7 +193,8 @@ CREATE TABLE work_item (
 ) STRICT;
 
 -- Items that are claimable now or once a delay or lease expires. Of a lane, this only contains the head.
-CREATE INDEX work_item_claim ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, id)
+CREATE INDEX work_item_claim
+ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id)
 WHERE state IN (1, 2, 3);
 
 -- Blocked items by lane. The first one is the head's successor.
@@ -221,6 +233,12 @@ CREATE TABLE work_item_counter (
     stripe     INTEGER NOT NULL,
     count      INTEGER NOT NULL,
     PRIMARY KEY (pack, work_type, generation, state, stripe)
+) STRICT, WITHOUT ROWID;
+
+-- Every claim of a pack with `max_processing_rows` updates this row before it counts. Other packs have no row.
+CREATE TABLE claim_budget (
+    pack   TEXT NOT NULL PRIMARY KEY,
+    claims INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
 -- Watermark below which every Event was verified to have a WorkItem. The check resumes here after a restart.

@@ -11,6 +11,7 @@
 //!   lease changes nothing, and the result reports the loss.
 //! - The current time is always passed in as `now`.
 
+mod body;
 mod engine;
 mod error;
 mod gauges;
@@ -91,6 +92,7 @@ pub use work::drain::{DRAIN_ROWS_MAX, DrainProgress, DrainTarget};
 pub use work::duplicates::EventVariant;
 pub use work::enqueue::{Delivery, EnqueueCounts, EnqueueOutcome, NewEvent};
 pub use work::finish::{Disposition, Finish, FinishOutcome, SuccessorLease};
+pub use work::followers::Follower;
 pub use work::replay::{Replay, ReplayOutcome};
 pub use work::shares::NamespaceShares;
 pub use work::sweep::{Sweep, SweepCursor};

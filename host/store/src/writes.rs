@@ -9,7 +9,9 @@ use crate::shards::ShardRequest;
 use crate::shards::checkpoints::{Change, CheckpointRequest};
 use crate::shards::nodes::Heartbeat;
 use crate::shards::withdrawals::{self, Withdraw};
+use crate::work::contention::until_done;
 use crate::work::drain::{ActionDrain, Drain};
+use crate::work::enqueue::EncodedDelivery;
 use crate::work::replay::Replay;
 use crate::writer::Control;
 use crate::writer::operation::{self, Apply};
@@ -48,9 +50,7 @@ impl Store {
     ///
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
     pub async fn enqueue(&self, delivery: Delivery) -> Result<EnqueueOutcome, StoreError> {
-        let largest = delivery.events.iter().map(|event| event.body.len()).max();
-        self.check_packet_size(largest.unwrap_or(0))?;
-        self.writer.enqueue(delivery).await
+        until_done(EncodedDelivery::encode(delivery).await?, |attempt| self.writer.enqueue(attempt)).await
     }
 
     /// Claims and leases eligible lane heads.
@@ -73,9 +73,9 @@ impl Store {
 
     /// Finalizes an execution. Concurrent calls share a transaction.
     pub async fn finish(&self, finish: Finish) -> Result<FinishOutcome, StoreError> {
-        let largest = finish.messages().iter().map(|message| message.body.len()).max();
+        let largest = finish.messages().map(|message| message.body.len()).max();
         self.check_packet_size(largest.unwrap_or(0))?;
-        self.writer.control(|reply| Control::Finish(finish, reply)).await
+        until_done(finish, |attempt| self.writer.control(|reply| Control::Finish(attempt, reply))).await
     }
 
     /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.

@@ -195,6 +195,7 @@ impl TimelineHarness {
                             messages,
                             record: RunRecord::empty(),
                         },
+                        followers: Vec::new(),
                         successor: None,
                         now: env.now(),
                     }

@@ -187,6 +187,7 @@ impl Queue {
             shares: NamespaceShares::default(),
             only: None,
             rows_max,
+            budget: None,
             stale_only: false,
             lease: LeaseToken::new(now, self.env.id_entropy()),
             lease_duration: LEASE,
@@ -203,6 +204,7 @@ impl Queue {
                 lease: item.lease,
                 epoch: item.epoch,
                 disposition: disposition.clone(),
+                followers: Vec::new(),
                 successor: None,
                 now: self.env.now(),
             })

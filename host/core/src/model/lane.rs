@@ -37,6 +37,35 @@ pub enum LaneKind {
     Projection,
 }
 
+/// Ids of the lanes that a WorkItem belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LaneIds {
+    /// The route's delivery lane.
+    pub delivery: Option<i64>,
+    /// The source lane or projection lane.
+    pub source: Option<i64>,
+}
+
+impl LaneIds {
+    /// Returns these lanes, with `id` as the lane of `kind`.
+    pub fn with(self, kind: LaneKind, id: i64) -> Self {
+        match kind {
+            LaneKind::Delivery => Self { delivery: Some(id), ..self },
+            LaneKind::Source | LaneKind::Projection => Self { source: Some(id), ..self },
+        }
+    }
+
+    /// Returns the ids, starting with the delivery lane.
+    pub fn ids(self) -> impl Iterator<Item = i64> {
+        self.delivery.into_iter().chain(self.source)
+    }
+
+    /// Returns `true` if the item is not in any lane.
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
 /// Stored state of a lane. Items are identified by integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Lane {

@@ -19,8 +19,10 @@ use strum::IntoStaticStr;
 
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
+use super::lane::LaneIds;
 use super::names::Namespace;
 use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
+use super::queue::QueueClass;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
 
@@ -111,6 +113,17 @@ pub struct ClaimedWorkItem {
     pub reclaimed: bool,
     /// Whether the item replays another one, in which case its messages are emitted again.
     pub replay: bool,
+    /// Set if items wait behind this one, and its executor may run them too.
+    pub backlog: Option<Backlog>,
+}
+
+/// Identifies the items that wait behind a claimed head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backlog {
+    /// The head's lanes.
+    pub lanes: LaneIds,
+    /// The head's queue class.
+    pub class: QueueClass,
 }
 
 /// Transition of a WorkItem after a failed execution.

@@ -48,9 +48,7 @@ pub struct ClaimOptions {
     /// A row is in flight while it executes and until its outcome is recorded. If `None`, each node is limited only by
     /// the capacity of its executors.
     ///
-    /// The limit is soft, because counting and claiming are not atomic. If `n` nodes count concurrently, they can
-    /// overshoot by `n - 1` batches, each no larger than the spare capacity they observed. No fresh rows are claimed
-    /// until the count is below the limit again.
+    /// The limit is exact. To enforce it, the claims of all nodes for the pack run one at a time.
     pub max_processing_rows: Option<NonZeroU32>,
     /// Timeout for one claim. Rows leased by a timed-out claim are recovered by lease expiry at the latest.
     pub timeout: Duration,

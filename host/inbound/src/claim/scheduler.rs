@@ -15,6 +15,7 @@
 //! Freeing a slot does not trigger a poll of an empty queue. On a busy queue, the scheduler lingers briefly after a
 //! slot is freed so that it claims in batches.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use forebay_core::lanes::{Layout, Rotation, Shape};
@@ -37,14 +38,14 @@ use super::metrics::ClaimMetrics;
 use super::pressure::{PressureLevel, ProbeStatus};
 use super::unconfirmed::UnconfirmedClaims;
 use super::watcher::QueueWatcher;
-use crate::execute::{ClaimTimes, Executors, SERVED_WORK_TYPES};
+use crate::execute::{ClaimTimes, Executors, RUN_ITEMS_MAX, SERVED_WORK_TYPES};
 
 /// Time to wait for more free slots before claiming a partial batch.
 ///
 /// Claims are sequential and take a few milliseconds regardless of size, so batch size determines throughput.
 const BATCH_LINGER: Duration = Duration::from_millis(1);
 
-/// Poll interval while the shared budget is exhausted. Other nodes send no notification when they free capacity.
+/// Poll interval while other nodes hold the shared budget or the ready rows. They send no notifications.
 const SHARED_BUDGET_POLL: Duration = Duration::from_millis(50);
 
 /// The sole claimer of a pack's work items on this node.
@@ -61,6 +62,8 @@ pub struct CentralClaimScheduler {
     /// Claims that may or may not have committed.
     unconfirmed: UnconfirmedClaims,
     empty: EmptyClasses,
+    /// Whether a class was marked empty although other nodes held some of its rows.
+    outrun: bool,
     metrics: ClaimMetrics,
 }
 
@@ -94,6 +97,11 @@ pub enum Tick {
         /// Number of rows claimed.
         rows: u32,
     },
+    /// The batch was short because other nodes held rows or the shared budget. They may not claim all of those rows.
+    Outrun {
+        /// Number of rows claimed.
+        rows: u32,
+    },
     /// Only stale rows were requested. Fresh rows may be waiting.
     StaleOnly {
         /// Number of rows claimed.
@@ -110,7 +118,7 @@ impl CentralClaimScheduler {
     pub fn new(options: ClaimOptions, store: Store, executors: Executors, env: Env, handle: SchedulerHandle) -> Self {
         let metrics = ClaimMetrics::new(executors.pack());
         let watcher = QueueWatcher::new(executors.pack().clone(), store.clone(), env.clone(), options.poll);
-        Self {
+        let mut scheduler = Self {
             options,
             store,
             layout: executors.layout(),
@@ -122,8 +130,35 @@ impl CentralClaimScheduler {
             rotation: Rotation::default(),
             empty: EmptyClasses::NONE,
             unconfirmed: UnconfirmedClaims::default(),
+            outrun: false,
             metrics,
-        }
+        };
+        scheduler.set_health(StoreHealth::Healthy);
+        scheduler
+    }
+
+    /// Records the store's health, and gives the executors a limiter for their runs and handoffs that reflects it.
+    fn set_health(&mut self, store: StoreHealth) {
+        self.health = store;
+        let (handle, calls_waiting) = (self.handle.clone(), self.options.calls_waiting.clone());
+        self.executors.set_limiter(move || {
+            // The rows reuse a slot and its place in the budget, so only the other inputs restrict them.
+            let pressure = Pressure {
+                free_slots: RUN_ITEMS_MAX,
+                local_rows: 0,
+                processing_rows: 0,
+                stale_rows: None,
+                processing_rows_max: u32::MAX,
+                store,
+                host: handle.host_pressure(),
+                calls_waiting: calls_waiting.count(),
+                now: Duration::ZERO,
+            };
+            match admit(&pressure) {
+                Admission::Grant { rows } | Admission::Shrink { rows, .. } => rows,
+                Admission::Deny(_) | Admission::StaleOnly { .. } => 0,
+            }
+        });
     }
 
     /// Claims until `stop` is cancelled. An outstanding claim is completed and dispatched before returning.
@@ -245,6 +280,7 @@ impl CentralClaimScheduler {
             shares: self.executors.shares(shape),
             only: None,
             rows_max,
+            budget: self.options.max_processing_rows.map(NonZeroU32::get),
             stale_only: false,
             lease: LeaseToken::new(now, self.env.id_entropy()),
             lease_duration: self.executors.lease_duration(),
@@ -274,7 +310,9 @@ impl CentralClaimScheduler {
                 return Err("claim timed out".to_owned());
             }
         };
-        self.health = StoreHealth::Healthy;
+        if self.health != StoreHealth::Healthy {
+            self.set_health(StoreHealth::Healthy);
+        }
         self.metrics.rows.increment(claimed.len() as u64);
         self.metrics.reclaimed.increment(claimed.iter().filter(|item| item.reclaimed).count() as u64);
         Ok((claimed, ClaimTimes { sent, sent_at, completed }))
@@ -283,18 +321,20 @@ impl CentralClaimScheduler {
     /// Marks the classes of `shape` empty after a short batch. The set is reset once it contains all classes.
     fn mark_drained(&mut self, shape: Shape, rows: u32, at: Duration) -> Tick {
         self.empty.mark(shape.classes(), at);
+        self.outrun |= self.executors.shares(shape).was_outrun();
         if self.empty.covers(QueueClasses::ALL) {
             self.empty = EmptyClasses::NONE;
-            return Tick::Drained { rows };
+            return if std::mem::take(&mut self.outrun) { Tick::Outrun { rows } } else { Tick::Drained { rows } };
         }
         Tick::ShapeDrained { rows }
     }
 
     fn record_failure(&mut self, reason: &str) -> Tick {
         let pack = self.executors.pack();
-        self.health = self.health.after_failure(self.env.clock.monotonic(), pack.as_str().as_bytes());
+        let health = self.health.after_failure(self.env.clock.monotonic(), pack.as_str().as_bytes());
         self.metrics.failures.increment(1);
         tracing::warn!(%pack, reason, "claim failed");
+        self.set_health(health);
         Tick::Failed
     }
 
@@ -349,6 +389,7 @@ impl CentralClaimScheduler {
                 self.watcher.wait_for_work(now, &self.handle).await;
                 return WakeReason::Work;
             }
+            Tick::Outrun { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
             Tick::NothingLoaded => self.handle.notified().await,
             Tick::StaleOnly { reason: StaleOnlyReason::Degraded | StaleOnlyReason::Pool, .. } => {
                 self.wait_while_degraded().await;

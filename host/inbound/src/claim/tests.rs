@@ -5,6 +5,7 @@ mod classes;
 mod fairness;
 mod manual;
 mod pressure;
+mod runs;
 mod shared;
 
 use std::num::NonZeroU32;

@@ -47,7 +47,15 @@ impl UnconfirmedClaims {
                     for (work_item_id, epoch) in rows {
                         let (lease, now) = (claim.request.lease, env.now());
                         let disposition = Disposition::Release;
-                        let finish = Finish { work_item_id, lease, epoch, disposition, successor: None, now };
+                        let finish = Finish {
+                            work_item_id,
+                            lease,
+                            epoch,
+                            disposition,
+                            followers: Vec::new(),
+                            successor: None,
+                            now,
+                        };
                         // Best effort: if this fails, the row is reclaimed when its lease expires.
                         let _ = store.finish(finish).await;
                     }

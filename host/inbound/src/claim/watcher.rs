@@ -4,12 +4,16 @@ use super::handle::SchedulerHandle;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_store::{QueueMark, Store};
+use forebay_store::{QueueMark, Store, StoreError};
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// Interval at which an idle scheduler reads the queue counters to detect changes by other nodes.
 const SHARED_QUEUE_POLL: Duration = Duration::from_secs(1);
+
+/// Time without a local commit after which the store is asked for timers and other nodes' changes. A busy host never
+/// needs those queries.
+const IDLE_AFTER: Duration = Duration::from_millis(10);
 
 /// Added to timers so that the delay or lease has definitely expired when they fire.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
@@ -52,10 +56,6 @@ impl QueueWatcher {
         if self.work_rx.has_changed().unwrap_or(false) {
             return;
         }
-        let delay = match self.store.next_claimable_at(&self.pack, polled_at).await {
-            Ok(Some(next)) => (next + TIMER_SLACK).since(self.env.now()).min(self.poll),
-            Ok(None) | Err(_) => self.poll,
-        };
         tokio::select! {
             changed = self.signalled() => {
                 if changed.is_err() {
@@ -64,9 +64,33 @@ impl QueueWatcher {
                 }
             }
             () = handle.notified() => {}
-            () = env::sleep(delay) => {}
-            mark = self.wait_for_mark_change() => self.mark = Some(mark),
+            mark = self.wait_while_idle(polled_at) => self.mark = mark,
         }
+    }
+
+    /// Waits for a timer or for a change by another node. Returns the latest mark.
+    async fn wait_while_idle(&self, polled_at: Timestamp) -> Option<QueueMark> {
+        env::sleep(IDLE_AFTER).await;
+        let timer = async {
+            let next = self
+                .query(|store, pack| async move { store.next_claimable_at(&pack, polled_at).await })
+                .await
+                .flatten();
+            env::sleep(next.map_or(self.poll, |next| (next + TIMER_SLACK).since(self.env.now()).min(self.poll))).await;
+        };
+        tokio::select! {
+            () = timer => self.mark,
+            mark = self.wait_for_mark_change() => Some(mark),
+        }
+    }
+
+    /// Runs a query in its own task, because cancelling it would cost the pool a connection. Errors are left for the next
+    /// tick to handle.
+    async fn query<T: Send + 'static, F>(&self, query: impl FnOnce(Store, PackName) -> F) -> Option<T>
+    where
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        env::spawn("queue watcher", query(self.store.clone(), self.pack.clone())).await.ok()?.ok()
     }
 
     /// Polls the queue counters until they differ from the saved mark. Local changes cause one redundant tick.
@@ -75,10 +99,9 @@ impl QueueWatcher {
             return std::future::pending().await;
         }
         loop {
-            match self.store.queue_mark(&self.pack).await {
-                Ok(mark) if self.mark != Some(mark) => return mark,
-                // Store errors are left for the next tick to handle.
-                Ok(_) | Err(_) => env::sleep(SHARED_QUEUE_POLL).await,
+            match self.query(|store, pack| async move { store.queue_mark(&pack).await }).await {
+                Some(mark) if self.mark != Some(mark) => return mark,
+                Some(_) | None => env::sleep(SHARED_QUEUE_POLL).await,
             }
         }
     }

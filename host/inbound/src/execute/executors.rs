@@ -15,7 +15,7 @@ use super::inputs::{Input, InputLoader, Inputs, LoadError, SMALL_BODY_BYTES};
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::LeaseToken;
+use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::reading::{Reading, RequestedRead};
@@ -27,6 +27,7 @@ use forebay_wasm::{Invocation, RunOutcome};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::RwLock;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,7 @@ use super::leases::{LeaseGuard, LeaseTable};
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
 use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
 use super::reads::{BatchReader, BatchTicket, EventReads, ReadBatcher, ReadTransport};
+use super::run::{FOLLOWER_TIME_MAX, Run, RunLoader};
 use super::slots::{Reservation, Slot, Slots};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX};
 
@@ -82,9 +84,12 @@ struct Shared {
     body_budget: BodyBudget,
     leases: LeaseTable,
     inputs: InputLoader,
+    runs: RunLoader,
+    /// See [`Executors::set_limiter`].
+    limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     metrics: ExecutorMetrics,
     batch_reader: Arc<BatchReader>,
-    /// Cancelled when a drain starts. Disables handoffs.
+    /// Cancelled when a drain starts. Disables handoffs and runs.
     draining: CancellationToken,
     /// Cancelled when a drain times out. Aborts executions and releases their rows.
     release: CancellationToken,
@@ -111,6 +116,7 @@ struct ClaimedRow {
     slot: Slot,
     /// Number of handoffs since the slot was reserved.
     handoffs: u32,
+    run: Run,
 }
 
 /// Result of waiting for a body permit.
@@ -152,6 +158,8 @@ impl Executors {
                 body_budget,
                 leases,
                 inputs,
+                runs: RunLoader::new(),
+                limiter: RwLock::new(Box::new(|| 1)),
                 metrics,
                 batch_reader,
                 draining,
@@ -229,6 +237,12 @@ impl Executors {
         self.shared.slots.released().await;
     }
 
+    /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
+    /// the length of runs, and a result of 0 also prevents handoffs. Until it is set, a slot takes one row at a time.
+    pub fn set_limiter(&self, limiter: impl Fn() -> u32 + Send + Sync + 'static) {
+        *self.shared.limiter.write() = Box::new(limiter);
+    }
+
     /// Creates the lease renewer for these executors. Exactly one must be running.
     pub fn lease_renewer(&self) -> WorkLeaseRenewer {
         WorkLeaseRenewer {
@@ -248,7 +262,15 @@ impl Executors {
         let expires_at = claim.sent + self.lease_duration();
         let mut assign_slot = |item: ClaimedWorkItem| {
             let lease = self.shared.leases.register(&item, expires_at);
-            ClaimedRow { lease, claim, body_permit: None, slot: slots.take_one(), item, handoffs: 0 }
+            ClaimedRow {
+                lease,
+                claim,
+                body_permit: None,
+                slot: slots.take_one(),
+                item,
+                handoffs: 0,
+                run: Run::default(),
+            }
         };
         let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
         let shared = Arc::clone(&self.shared);
@@ -308,7 +330,7 @@ impl Shared {
         if ready.is_empty() {
             return remaining;
         }
-        let inputs = self.inputs.load_small(&items(&ready)).await;
+        let inputs = self.inputs.load_small(&items(&ready), SMALL_BODY_BYTES).await;
         let (small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
         let shrink_permit = |mut row: ClaimedRow| {
@@ -387,13 +409,43 @@ impl Shared {
                 Err(reason) => missing.push((row, reason)),
             }
         }
-        let tickets = ReadBatcher::tickets(&self.batch_reader, runtime, ready.len());
-        for ((row, input), ticket) in ready.into_iter().zip(tickets) {
-            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, ticket)));
+        let items_max = self.fresh_rows_max();
+        let (heads, alone): (Vec<_>, Vec<_>) =
+            ready.into_iter().partition(|(row, _)| items_max > 1 && self.may_lead_run(&row.item));
+        self.spawn_executions(alone);
+        if !heads.is_empty() {
+            drop(env::spawn_on(runtime, "executor runs", Arc::clone(self).start_runs(heads, items_max)));
         }
         for (row, reason) in missing {
             drop(env::spawn_on(runtime, "executor", Arc::clone(self).fail_without_input(row, reason)));
         }
+    }
+
+    fn spawn_executions(self: &Arc<Self>, rows: Vec<(ClaimedRow, Input)>) {
+        let runtime = &self.deps.runtime;
+        let tickets = ReadBatcher::tickets(&self.batch_reader, runtime, rows.len());
+        for ((row, input), ticket) in rows.into_iter().zip(tickets) {
+            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, ticket)));
+        }
+    }
+
+    /// Returns how many fresh rows an occupied slot may take on.
+    fn fresh_rows_max(&self) -> u32 {
+        if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
+    }
+
+    /// Flows with readers have no runs, because only claimed rows may cause requests (SCH-4).
+    fn may_lead_run(&self, item: &ClaimedWorkItem) -> bool {
+        let flow = item.backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
+        flow.is_some_and(|flow| flow.manifest().readers.is_empty())
+    }
+
+    /// Loads the followers of `heads`, and spawns their executions.
+    async fn start_runs(self: Arc<Self>, mut heads: Vec<(ClaimedRow, Input)>, items_max: u32) {
+        let items: Vec<_> = heads.iter().map(|(row, _)| &row.item).collect();
+        let runs = self.runs.load(&items, items_max, &self.inputs, &self.body_budget).await;
+        heads.iter_mut().zip(runs).for_each(|((row, _), run)| row.run = run);
+        self.spawn_executions(heads);
     }
 
     /// Releases rows that were not executed.
@@ -412,8 +464,45 @@ impl Shared {
         self.record(row, disposition, failed_head).await;
     }
 
-    /// Executes one loaded row and records its outcome.
-    async fn execute(self: Arc<Self>, row: ClaimedRow, input: Input, ticket: BatchTicket) {
+    /// Executes one loaded row and its followers, and records their outcomes.
+    async fn execute(self: Arc<Self>, mut row: ClaimedRow, input: Input, ticket: BatchTicket) {
+        let started = self.monotonic();
+        let Some((disposition, policy, times)) = self.execute_item(&row, &row.item, input, ticket).await else {
+            return;
+        };
+        let mut stages = vec![(row.item.event_id, times)];
+        while let Some((item, input)) = row.run.next(&disposition, self.monotonic().saturating_sub(started))
+            && self.fresh_rows_max() > 0
+        {
+            let ticket = ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0);
+            let execution = timeout(FOLLOWER_TIME_MAX, self.execute_item(&row, &item, input, ticket)).await;
+            let Ok(Some((result, _, times))) = execution else { break };
+            row.run.results.push((item.id, result));
+            stages.push((item.event_id, times));
+        }
+        self.runs.end(&mut row.run);
+        let finish_start = self.monotonic();
+        if let Some(shape) = row.slot.shape() {
+            self.shares[shape.index()].charge(&row.item.namespace, finish_start.saturating_sub(row.claim.completed));
+        }
+        match self.should_hand_off(&row, &disposition, policy.coalescing) {
+            true => Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await,
+            false => self.record(row, disposition, policy.failed_head).await,
+        }
+        let finish = self.monotonic().saturating_sub(finish_start);
+        for (event_id, times) in stages {
+            self.metrics.record_stages(event_id, &StageTimes { finish, ..times }, self.deps.options.stage_timing);
+        }
+    }
+
+    /// Executes `item`, which is the claimed row or one of its followers. Returns `None` if the row's lease was lost.
+    async fn execute_item(
+        &self,
+        row: &ClaimedRow,
+        item: &ClaimedWorkItem,
+        input: Input,
+        ticket: BatchTicket,
+    ) -> Option<(Disposition, RouteLanePolicy, StageTimes)> {
         let event = &input.event;
         let queued_at = input.action.as_ref().map_or(event.received_at, |action| action.due_at);
         let mut times = StageTimes {
@@ -422,32 +511,16 @@ impl Shared {
             load: self.monotonic().saturating_sub(row.claim.completed),
             ..StageTimes::default()
         };
-        let (outcome, policy) = match self.flow_for(&row.item, event) {
-            Err(outcome) => {
-                drop(ticket);
-                (outcome, RouteLanePolicy::DEFAULT)
+        let (outcome, policy) = match self.flow_for(item, event) {
+            Err(outcome) => (outcome, RouteLanePolicy::DEFAULT),
+            Ok((flow, policy)) => {
+                (self.run_isolated(&flow, item, &row.lease, &input, ticket, &mut times).await, policy)
             }
-            Ok((flow, policy)) => (self.run_isolated(&flow, &row, &input, ticket, &mut times).await, policy),
         };
         self.count_outcome(&outcome);
-        if let Some(shape) = row.slot.shape() {
-            let occupied = self.monotonic().saturating_sub(row.claim.completed);
-            self.shares[shape.index()].charge(&row.item.namespace, occupied);
-        }
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
-        let Some(disposition) = outcome::disposition(outcome, &row.item, event, policy.failed_head, retry, now) else {
-            return;
-        };
-        // Free the body now, since recording can be slow.
-        let event_id = event.id;
-        drop(input);
-        let finish_start = self.monotonic();
-        match self.should_hand_off(&row, &disposition, policy.coalescing) {
-            true => Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await,
-            false => self.record(row, disposition, policy.failed_head).await,
-        }
-        times.finish = self.monotonic().saturating_sub(finish_start);
-        self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing);
+        let disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
+        Some((disposition, policy, times))
     }
 
     /// Returns the row's flow and lane policy, or the outcome to record if the row cannot be executed.
@@ -480,21 +553,22 @@ impl Shared {
     async fn run_isolated(
         &self,
         flow: &Arc<dyn Flow>,
-        row: &ClaimedRow,
+        item: &ClaimedWorkItem,
+        lease: &LeaseGuard,
         input: &Input,
         ticket: BatchTicket,
         times: &mut StageTimes,
     ) -> ExecutionOutcome {
-        let flow_run = AssertUnwindSafe(self.run_flow(flow, &row.item, input, ticket, times)).catch_unwind();
+        let flow_run = AssertUnwindSafe(self.run_flow(flow, item, input, ticket, times)).catch_unwind();
         let outcome = tokio::select! {
             biased;
-            () = row.lease.lost() => return ExecutionOutcome::LeaseLost,
+            () = lease.lost() => return ExecutionOutcome::LeaseLost,
             () = self.release.cancelled() => return ExecutionOutcome::Released,
             outcome = flow_run => outcome,
         };
         outcome.unwrap_or_else(|_| {
             // The panic message may contain payload data, so it is left to the panic hook and not stored.
-            tracing::error!(pack = %self.deps.pack, work_item = %row.item.id, "host panicked during execution");
+            tracing::error!(pack = %self.deps.pack, work_item = %item.id, "host panicked during execution");
             self.metrics.slot_restarts.increment(1);
             ExecutionOutcome::Failed(Failure::new(FailureClass::Host, "host panicked while executing this event"))
         })
@@ -593,8 +667,10 @@ impl Shared {
     /// Returns whether the slot should continue with the latest row of the same source.
     fn should_hand_off(&self, row: &ClaimedRow, disposition: &Disposition, coalescing: Coalescing) -> bool {
         let succeeded = matches!(disposition, Disposition::Done { .. });
-        let may_continue = row.handoffs < HANDOFFS_MAX && !self.draining.is_cancelled();
-        succeeded && may_continue && coalescing == Coalescing::LatestBySource
+        succeeded
+            && coalescing == Coalescing::LatestBySource
+            && row.handoffs < HANDOFFS_MAX
+            && self.fresh_rows_max() > 0
     }
 
     /// Records a success and starts the successor claimed in the same transaction, if any.
@@ -615,6 +691,7 @@ impl Shared {
                 body_permit: None,
                 slot: row.slot,
                 handoffs: row.handoffs + 1,
+                run: Run::default(),
             };
             let runtime = self.deps.runtime.clone();
             env::spawn_on(&runtime, "executor handoff", self.start_one(next));
@@ -636,19 +713,30 @@ impl Shared {
         successor: Option<SuccessorLease>,
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
-        let result = self.send_finish(row, disposition, successor).await;
+        if !row.run.results.is_empty() {
+            match self.send_finish(row, disposition.clone(), row.run.results.clone(), None).await {
+                // Any item of the run may be the cause, so record the head alone.
+                RecordResult::Unstorable(_) => {}
+                result => {
+                    row.run.results.iter().for_each(|_| self.count_finish(&result));
+                    return result;
+                }
+            }
+        }
+        let result = self.send_finish(row, disposition, Vec::new(), successor).await;
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
         let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
-        self.send_finish(row, fallback, None).await
+        self.send_finish(row, fallback, Vec::new(), None).await
     }
 
     async fn send_finish(
         &self,
         row: &ClaimedRow,
         disposition: Disposition,
+        followers: Vec<(WorkItemId, Disposition)>,
         successor: Option<SuccessorLease>,
     ) -> RecordResult {
         let finish = Finish {
@@ -656,6 +744,7 @@ impl Shared {
             lease: row.item.lease,
             epoch: row.item.epoch,
             disposition,
+            followers,
             successor,
             now: self.deps.env.now(),
         };

@@ -12,7 +12,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env;
-use forebay_store::{Store, StoreError};
+use forebay_store::{Follower, Store, StoreError};
 use futures_util::FutureExt;
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
@@ -63,10 +63,16 @@ impl InputLoader {
         Ok(items.iter().copied().map(size).collect())
     }
 
-    /// Loads only the Events whose bodies fit in [`SMALL_BODY_BYTES`].
-    pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem]) -> Inputs {
+    /// Returns up to `limit` followers for each head, or an empty list if the query fails.
+    pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
+        let query = AssertUnwindSafe(self.store.followers(heads, limit));
+        query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Loads only the Events whose bodies fit in `body_bytes_max`.
+    pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
         let ids = event_ids(items);
-        let query = AssertUnwindSafe(self.store.load_small_events(&ids, SMALL_BODY_BYTES));
+        let query = AssertUnwindSafe(self.store.load_small_events(&ids, body_bytes_max));
         // Errors can be ignored: rows that are not loaded here fall back to the slow path.
         let events = query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default();
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();

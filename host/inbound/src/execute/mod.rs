@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Invariants:
-//! - This module never polls the queue. Rows arrive through [`Executors::dispatch`].
+//! - This module never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
+//!   the same lane, in a `run` or a handoff, but only as far as the scheduler's limiter allows.
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.
 //! - Rerunning an event on the same generation produces the same message ids.
@@ -28,6 +29,7 @@ mod leases;
 mod metrics;
 mod outcome;
 mod reads;
+mod run;
 mod slots;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
@@ -49,6 +51,7 @@ pub use reads::{
     CallOutcome, DisabledTransport, HttpReadTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause,
     read_all,
 };
+pub use run::RUN_ITEMS_MAX;
 pub use slots::{Reservation, rows_in_flight_max};
 
 /// Registers this module's metric descriptions.

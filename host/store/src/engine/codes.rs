@@ -96,6 +96,8 @@ const FRAGMENTS: &[(&str, &str)] = &[
     // States in which a WorkItem is claimable, now or once its delay or lease expires.
     ("claimable", "1, 2, 3"),
     ("any_work_type", "1, 2"),
+    // The id of a body's first part is its owner's ordinal times this. See `body`.
+    ("body_parts", "4096"),
     ("any_class", "0, 1, 2"),
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),

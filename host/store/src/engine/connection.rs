@@ -18,6 +18,9 @@ use crate::LeaseClock;
 
 const BEGIN_SQLITE: &str = "BEGIN IMMEDIATE";
 
+/// Maximum number of statements that SQLite prepares and caches as one.
+const SQLITE_SCRIPT_MAX: usize = 16;
+
 const SELECT_NOW: &str = "SELECT {now}";
 
 /// A borrowed connection. Dropping it discards buffered writes.
@@ -211,16 +214,33 @@ impl Connection<'_> {
     }
 }
 
-/// Sends `commands` to the driver thread as one list of prepared statements.
+/// Executes `commands` as a few scripts.
+///
+/// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
+/// sizes would rarely repeat, and preparing one costs more than executing it.
 async fn run_sqlite(
     connection: &mut SqliteConnection,
     mut commands: Vec<Command<'_>>,
 ) -> Result<Vec<Output>, CommitError> {
-    if commands.is_empty() {
-        return Ok(Vec::new());
+    let mut outputs = Vec::with_capacity(commands.len());
+    let joins = |pair: &[Command<'_>]| {
+        pair[0].template == BEGIN_SQLITE || pair[1].template == COMMIT || !(pair[0].is_sized || pair[1].is_sized)
+    };
+    while outputs.len() < commands.len() {
+        let rest = &mut commands[outputs.len()..];
+        let count = 1 + rest.windows(2).take(SQLITE_SCRIPT_MAX - 1).take_while(|pair| joins(pair)).count();
+        outputs.extend(run_script(connection, &mut rest[..count]).await?);
     }
+    Ok(outputs)
+}
+
+/// Sends `commands` to the driver thread as one list of prepared statements.
+async fn run_script(
+    connection: &mut SqliteConnection,
+    commands: &mut [Command<'_>],
+) -> Result<Vec<Output>, CommitError> {
     let (mut sql, mut values) = (String::new(), Values::default());
-    for command in &mut commands {
+    for command in commands.iter_mut() {
         command.render(&mut sql, Engine::Sqlite).map_err(CommitError::BeforeCommit)?;
         values.append(std::mem::take(&mut command.values));
         if let Some(rows) = command.expected_rows {
@@ -228,7 +248,7 @@ async fn run_sqlite(
         }
     }
     let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), values.into_sqlite()));
-    Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, &commands)
+    Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, commands)
 }
 
 /// Returns the database's time, or `None` if leases use the host's clock (always the case on SQLite).

@@ -3,8 +3,13 @@
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 
+use super::compression::{compress, decompress};
+
 /// Format version, stored in the first byte.
 const VERSION: u8 = 1;
+
+/// First byte of a compressed encoding.
+const COMPRESSED: u8 = 2;
 
 /// Encodes the version, then for each header the name and value lengths (little-endian `u32`), the name and the value.
 pub(super) fn encode(headers: &[Header]) -> Vec<u8> {
@@ -22,7 +27,20 @@ pub(super) fn encode(headers: &[Header]) -> Vec<u8> {
     blob
 }
 
+/// Like [`encode`], but compresses a long list.
+pub(crate) fn encode_compressed(headers: &[Header]) -> Vec<u8> {
+    let blob = encode(headers);
+    compress(&blob).map_or(blob, |frame| [&[COMPRESSED], frame.as_slice()].concat())
+}
+
 pub(super) fn decode(blob: &Bytes) -> Option<Vec<Header>> {
+    match blob.split_first()? {
+        (&COMPRESSED, frame) => decode_verbatim(&decompress(frame)?.into()),
+        _ => decode_verbatim(blob),
+    }
+}
+
+fn decode_verbatim(blob: &Bytes) -> Option<Vec<Header>> {
     let (version, mut rest) = blob.split_first()?;
     if *version != VERSION {
         return None;

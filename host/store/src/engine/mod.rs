@@ -10,7 +10,8 @@ pub(super) mod row;
 pub(super) mod statement;
 pub(super) mod values;
 
-mod headers;
+pub(super) mod compression;
+pub(super) mod headers;
 mod literal;
 mod probe;
 mod request;

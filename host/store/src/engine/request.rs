@@ -20,11 +20,13 @@ pub(super) struct Command<'a> {
     pub(super) values: Values,
     /// Number of rows that the statement must match.
     pub(super) expected_rows: Option<usize>,
+    /// Whether the template is one of several sizes of a batched statement.
+    pub(super) is_sized: bool,
 }
 
 impl<'a> Command<'a> {
     pub(super) fn new(template: impl Into<Cow<'a, str>>, values: Values) -> Self {
-        Self { template: template.into(), values, expected_rows: None }
+        Self { template: template.into(), values, expected_rows: None, is_sized: false }
     }
 
     pub(super) fn plain(template: &'a str) -> Self {

@@ -164,7 +164,7 @@ impl Statement {
         }
         values.pad(size * columns);
         let template = self.sqlite_templates[size.ilog2() as usize].get_or_init(|| self.shape.render(engine, size));
-        Command::new(template.as_str(), values)
+        Command { is_sized: true, ..Command::new(template.as_str(), values) }
     }
 }
 

@@ -92,7 +92,7 @@ const UNCOVERED: &str = sql!(
 /// Snapshot read that determines which rows to lock.
 static SELECT_UNCOVERED: Statement = Statement::select("(ordinal)", UNCOVERED);
 
-/// Locking read of the latest rows, including gap locks.
+/// Locking read of the latest rows.
 static LOCK_UNCOVERED: Statement = Statement::lock("(ordinal)", UNCOVERED, Lock::Update);
 
 /// An Event without a WorkItem.

@@ -18,8 +18,8 @@ use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::{Values, values};
 use crate::messages::entry_columns;
-use crate::work::claim::EVENTS;
 use crate::work::duplicates::{self, EventVariant};
+use crate::work::events;
 use crate::{Store, StoreError};
 
 /// Maximum page size.
@@ -235,8 +235,7 @@ impl Store {
     pub async fn event(&self, id: EventId) -> Result<Option<EventDetail>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let Some(event) = EVENTS.fetch(&mut connection, vec![id], Values::bind_one, FromColumns::read).await?.pop()
-        else {
+        let Some(event) = events::load(&mut connection, &[id], u32::MAX).await?.pop() else {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.

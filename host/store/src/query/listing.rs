@@ -77,7 +77,7 @@ static DEAD_EVENTS: Index = Index {
 /// An Event without a WorkItem is shown as blocked.
 const EVENT_COLUMNS: &str = sql!(
     "event.id, event.namespace, receipt.pack, event.route, event.delivery_key, event.source_key, event.event_type, \
-     event.anomalies, receipt.received_at, length(event.body), coalesce(work_item.state, {blocked}), \
+     event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}), \
      coalesce(work_item.attempt, 0), original.replayed_at, work_item.failure_class, work_item.id, \
      coalesce(original.lane_ordinal, 0)"
 );

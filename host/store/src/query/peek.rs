@@ -96,14 +96,14 @@ pub enum ClaimStatus {
 /// Selects the work types and generations that have ready, delayed or processing rows.
 const SCOPES: &str = sql!(
     "SELECT work_type, generation FROM work_item_counter WHERE pack = ? AND state IN ({claimable}) \
-    GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation"
+    AND work_type IN ({any_work_type}) GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation"
 );
 
 /// Reads one short range of the claim index.
 const RANGE: &str = sql!(
-    "SELECT id, event_id, namespace, turn, lane_ordinal, attempt, failures FROM work_item \
+    "SELECT id, event_id, namespace, turn, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ? AND queue_class = ? \
-    ORDER BY ready_namespace, turn, id {limit}"
+    ORDER BY ready_namespace, turn, run_after, created_at, id {limit}"
 );
 
 /// Counts the blocked rows of one work type.
@@ -133,7 +133,10 @@ impl Store {
                         items.push(row.decode(|columns| {
                             let (id, event_id, namespace): (_, _, Namespace) = columns.next()?;
                             let status = claim_status(state, columns.next()?, now);
-                            let sort_key = status.sort_key(&namespace, columns.next()?);
+                            let sort_key = (
+                                status.sort_key(&namespace, columns.next()?),
+                                columns.next::<(Timestamp, Timestamp)>()?,
+                            );
                             let (attempt, failures) = columns.next()?;
                             let item = PeekedItem {
                                 id,

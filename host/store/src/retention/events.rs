@@ -13,10 +13,10 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{Transaction, check_row_count};
+use crate::work::events::BODIES;
 use crate::work::materialize::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
-const EVENTS: &str =
-    "SELECT event.ordinal, event.id, event.receipt FROM requested {join} event ON event.ordinal = requested.ordinal";
+const EVENTS: &str = "SELECT event.ordinal, event.id, event.receipt, event.body_bytes FROM requested {join} event ON event.ordinal = requested.ordinal";
 static SELECT_EVENTS: Statement = Statement::select("(ordinal)", EVENTS);
 static LOCK_EVENTS: Statement = Statement::lock("(ordinal)", EVENTS, Lock::Update);
 
@@ -64,6 +64,7 @@ struct Candidate {
     ordinal: i64,
     id: EventId,
     receipt: i64,
+    body_bytes: u64,
     items: Vec<Item>,
 }
 
@@ -95,6 +96,8 @@ pub(super) async fn remove(
     let candidates = load_eligible(&mut tx.connection, ordinals, cutoffs, ReadMode::Lock).await?;
     let ordinals: Vec<i64> = candidates.iter().map(|event| event.ordinal).collect();
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
+    let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
+    BODIES.delete(&mut tx.connection, bodies).await?;
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
     DELETE_DUPLICATES.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let expected = ordinals.len();
@@ -183,5 +186,11 @@ fn original_item(event: i64) -> i64 {
 }
 
 fn decode_event(columns: &mut Columns<'_>) -> Result<Candidate, sqlx::Error> {
-    Ok(Candidate { ordinal: columns.next()?, id: columns.next()?, receipt: columns.next()?, items: Vec::new() })
+    Ok(Candidate {
+        ordinal: columns.next()?,
+        id: columns.next()?,
+        receipt: columns.next()?,
+        body_bytes: columns.next()?,
+        items: Vec::new(),
+    })
 }

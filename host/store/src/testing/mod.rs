@@ -278,6 +278,7 @@ impl Fixture {
             shares: NamespaceShares::default(),
             only: None,
             rows_max,
+            budget: None,
             stale_only: false,
             lease: LeaseToken::new(self.now(), self.entropy()),
             lease_duration: LEASE,
@@ -300,6 +301,7 @@ impl Fixture {
             lease: item.lease,
             epoch: item.epoch,
             disposition,
+            followers: Vec::new(),
             successor: None,
             now: self.now(),
         }

@@ -22,10 +22,19 @@ pub enum RawConnection {
 
 impl RawConnection {
     pub async fn open(fixture: &Fixture) -> Self {
+        Self::open_with(fixture, Isolation::Snapshot).await
+    }
+
+    /// Opens a connection with the isolation level of claims and finishes.
+    pub async fn open_read_committed(fixture: &Fixture) -> Self {
+        Self::open_with(fixture, Isolation::ReadCommitted).await
+    }
+
+    async fn open_with(fixture: &Fixture, isolation: Isolation) -> Self {
         if let Some(url) = &fixture.options.database_url {
             let timeouts = TransactionTimeouts { idle: None, ..fixture.options.timeouts };
             let server = Server::open(url, fixture.store.shard_count(), 0, timeouts).await.unwrap();
-            return Self::Server(server.connect(Isolation::Snapshot).await.unwrap());
+            return Self::Server(server.connect(isolation).await.unwrap());
         }
         // Use the writer's settings, so that measured statements get the same query plans.
         let path = fixture.directory.path().join("data").join("forebay.sqlite");
@@ -61,7 +70,11 @@ impl RawConnection {
     /// Blocks all deliveries until [`RawConnection::unlock`] is called.
     pub async fn block_deliveries(&mut self) {
         let mut connection = self.connection();
-        let lock_sql = connection.engine().pick("SELECT 1 FROM namespace", "SELECT 1 FROM namespace FOR UPDATE");
+        let lock_sql = connection.engine().select(
+            "SELECT 1",
+            "SELECT * FROM receipt FOR UPDATE",
+            "LOCK TABLE receipt IN EXCLUSIVE MODE",
+        );
         connection.begin().await.unwrap();
         connection.fetch_all(lock_sql, Values::default()).await.unwrap();
     }

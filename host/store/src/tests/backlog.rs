@@ -109,8 +109,8 @@ impl RawConnection {
                  SELECT n + 1, x'00', 'github', 1, {start} + n, '', x'' FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!(
-                "INSERT INTO event (ordinal, id, receipt, namespace, route, delivery_key, payload_digest, body) \
-                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, x'00', x'' FROM receipt"
+                "INSERT INTO event (ordinal, id, receipt, namespace, route, delivery_key, payload_digest, body_bytes) \
+                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, x'00', 0 FROM receipt"
             ),
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, \

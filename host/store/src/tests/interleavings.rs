@@ -168,7 +168,10 @@ async fn finish_races_reclaim() {
         first.advance(LEASE * 2);
         second.advance(LEASE * 2);
         let query = "SELECT ordinal FROM work_item WHERE state = 3";
-        let (finish, reclaim) = (first.finish(&item, done(vec![])), second.claim(1));
+        // A claim only waits for a locked row if it names that row.
+        let request = ClaimRequest { only: Some(head), ..second.claim_request(1) };
+        let (finish, reclaim) =
+            (first.finish(&item, done(vec![])), async { second.store.claim(request).await.unwrap() });
         let (finished, claimed) = if finish_first {
             run_in_order(&first, query, finish, reclaim).await
         } else {
@@ -194,10 +197,11 @@ async fn finish_races_reclaim() {
 #[tokio::test]
 async fn claims_sharing_a_token_have_one_winner() {
     let (first, second) = two_nodes().await;
-    first.deliver("d-1", None).await;
+    let (_, id) = first.deliver("d-1", None).await;
     let lease = first.claim_request(1).lease;
     let query = "SELECT ordinal FROM work_item";
-    let [first_request, second_request] = [&first, &second].map(|node| ClaimRequest { lease, ..node.claim_request(1) });
+    let [first_request, second_request] =
+        [&first, &second].map(|node| ClaimRequest { lease, only: Some(id), ..node.claim_request(1) });
     let (winner, loser) =
         run_in_order(&first, query, first.store.claim(first_request), second.store.claim(second_request)).await;
     assert_eq!((winner.unwrap().len(), loser.unwrap().len()), (1, 0));
@@ -206,23 +210,17 @@ async fn claims_sharing_a_token_have_one_winner() {
 
 // CLM-1: a claim must not adopt rows that another claim leased with the same token.
 #[tokio::test]
-async fn claim_rolls_back_if_it_reads_back_extra_rows() {
+async fn claims_sharing_a_token_get_different_rows() {
     let (first, second) = two_nodes().await;
     for key in ["d-1", "d-2"] {
         first.deliver(key, None).await;
     }
     let lease = first.claim_request(1).lease;
-    let query = "SELECT ordinal FROM work_item";
-    let second_request = ClaimRequest { lease, ..second.claim_request(2) };
-    let first_request = ClaimRequest { lease, ..first.claim_request(1) };
-    let (winner, loser) =
-        run_in_order(&first, query, first.store.claim(first_request), second.store.claim(second_request)).await;
-    assert_eq!(winner.unwrap().len(), 1);
-    assert!(loser.is_err(), "{loser:?}");
-    let stats = first.store.stats().await.unwrap().work_items;
-    assert_eq!((stats[&WorkState::Processing], stats[&WorkState::Ready]), (1, 1));
+    let [left, right] = [&first, &second].map(|node| node.store.claim(ClaimRequest { lease, ..node.claim_request(1) }));
+    let (left, right) = join(left, right).await;
+    let claimed = [left.unwrap(), right.unwrap(), second.claim(2).await].concat();
+    assert!(claimed.len() == 2 && claimed[0].id != claimed[1].id, "{claimed:?}");
     first.assert_counters_match().await;
-    assert_eq!(second.claim(2).await.len(), 1, "a fresh token should succeed");
 }
 
 // CLM-3
@@ -323,66 +321,18 @@ async fn timed_out_projection_enqueue_retries_after_finish() {
     first.assert_counters_match().await;
 }
 
-// MAT-2: a delivery locks its pack and namespace, so it waits for a concurrent activation or namespace removal.
-#[tokio::test]
-async fn delivery_waits_for_pack_and_namespace_locks() {
-    let (first, second) = two_nodes().await;
-    for (query, key) in [("SELECT name FROM pack", "d-1"), ("SELECT name FROM namespace", "d-2")] {
-        let delivery = second.delivery(vec![second.event(key, None, key)]);
-        let (result, _) = assert_blocks_on(&first, query, second.store.enqueue(delivery)).await;
-        assert!(matches!(result, Ok(EnqueueOutcome::Stored { .. })), "{query}: {result:?}");
-    }
-}
-
-// MAT-2
-#[tokio::test]
-async fn activation_waits_for_in_flight_delivery() {
-    let (first, second) = two_nodes().await;
-    first.deliver("d-1", Some("repo")).await;
-    // The delivery locks its pack row, then blocks on its lane.
-    let mut holder = RawConnection::open(&first).await;
-    lock_rows(&mut holder, "SELECT id FROM lane").await;
-    let delivery = first.delivery(vec![first.event("d-2", Some("repo"), "d-2")]);
-    let mut enqueue = pin!(first.store.enqueue(delivery));
-    let mut watcher = RawConnection::open(&first).await;
-    let mut waiting = async |count: i64| {
-        loop {
-            let _guard = POLL_LOCK.lock().await;
-            forebay_platform::env::sleep(TRX_CACHE).await;
-            if watcher.count(WAITING).await == count {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        biased;
-        _ = &mut enqueue => panic!("expected a lock wait"),
-        () = waiting(1) => {}
-    }
-    let name = pack();
-    let mut activate = pin!(second.store.activate(&name, None, None, second.now()));
-    tokio::select! {
-        biased;
-        _ = join(&mut enqueue, &mut activate) => panic!("expected two lock waits"),
-        () = waiting(2) => {}
-    }
-    holder.unlock().await;
-    let (stored, activated) = join(enqueue, activate).await;
-    assert!(matches!(stored, Ok(EnqueueOutcome::Stored { .. })), "{stored:?}");
-    assert!(matches!(activated, Ok(ActivateOutcome::Activated { .. })), "{activated:?}");
-}
-
 // MAT-7: deliveries read from one snapshot, although other transactions use READ COMMITTED.
 #[tokio::test]
 async fn deliveries_use_repeatable_read() {
     let (first, second) = two_nodes().await;
-    first.deliver("d-1", Some("repo")).await;
+    let (_, head) = first.deliver("d-1", Some("repo")).await;
     let delivery = second.delivery(vec![second.event("d-2", Some("repo"), "d-2")]);
     let (stored, isolation) = assert_blocks_on(&first, "SELECT id FROM lane", second.store.enqueue(delivery)).await;
     assert!(stored.is_ok(), "{stored:?}");
     assert_eq!(isolation, "REPEATABLE READ");
-    let (claimed, isolation) = assert_blocks_on(&first, "SELECT ordinal FROM work_item", second.claim(1)).await;
-    assert_eq!((claimed.len(), isolation.as_str()), (1, "READ COMMITTED"));
+    let claim = second.store.claim(ClaimRequest { only: Some(head), ..second.claim_request(1) });
+    let (claimed, isolation) = assert_blocks_on(&first, "SELECT ordinal FROM work_item", claim).await;
+    assert_eq!((claimed.unwrap().len(), isolation.as_str()), (1, "READ COMMITTED"));
 }
 
 // COA-3: if the projection is idle, one becomes active and the other is queued. Otherwise the later one supersedes the

@@ -8,6 +8,7 @@ use crate::engine::codes::sql;
 use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
+use crate::work::contention::Attempt;
 use crate::work::finalize;
 
 const DELIVERY_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {delivery_lane}");
@@ -42,7 +43,7 @@ async fn finish_locks_delivery_lanes_before_source_lanes() {
     connection.begin().await.unwrap();
     let context = TxContext { shard_count: 2, stripe: 0, database_now: None };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
-    let finishes = items.iter().map(|item| finish_with_successor(&fixture, item)).collect();
+    let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();
     // The statement times out, but the transaction keeps the locks it acquired earlier.
     let error = finalize::finish(&mut tx, finishes).await.err().expect("the delivery lane is locked");
     assert!(is_conflict(&error), "{error}");

@@ -12,6 +12,7 @@ use crate::engine::values::values;
 use crate::query::listing;
 use crate::retention;
 use crate::transaction::{Transaction, TxContext};
+use crate::work::contention::{Attempt, Attempted};
 use crate::work::{claiming, finalize};
 
 /// Samples per operation. The minimum is used, because warm-up and background work only ever add cost.
@@ -115,8 +116,13 @@ impl Fixture {
 
     /// Applies `finishes` as one group, and rolls them back.
     pub(super) async fn try_finish_group(&self, finishes: Vec<Finish>) -> Vec<FinishOutcome> {
+        let finishes = finishes.into_iter().map(Attempt::first).collect();
         let (results, _) = self.measure(async |tx, _| finalize::finish(tx, finishes).await.unwrap()).await;
-        results.into_iter().map(Result::unwrap).collect()
+        let outcome = |result| match result {
+            Ok(Attempted::Done(outcome)) => outcome,
+            other => panic!("{other:?}"),
+        };
+        results.into_iter().map(outcome).collect()
     }
 
     /// Measures each operation. Requires 32 ready `default` rows and a single lane of `interactive` rows.
@@ -239,9 +245,9 @@ impl Fixture {
     }
 
     async fn finish_in(&self, tx: &mut Transaction<'_>, items: &[ClaimedWorkItem]) {
-        let finishes = items.iter().map(|item| self.finish_request(item, done(vec![]))).collect();
+        let finishes = items.iter().map(|item| Attempt::first(self.finish_request(item, done(vec![])))).collect();
         let (finished, _) = finalize::finish(tx, finishes).await.unwrap();
-        assert!(finished.iter().all(|finished| matches!(finished, Ok(FinishOutcome::Applied))));
+        assert!(finished.iter().all(|finished| matches!(finished, Ok(Attempted::Done(FinishOutcome::Applied)))));
         tx.write_counters().await.unwrap();
     }
 }

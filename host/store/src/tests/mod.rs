@@ -14,6 +14,7 @@ mod measure;
 mod multi_node;
 mod plans;
 mod rollout;
+mod scale_out;
 mod timeouts;
 
 use crate::testing::RawConnection;

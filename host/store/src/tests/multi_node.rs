@@ -5,12 +5,9 @@ use forebay_core::model::retention::{DAY, RetentionPeriods};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
-use crate::engine::values::values;
 use crate::maintenance::transaction::in_transaction;
-use crate::transaction::{Transaction, TxContext};
-use crate::work::materialize;
+use crate::transaction::Transaction;
 
 mod read_timeout;
 
@@ -69,53 +66,6 @@ async fn deliveries_are_deduplicated_across_nodes() {
     first.assert_counters_match().await;
     assert_eq!(stats.work_items.values().sum::<u64>(), 30);
     assert_eq!(stats.work_items[&WorkState::Ready], 7, "one head per lane");
-}
-
-// MAT-3, MAT-5, MAT-6
-#[apply(server_engines)]
-#[tokio::test]
-async fn stale_snapshot_converges_after_concurrent_repair() {
-    // Attempt 0 trusts its snapshot and hits a conflict. Attempt 1 reads the current rows.
-    for attempts in [&[0, 1][..], &[1]] {
-        let winner = start_node(LeaseClock::Node).await;
-        winner.deliver("d-45", Some("repo-0")).await;
-        let mut waiter = RawConnection::open(&winner).await;
-        for table in ["work_item", "lane", "work_item_counter"] {
-            waiter.execute(&format!("DELETE FROM {table}")).await;
-        }
-        // Pin the waiter to a snapshot in which the Event has no WorkItem.
-        let mut connection = waiter.connection();
-        connection.begin().await.unwrap();
-        let visible_rows: i64 = connection.read_one("SELECT count(*) FROM work_item", values![]).await.unwrap();
-        assert_eq!(visible_rows, 0);
-        let repaired = winner.delivery(vec![winner.event("d-45", Some("repo-0"), "d-45")]);
-        assert!(matches!(winner.store.enqueue(repaired).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
-
-        let events =
-            (0..89).map(|n| winner.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("d-{n}")));
-        let delivery = winner.delivery(events.collect());
-        let last = attempts.len() - 1;
-        let sequences = Sequences::default();
-        let mut allocator = RawConnection::open(&winner).await;
-        sequences.reserve(&mut allocator.connection(), 100).await.unwrap();
-        let context = TxContext { shard_count: 2, stripe: 3, database_now: None };
-        for attempt in &attempts[..last] {
-            let mut tx = Transaction::new(connection, sequences.clone(), context.clone(), *attempt);
-            let error = materialize::apply(&mut tx, vec![delivery.clone()]).await.unwrap_err();
-            assert!(is_conflict(&error), "{error}");
-            connection = tx.connection;
-            connection.rollback().await.unwrap();
-            connection.begin().await.unwrap();
-        }
-        let mut tx = Transaction::new(connection, sequences, context, attempts[last]);
-        let results = materialize::apply(&mut tx, vec![delivery]).await.unwrap();
-        assert!(matches!(&results[0], Ok(EnqueueOutcome::Stored { events, .. }) if events.len() == 89), "{results:?}");
-        tx.write_counters().await.unwrap();
-        tx.connection.commit().await.unwrap();
-        assert_eq!(allocator.count("SELECT count(*) FROM event").await, 89, "{attempts:?}");
-        assert_eq!(allocator.count("SELECT count(*) FROM work_item").await, 89, "{attempts:?}");
-        winner.store.close().await;
-    }
 }
 
 // RPL-1

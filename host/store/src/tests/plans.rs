@@ -6,7 +6,7 @@ use super::*;
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
 use crate::packs;
-use crate::work::{claiming, drain, fairness, finalize, handoff, lane, projection, supersede};
+use crate::work::{claiming, drain, fairness, finalize, handoff, lane, projection, promotion, supersede};
 
 /// Returns the plan steps that access tables, omitting value lists and sorts.
 async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
@@ -28,14 +28,14 @@ async fn queue_statements_use_indexes() {
     let statements: [(&str, &str, Expect); 12] = [
         (
             "claim: candidates",
-            claiming::CLAIMABLE,
+            claiming::READY,
             expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],
         ),
         (
             "claim: due",
-            claiming::DUE_SQLITE,
+            claiming::DUE,
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)"#]],
@@ -45,11 +45,7 @@ async fn queue_statements_use_indexes() {
             batch_sql(&claiming::ACQUIRE),
             expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
         ),
-        (
-            "claim: read back",
-            batch_sql(&claiming::SELECT_ACQUIRED),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
+        ("claim: bounds", claiming::BOUNDS, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         (
             "finish: load",
             batch_sql(&finalize::LOAD),
@@ -74,24 +70,24 @@ async fn queue_statements_use_indexes() {
         ),
         (
             "promote: delivery lanes",
-            batch_sql(&lane::DELIVERY_SUCCESSORS),
+            batch_sql(&promotion::DELIVERY_SUCCESSORS),
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
             SEARCH waiting USING INDEX work_item_waiting_delivery (waiting_delivery=?)"#]],
         ),
         (
             "promote: source lanes",
-            batch_sql(&lane::SOURCE_SUCCESSORS),
+            batch_sql(&promotion::SOURCE_SUCCESSORS),
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
             SEARCH waiting USING INDEX work_item_waiting_source (waiting_source=?)"#]],
         ),
         (
             "promote: blockers",
-            batch_sql(&lane::SET_BLOCKERS),
+            batch_sql(&promotion::SET_BLOCKERS),
             expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
         ),
-        ("promote: heads", batch_sql(&lane::SET_HEAD), expect!["SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("promote: heads", batch_sql(&lane::SAVE), expect!["SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"]),
     ];
     assert_plans(statements).await;
 }
@@ -141,10 +137,7 @@ async fn namespace_reads_use_claim_index() {
         SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace>?)"#]];
     let rows = expect![[r#"
         SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)"#]];
-    let statements = [
-        ("search", fairness::NAMESPACES_AFTER.sql(Engine::Sqlite, 2), search),
-        ("rows", fairness::NAMESPACE_ROWS.sql(Engine::Sqlite, 2), rows),
-    ];
+    let statements = [("search", fairness::NAMESPACES_AFTER, search), ("rows", fairness::NAMESPACE_ROWS, rows)];
     assert_plans(statements).await;
 }
 

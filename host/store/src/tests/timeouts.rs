@@ -125,15 +125,10 @@ async fn unresponsive_server_times_out_and_recovers() {
 async fn oversized_packet_is_rejected_before_sending() {
     let fixture = Fixture::on_server().await;
     let packet = usize::try_from(fixture.store.packet_bytes().unwrap()).unwrap();
-    let margin = usize::try_from(PACKET_MARGIN_BYTES).unwrap();
     let body = |bytes: usize| bytes::Bytes::from(vec![0; bytes]);
     let event = |key: &str, bytes: usize| NewEvent { body: body(bytes), ..fixture.event(key, None, key) };
-    let rejected = fixture.store.enqueue(fixture.delivery(vec![event("d-1", packet - margin + 1)])).await;
-    assert!(
-        matches!(&rejected, Err(StoreError::Unstorable(reason)) if reason.contains("max_allowed_packet")),
-        "{rejected:?}"
-    );
-    let stored = fixture.store.enqueue(fixture.delivery(vec![event("d-1", packet - margin)])).await;
+    // An Event is stored in parts, so it is never too large.
+    let stored = fixture.store.enqueue(fixture.delivery(vec![event("d-1", packet + 1)])).await;
     assert!(matches!(stored, Ok(EnqueueOutcome::Stored { .. })), "{stored:?}");
     let item = fixture.claim(1).await.pop().unwrap();
     let message = forebay_core::model::message::NewMessage { body: body(packet), ..fixture.message("sink", START) };

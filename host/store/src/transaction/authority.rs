@@ -6,30 +6,26 @@ use forebay_core::model::names::{Namespace, PackName};
 use forebay_core::model::pack::GenerationNumber;
 
 use crate::engine::connection::Connection;
-use crate::engine::dialect::{Engine, Lock};
 use crate::engine::row::FromColumns;
 use crate::engine::statement::sorted;
 use crate::engine::statement::{ReadBatch, Statement};
 use crate::error::StoreError;
 
-static NAMESPACES: Statement = Statement::lock(
+static NAMESPACES: Statement = Statement::select(
     "(name)",
     "SELECT namespace.name FROM requested {join} namespace ON namespace.name = requested.name",
-    Lock::Share,
 );
 
-/// Also locks the pack row, which serializes materialization with activation.
-static GENERATIONS: Statement = Statement::lock(
+static GENERATIONS: Statement = Statement::select(
     "(pack, number)",
-    "SELECT generation.pack, generation.number FROM requested {join} pack ON pack.name = requested.pack \
+    "SELECT generation.pack, generation.number FROM requested \
      {join} generation ON generation.pack = requested.pack AND generation.number = requested.number",
-    Lock::Share,
 );
 
-/// Namespaces and generations known to exist. These rows are never deleted.
+/// Namespaces and generations known to exist.
 ///
-/// The single SQLite writer caches them across transactions. On a shared database, every transaction reads and locks
-/// them again.
+/// These rows are never deleted, so they are cached and never locked. An activation need not wait for deliveries either:
+/// a generation is served for as long as it has unfinished work, whenever that work commits.
 #[derive(Default)]
 pub(crate) struct Authority {
     namespaces: HashSet<Namespace>,
@@ -37,21 +33,20 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// Returns an authority that covers `keys`. Cached rows are reused only on SQLite.
+    /// Reads the rows for `keys`, unless all of them are cached.
     pub(crate) async fn refresh(
-        self,
+        &mut self,
         connection: &mut Connection<'_>,
         keys: &[(&Namespace, &PackName, GenerationNumber)],
-    ) -> Result<Self, sqlx::Error> {
-        let mut authority = if connection.engine() == Engine::Sqlite { self } else { Self::default() };
-        if keys.iter().any(|&(namespace, pack, number)| authority.check(namespace, pack, number).is_err()) {
+    ) -> Result<(), sqlx::Error> {
+        if keys.iter().any(|&(namespace, pack, number)| self.check(namespace, pack, number).is_err()) {
             let namespaces = keys.iter().map(|&(namespace, ..)| namespace.clone()).collect();
             let generations = keys.iter().map(|&(_, pack, number)| (pack.clone(), number)).collect();
             let loaded = Self::load(connection, namespaces, generations).await?;
-            authority.namespaces.extend(loaded.namespaces);
-            authority.generations.extend(loaded.generations);
+            self.namespaces.extend(loaded.namespaces);
+            self.generations.extend(loaded.generations);
         }
-        Ok(authority)
+        Ok(())
     }
 
     pub(crate) async fn load(

@@ -129,6 +129,13 @@ impl<'c> Transaction<'c> {
         *self.work_items.entry((scope.clone(), from)).or_default() -= 1;
     }
 
+    /// Returns the change in the number of processing rows of `pack` that is not in the stored counters yet.
+    pub(crate) fn uncounted_processing_rows(&self, pack: &PackName) -> i64 {
+        let deltas =
+            self.work_items.iter().filter(|((scope, state), _)| scope.pack == *pack && *state == WorkState::Processing);
+        deltas.map(|(_, delta)| delta).sum()
+    }
+
     /// Records that a message moved from state `from` (`None` if new) to `to`.
     pub(crate) fn count_message(&mut self, from: Option<MessageState>, to: MessageState) {
         if let Some(from) = from {

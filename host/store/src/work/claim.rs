@@ -1,11 +1,9 @@
-//! API for schedulers and workers: claiming WorkItems, renewing leases and loading Events. The claim transaction is in
-//! `claiming`.
+//! API for schedulers and workers: claiming WorkItems and renewing leases. The claim transaction is in `claiming`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forebay_core::model::event::Event;
-use forebay_core::model::ids::{EventId, LeaseToken, WorkItemId};
+use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClasses;
@@ -15,9 +13,8 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 use super::shares::NamespaceShares;
 use crate::engine::codes::sql;
 use crate::engine::connection::database_now;
-use crate::engine::row::{Columns, FromColumns, Sum};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::row::Sum;
+use crate::engine::values::values;
 use crate::transaction::Scope;
 use crate::{Store, StoreError};
 
@@ -43,6 +40,8 @@ pub struct ClaimRequest {
     pub only: Option<WorkItemId>,
     /// Maximum number of rows, capped at [`CLAIM_ROWS_MAX`].
     pub rows_max: u32,
+    /// Maximum number of the pack's processing rows across all hosts (PRS-2). Claims with a budget run one at a time.
+    pub budget: Option<u32>,
     /// Whether to claim only rows with an expired lease.
     pub stale_only: bool,
     /// Lease token for the claimed rows. Must be unique per claim; reusing one never yields the earlier claim's rows.
@@ -100,30 +99,6 @@ impl Store {
         Ok(claimed)
     }
 
-    /// Loads Events in the order of `ids`. Missing Events are omitted.
-    pub async fn load_events(&self, ids: &[EventId]) -> Result<Vec<Event>, StoreError> {
-        let mut reader = self.reader().await?;
-        let events = EVENTS.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, Event::read).await?;
-        let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
-        Ok(ids.iter().filter_map(|id| events.remove(id)).collect())
-    }
-
-    /// Loads the Events whose body is at most `body_bytes_max` bytes, in unspecified order. Larger bodies are not read.
-    pub async fn load_small_events(&self, ids: &[EventId], body_bytes_max: u32) -> Result<Vec<Event>, StoreError> {
-        let mut reader = self.reader().await?;
-        let bind = |values: &mut Values, id: EventId| {
-            values.push(id).push(body_bytes_max);
-        };
-        Ok(SMALL_EVENTS.fetch(&mut reader.connection(), ids.to_vec(), bind, FromColumns::read).await?)
-    }
-
-    /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
-    pub async fn event_sizes(&self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
-        let mut reader = self.reader().await?;
-        let sizes = SIZES.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, FromColumns::read).await?;
-        Ok(sizes.into_iter().collect())
-    }
-
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is
     /// constant, plus one row read per expired lease.
     pub async fn processing_rows(&self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
@@ -157,39 +132,6 @@ const BY_LEASE_TOKEN: &str = sql!(
     AND queue_class IN ({any_class}) AND lease_token = ?"
 );
 
-/// The columns of an [`Event`].
-macro_rules! event_columns {
-    () => {
-        "event.id, receipt.id, event.namespace, receipt.pack, receipt.generation, event.route, event.source_key, \
-         event.delivery_key, event.payload_digest, receipt.content_type, receipt.headers, event.body, receipt.received_at"
-    };
-}
-
-pub(crate) static EVENTS: Statement = Statement::select(
-    "(id)",
-    concat!(
-        "SELECT ",
-        event_columns!(),
-        " FROM requested {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt"
-    ),
-);
-
-static SMALL_EVENTS: Statement = Statement::select(
-    "(id, bytes_max)",
-    concat!(
-        "SELECT ",
-        event_columns!(),
-        " FROM requested {join} event ON event.id = requested.id AND length(event.body) <= requested.bytes_max \
-         {join} receipt ON receipt.ordinal = event.receipt"
-    ),
-);
-
-/// SQLite reads a blob's length from the record header without loading the blob.
-static SIZES: Statement = Statement::select(
-    "(id)",
-    "SELECT event.id, length(event.body) FROM requested {join} event ON event.id = requested.id",
-);
-
 /// Sums the counter stripes, and counts expired leases with one short range of the claim index per scope and queue
 /// class. A lease is valid through its last millisecond. The casts are needed because `sum` returns a decimal on MySQL.
 const PROCESSING_ROWS: &str = sql!(
@@ -212,26 +154,6 @@ const NEXT_CLAIMABLE: &str = sql!(
     AND work_item.ready_namespace = '' AND work_item.turn >= ?)) FROM work_item_counter AS counter \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class WHERE counter.pack = ? AND counter.state IN ({delayed}, {processing})"
 );
-
-impl FromColumns for Event {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: columns.next()?,
-            receipt_id: columns.next()?,
-            namespace: columns.next()?,
-            pack: columns.next()?,
-            generation: columns.next()?,
-            route: columns.next()?,
-            source_key: columns.next()?,
-            delivery_key: columns.next()?,
-            payload_digest: columns.next()?,
-            content_type: columns.next()?,
-            headers: columns.next()?,
-            body: columns.next()?,
-            received_at: columns.next()?,
-        })
-    }
-}
 
 /// Returns the distinct scopes that a request covers.
 pub(crate) fn scopes(request: &ClaimRequest) -> BTreeSet<Scope> {

@@ -4,112 +4,74 @@
 //! leases first, then ready rows, ordered by turn. The ranges only contain lane heads, so the cost is independent of
 //! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between namespaces.
 //!
+//! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
+//! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
+//! namespaces add round trips only when there are some.
+//!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::names::Namespace;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_core::model::work_item::{Backlog, ClaimedWorkItem, WorkState};
 
-use super::candidate::{Candidate, ClaimableRow, candidate_columns};
+use super::candidate::{Candidate, Range, candidate_columns, fetch_each, from_range, lock_candidates};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
 use super::materialize::is_replay;
 use crate::engine::codes::sql;
+use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
-use crate::engine::statement::Statement;
+use crate::engine::statement::{ReadBatch, Statement};
 use crate::engine::values::{Values, values};
-use crate::transaction::{Results, Scope, Transaction, check_row_count};
+use crate::transaction::{Results, Transaction};
 
 /// Maximum number of due rows promoted per range and claim. Exceeds the claim size, so that promotion keeps up when
 /// many rows are due at once.
 const DUE_ROWS_MAX: u32 = 2 * CLAIM_ROWS_MAX;
 
-/// Promotes due rows. The redundant `state IN ({claimable})` lets the planner use the partial index `work_item_claim`.
-pub(crate) const DUE_SQLITE: &str = sql!(
-    "UPDATE work_item SET state = {ready}, turn = lane_ordinal WHERE ordinal IN (SELECT ordinal FROM work_item \
-    WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = {delayed} AND queue_class = ? \
-    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit})"
-);
-
-/// MySQL cannot select from the table being updated, but supports `ORDER BY` and `LIMIT` on the update.
-const DUE_MYSQL: &str = sql!(
-    "UPDATE work_item SET state = {ready}, turn = lane_ordinal \
-    WHERE pack = ? AND work_type = ? AND generation = ? AND state = {delayed} AND queue_class = ? \
-    AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit}"
-);
-
-/// Restricts a query to one scope, state and class of the claim index.
-macro_rules! from_range {
-    ($state:literal, $class:literal) => {
-        concat!(
-            " FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ",
-            $state,
-            " AND queue_class = ",
-            $class
-        )
-    };
-}
-
-/// Selects the first rows of one state and class from the claim index. A limit of 0 disables the range.
-///
-/// For a ready row, `last_namespace` is the last namespace in the range, or NULL if that is the row's own.
-macro_rules! range {
-    ("{ready}", $class:literal) => {
-        concat!(
-            "SELECT * FROM (SELECT ",
-            candidate_columns!(),
-            ", nullif((SELECT max(ready_namespace)",
-            from_range!("{ready}", $class),
-            "), namespace) AS last_namespace",
-            from_range!("{ready}", $class),
-            " ORDER BY ready_namespace, turn, id {limit}) AS class_range"
-        )
-    };
-    ($state:literal, $class:literal) => {
-        concat!(
-            "SELECT * FROM (SELECT ",
-            candidate_columns!(),
-            ", NULL AS last_namespace",
-            from_range!($state, $class),
-            " AND ready_namespace = '' AND turn <= ? ORDER BY turn, id {limit}) AS class_range"
-        )
-    };
-}
-
-/// Selects one range per class, in the order of [`QueueClass::ALL`].
-macro_rules! class_ranges {
-    ($state:tt) => {
-        concat!(
-            range!($state, "{interactive}"),
-            " UNION ALL ",
-            range!($state, "{default}"),
-            " UNION ALL ",
-            range!($state, "{bulk}")
-        )
-    };
-}
-
-/// Selects all ranges of one scope, in the order of [`TIERS`]. Uses a single statement because round trips dominate the
-/// cost of a claim.
-pub(crate) const CLAIMABLE: &str = sql!(concat!(
-    class_ranges!("{processing}"),
-    " UNION ALL ",
-    class_ranges!("{delayed}"),
-    " UNION ALL ",
-    class_ranges!("{ready}")
+/// Selects a range's earliest lease expiry, its earliest due time, and its last namespace with ready rows.
+pub(crate) const BOUNDS: &str = sql!(concat!(
+    "SELECT (SELECT min(turn)",
+    from_range!("{processing}"),
+    " AND ready_namespace = ''), (SELECT min(turn)",
+    from_range!("{delayed}"),
+    " AND ready_namespace = ''), (SELECT max(ready_namespace)",
+    from_range!("{ready}"),
+    ")"
 ));
 
-/// Selects one row in any state, with its scope.
-const BY_ID: &str =
-    concat!("SELECT ", candidate_columns!(), ", pack, work_type, generation FROM work_item WHERE id = ?");
+pub(crate) const READY: &str = lock_candidates!("{ready}", "");
+/// A lease is valid through its last millisecond.
+pub(crate) const STALE: &str = lock_candidates!("{processing}", " AND ready_namespace = '' AND turn < ?");
+pub(crate) const DUE: &str = lock_candidates!("{delayed}", " AND ready_namespace = '' AND turn <= ?");
 
-/// The states that a claim reads.
-const TIERS: [WorkState; 3] = [WorkState::Processing, WorkState::Delayed, WorkState::Ready];
+/// Locks one row in any state.
+const BY_ID: &str = sql!(concat!(
+    "SELECT ",
+    candidate_columns!(),
+    " FROM work_item WHERE id = ? AND work_type IN ({any_work_type}) \
+     AND (projection_key IS NULL OR projection_active_key IS NOT NULL) {for_update}"
+));
+
+/// Serializes the claims of a pack that has a budget. Unlike a lock, a write cannot be lost without failing the commit.
+static LOCK_BUDGET: Statement = Statement::insert("claim_budget (pack, claims)", Conflict::Add("pack", "claims"));
+
+const PROCESSING_ROWS: &str =
+    sql!("SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND state = {processing}");
+
+static MAKE_READY: Statement = Statement::update(
+    "work_item",
+    sql!("state = {ready}, turn = lane_ordinal"),
+    "due (ordinal, generation, epoch)",
+    sql!(
+        "work_item.ordinal = due.ordinal AND work_item.state = {delayed} AND work_item.generation = due.generation \
+         AND work_item.epoch = due.epoch"
+    ),
+);
 
 pub(crate) static ACQUIRE: Statement = Statement::update(
     "work_item",
@@ -122,14 +84,6 @@ pub(crate) static ACQUIRE: Statement = Statement::update(
      AND work_item.epoch = taken.epoch AND work_item.pack = taken.pack AND work_item.work_type = taken.work_type \
      AND work_item.generation = taken.generation AND work_item.queue_class = taken.queue_class \
      AND (work_item.projection_key IS NULL OR work_item.projection_active_key IS NOT NULL)",
-);
-
-pub(crate) static SELECT_ACQUIRED: Statement = Statement::select(
-    "(ordinal, lease_token)",
-    sql!(
-        "SELECT work_item.ordinal FROM requested {join} work_item ON work_item.ordinal = requested.ordinal \
-     AND work_item.lease_token = requested.lease_token AND work_item.state = {processing}"
-    ),
 );
 
 /// Parameters of the lease to grant on claimed rows.
@@ -154,167 +108,166 @@ pub(crate) async fn apply(
 
 async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
     let grant = LeaseGrant { lease: request.lease, lease_duration: request.lease_duration, now: request.now };
-    if let Some(id) = request.only {
-        let candidate = find_by_id(tx, &request, id).await?;
-        return acquire(tx, grant, candidate.into_iter().collect()).await;
-    }
-    let rows_max = request.rows();
-    let mut tiers = find_candidates(tx, &request, rows_max).await?;
-    if tiers.stale.len() < rows_max && !tiers.due.is_empty() {
-        promote(tx, &tiers.due, request.now).await?;
-        tiers.ready = find_candidates(tx, &request, rows_max).await?.ready;
-    }
-    let mut candidates = tiers.stale;
-    tiers.ready.fill(tx, &request, &mut candidates).await?;
+    let candidates = match request.only {
+        Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
+        None => find_next(tx, &request).await?,
+    };
     acquire(tx, grant, candidates).await
 }
 
-/// Returns the row with this id if it satisfies all conditions of the request.
+/// Locks the row with this id, and returns it if it satisfies all conditions of the request.
 async fn find_by_id(
     tx: &mut Transaction<'_>,
     request: &ClaimRequest,
     id: WorkItemId,
 ) -> Result<Option<Candidate>, sqlx::Error> {
-    let row: Option<(ClaimableRow, Scope)> = tx.connection.read_optional(BY_ID, values![id]).await?;
-    let Some((row, scope)) = row else { return Ok(None) };
-    let candidate = row.into_candidate(&scope);
+    let fresh_max = Survey::read(tx, request, Vec::new()).await?.fresh_max;
+    let Some(mut candidate) = tx.connection.read_optional::<Candidate>(BY_ID, values![id]).await? else {
+        return Ok(None);
+    };
+    // The operator asked for this item alone.
+    candidate.is_followed = false;
     let now = tx.time(request.now).as_millis();
     let is_eligible = match candidate.state {
         WorkState::Processing => lease_expired(candidate.turn, now),
-        WorkState::Delayed => candidate.turn <= now && !request.stale_only,
-        WorkState::Ready => !request.stale_only,
+        WorkState::Delayed => candidate.turn <= now && fresh_max > 0,
+        WorkState::Ready => fresh_max > 0,
         WorkState::Blocked | WorkState::Done | WorkState::Dead => false,
     };
-    let is_requested = scopes(request).contains(&scope) && request.classes.contains(candidate.class);
+    let is_requested = scopes(request).contains(&candidate.scope) && request.classes.contains(candidate.class);
     Ok((is_eligible && is_requested).then_some(candidate))
 }
 
-/// Claim candidates by state.
-#[derive(Default)]
-struct CandidateTiers {
-    /// Sorted by lease expiry.
-    stale: Vec<Candidate>,
-    ready: ReadyPages,
-    /// Ranges that contain due delayed rows.
-    due: BTreeSet<(Scope, QueueClass)>,
-}
-
-/// Reads the first rows of every range and merges them by tier.
-async fn find_candidates(
-    tx: &mut Transaction<'_>,
-    request: &ClaimRequest,
-    rows_max: usize,
-) -> Result<CandidateTiers, sqlx::Error> {
-    let now = tx.time(request.now).as_millis();
-    let mut tiers = CandidateTiers::default();
+/// Locks and returns the next rows in claim order.
+async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<Vec<Candidate>, sqlx::Error> {
+    let mut ranges = Vec::new();
     for scope in scopes(request) {
-        for row in tx.connection.fetch_all(CLAIMABLE, range_params(&scope, request, now, rows_max)).await? {
-            let (row, last_namespace) = row.read::<(ClaimableRow, Option<Namespace>)>()?;
-            let candidate = row.into_candidate(&scope);
-            match candidate.state {
-                WorkState::Processing => tiers.stale.push(candidate),
-                WorkState::Ready => tiers.ready.push(candidate, last_namespace),
-                WorkState::Delayed => {
-                    tiers.due.insert((candidate.scope, candidate.class));
-                }
-                WorkState::Blocked | WorkState::Done | WorkState::Dead => {}
-            }
-        }
+        let classes = QueueClass::ALL.into_iter().filter(|class| request.classes.contains(*class));
+        ranges.extend(classes.map(|class| Range { scope: scope.clone(), class }));
     }
-    tiers.stale.sort_unstable_by_key(|row| (row.turn, row.id));
-    tiers.stale.truncate(rows_max);
-    Ok(tiers)
+    let mut survey = Survey::read(tx, request, ranges.clone()).await?;
+    let mut candidates = lock_expired(tx, STALE, &survey.stale, request.now, request.rows() as u64).await?;
+    let mut outrun = candidates.is_empty() && !survey.stale.is_empty();
+    candidates.sort_unstable_by_key(Candidate::order);
+    candidates.truncate(request.rows());
+    let spare = request.rows() - candidates.len();
+    if spare.min(survey.fresh_max) > 0 && !survey.due.is_empty() {
+        let due = lock_expired(tx, DUE, &survey.due, request.now, DUE_ROWS_MAX.into()).await?;
+        outrun |= due.is_empty();
+        make_ready(tx, due).await?;
+        survey = Survey::read(tx, request, ranges).await?;
+    }
+    let ready = survey.ready.select(tx, request, spare.min(survey.fresh_max)).await?;
+    request.shares.set_outrun(outrun || survey.has_locked_rows || ready.len() == survey.fresh_max);
+    candidates.extend(ready);
+    Ok(candidates)
 }
 
-/// Builds the parameters of [`CLAIMABLE`]. Classes that were not requested get a limit of 0.
-fn range_params(scope: &Scope, request: &ClaimRequest, now: i64, rows_max: usize) -> Values {
-    let rows_max = i64::try_from(rows_max).unwrap_or(i64::MAX);
-    let mut values = Values::default();
-    for tier in TIERS {
-        let (turn_max, rows_max) = match tier {
-            // A lease is valid through its last millisecond.
-            WorkState::Processing => (now - 1, rows_max),
-            _ if request.stale_only => (now, 0),
-            // One row is enough to tell that the range needs promotion.
-            WorkState::Delayed => (now, 1),
-            _ => (now, rows_max),
-        };
-        for class in QueueClass::ALL {
-            scope.bind(&mut values);
-            if tier == WorkState::Ready {
-                // Ready rows have no time limit, but a subquery with the same scope.
-                scope.bind(&mut values);
-            } else {
-                values.push(turn_max);
-            }
-            values.push(if request.classes.contains(class) { rows_max } else { 0 });
+/// The result of a claim's first round trip.
+#[derive(Default)]
+struct Survey {
+    /// Number of rows that the claim may add to those being processed.
+    fresh_max: usize,
+    ready: ReadyPages,
+    /// Ranges that contain expired leases.
+    stale: Vec<Range>,
+    /// Ranges that contain due delayed rows.
+    due: Vec<Range>,
+    /// Whether a range has ready rows, but other transactions have locked them all.
+    has_locked_rows: bool,
+}
+
+impl Survey {
+    async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, sqlx::Error> {
+        let mut survey = Self { fresh_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
+        let mut reads = ReadBatch::new(tx.connection.engine());
+        let budget = request.budget.filter(|_| !request.stale_only).map(|budget| {
+            reads.push(&LOCK_BUDGET, vec![values![&request.pack, 1_u32]], Values::append);
+            (budget, reads.push_sql(PROCESSING_ROWS, values![&request.pack]))
+        });
+        let mut handles = Vec::new();
+        for range in &ranges {
+            let (mut page, mut bounds) = (range.values(), Values::default());
+            page.push(survey.fresh_max as u64);
+            (0..3).for_each(|_| bounds.append(range.values()));
+            handles.push((reads.push_sql(READY, page), reads.push_sql(BOUNDS, bounds)));
         }
+        let results = reads.fetch(&mut tx.connection).await?;
+        if let Some((budget, counted)) = budget {
+            let processing =
+                results.decode(counted, i64::read)?.iter().sum::<i64>() + tx.uncounted_processing_rows(&request.pack);
+            survey.fresh_max = survey.fresh_max.min(usize::try_from(i64::from(budget) - processing).unwrap_or(0));
+        }
+        for (range, (page, bounds)) in ranges.into_iter().zip(handles) {
+            let now = tx.time(request.now).as_millis();
+            let (expiry, due_at, last_namespace): (Option<i64>, Option<i64>, Option<Namespace>) =
+                results.decode(bounds, FromColumns::read)?.pop().unwrap_or_default();
+            survey.stale.extend(expiry.is_some_and(|until| lease_expired(until, now)).then(|| range.clone()));
+            survey.due.extend(due_at.is_some_and(|at| at <= now).then(|| range.clone()));
+            let rows = results.decode(page, Candidate::read)?;
+            survey.has_locked_rows |= rows.is_empty() && last_namespace.is_some();
+            survey.ready.push(range, rows, last_namespace);
+        }
+        Ok(survey)
     }
-    values
+}
+
+/// Runs [`STALE`] or [`DUE`] on each of `ranges`.
+async fn lock_expired(
+    tx: &mut Transaction<'_>,
+    sql: &'static str,
+    ranges: &[Range],
+    now: Timestamp,
+    limit: u64,
+) -> Result<Vec<Candidate>, sqlx::Error> {
+    let mut seeks: Vec<Values> = ranges.iter().map(Range::values).collect();
+    for values in &mut seeks {
+        values.push(tx.time(now)).push(limit);
+    }
+    fetch_each(&mut tx.connection, sql, seeks).await
 }
 
 /// Marks due delayed rows as ready, so that they are claimed by lane ordinal and not by due time.
-async fn promote(
-    tx: &mut Transaction<'_>,
-    due: &BTreeSet<(Scope, QueueClass)>,
-    now: Timestamp,
-) -> Result<(), sqlx::Error> {
-    let sql = tx.connection.engine().unless_mysql(DUE_SQLITE, DUE_MYSQL);
-    for (scope, class) in due {
-        let mut values = scope.values();
-        values.push(*class).push(tx.time(now)).push(DUE_ROWS_MAX);
-        let rows = tx.connection.execute(sql, values).await?;
-        let rows = i64::try_from(rows).unwrap_or(i64::MAX);
-        tx.count_work_items(scope, Some(WorkState::Delayed), WorkState::Ready, rows);
+async fn make_ready(tx: &mut Transaction<'_>, due: Vec<Candidate>) -> Result<(), sqlx::Error> {
+    for row in &due {
+        tx.count_work_items(&row.scope, Some(WorkState::Delayed), WorkState::Ready, 1);
     }
-    Ok(())
+    MAKE_READY
+        .write_exact(&mut tx.connection, due, |values, row| {
+            values.push(row.ordinal).push(row.scope.generation).push(row.epoch);
+        })
+        .await
 }
 
+/// Leases locked candidates. If the compare-and-swap misses one of them, the transaction fails.
 pub(crate) async fn acquire(
     tx: &mut Transaction<'_>,
     grant: LeaseGrant,
     candidates: Vec<Candidate>,
 ) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+    if candidates.is_empty() {
+        return Ok(Vec::new());
+    }
     let lease_until = tx.time(grant.now) + grant.lease_duration;
-    let matched = ACQUIRE
-        .execute(&mut tx.connection, candidates.iter().collect(), |values, row: &Candidate| {
+    ACQUIRE
+        .write_exact(&mut tx.connection, candidates.iter().collect(), |values, row: &Candidate| {
             values.push(row.ordinal).push(lease_until).push(grant.lease);
             values.push(row.state).push(row.turn).push(row.epoch);
             row.scope.bind(values);
             values.push(row.class);
         })
         .await?;
-    let acquired = match usize::try_from(matched) {
-        Ok(0) => Vec::new(),
-        Ok(count) if count == candidates.len() => candidates,
-        _ => filter_acquired(tx, grant.lease, candidates).await?,
-    };
-    // If the token was reused, another claim's rows would read back as ours. The count check catches that.
-    check_row_count(matched, acquired.len())?;
-    for row in &acquired {
+    for row in &candidates {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Processing, 1);
     }
-    Ok(acquired.into_iter().map(|row| row.into_claimed(grant)).collect())
-}
-
-/// Returns the candidates that this claim won, after another host took some of them.
-async fn filter_acquired(
-    tx: &mut Transaction<'_>,
-    lease: LeaseToken,
-    candidates: Vec<Candidate>,
-) -> Result<Vec<Candidate>, sqlx::Error> {
-    let bind = |values: &mut Values, ordinal: i64| {
-        values.push(ordinal).push(lease);
-    };
-    let ordinals = candidates.iter().map(|row| row.ordinal).collect();
-    let acquired = SELECT_ACQUIRED.fetch(&mut tx.connection, ordinals, bind, FromColumns::read).await?;
-    let acquired: BTreeSet<i64> = acquired.into_iter().collect();
-    Ok(candidates.into_iter().filter(|row| acquired.contains(&row.ordinal)).collect())
+    Ok(candidates.into_iter().map(|row| row.into_claimed(grant)).collect())
 }
 
 impl Candidate {
     /// Converts to a claimed item. The lease expiry uses the caller's clock, read before the request.
     fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
+        // A follower may be what killed the previous owner, so a reclaimed head runs alone.
+        let run_lanes = self.run_lanes.filter(|_| self.is_followed && self.state != WorkState::Processing);
         ClaimedWorkItem {
             id: self.id,
             event_id: self.event_id,
@@ -328,6 +281,7 @@ impl Candidate {
             failures: self.failures,
             reclaimed: self.state == WorkState::Processing,
             replay: is_replay(self.ordinal),
+            backlog: run_lanes.map(|lanes| Backlog { lanes, class: self.class }),
         }
     }
 }

@@ -16,7 +16,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use super::claim::lease_expired;
-use super::lane::{self, LaneIds};
+use super::lane::LaneIds;
+use super::promotion;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns, Sum};
@@ -261,5 +262,5 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
         })
         .await?;
     check_row_count(matched, expected)?;
-    lane::leave(tx, removed).await
+    promotion::leave(tx, removed).await
 }

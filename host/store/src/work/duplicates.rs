@@ -12,6 +12,8 @@ use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
 use super::enqueue::NewEvent;
+use crate::body::{EncodedBody, Part};
+use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::{Conflict, Engine, Lock};
 use crate::engine::row::{Columns, FromColumns};
@@ -24,9 +26,6 @@ const EXACT: [u8; 32] = [0; 32];
 /// Maximum number of variants that [`variants`] returns.
 const VARIANTS_MAX: u32 = 16;
 
-/// Maximum length of [`EventVariant::body`].
-const VARIANT_BYTES_MAX: u32 = 1024 * 1024;
-
 static LOCK_EVENTS: Statement = Statement::lock(
     "(ordinal)",
     "SELECT event.ordinal FROM requested {join} event ON event.ordinal = requested.ordinal",
@@ -34,14 +33,17 @@ static LOCK_EVENTS: Statement = Statement::lock(
 );
 
 static UPSERT: Statement = Statement::insert(
-    "event_duplicate (ordinal, fingerprint, count, received_at, event_type, body)",
-    Conflict::Add("ordinal, fingerprint", "count"),
+    "event_duplicate (ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)",
+    Conflict::Add("ordinal, fingerprint, part", "count"),
 );
 
-const VARIANTS: &str = "SELECT variant.received_at, variant.count, variant.event_type, length(coalesce(variant.body, event.body)), \
-     substr(coalesce(variant.body, event.body), 1, {int}) FROM event \
+const VARIANTS: &str = sql!(
+    "SELECT variant.received_at, variant.count, variant.event_type, variant.body_bytes, \
+     coalesce(variant.codec, event_body.codec), coalesce(variant.bytes, event_body.bytes) FROM event \
+     {join} event_body ON event_body.id = event.ordinal * {body_parts} \
      {join} event_duplicate AS variant ON variant.ordinal = event.ordinal \
-     WHERE event.id = ? AND variant.fingerprint <> ? ORDER BY variant.fingerprint {limit}";
+     WHERE event.id = ? AND variant.fingerprint <> ? AND variant.part = 0 ORDER BY variant.fingerprint {limit}"
+);
 
 /// A redelivery that differs from its Event in body or type. It is stored, but not processed.
 #[derive(Debug, Clone)]
@@ -74,18 +76,27 @@ struct Duplicate {
     count: u64,
     received_at: Timestamp,
     event_type: Option<String>,
-    body: Option<Bytes>,
+    body_bytes: u64,
+    body: Option<EncodedBody>,
 }
 
 impl Duplicates {
     /// Records `event` as a redelivery of the Event `ordinal`.
-    pub(super) fn add(&mut self, ordinal: i64, event: NewEvent, difference: Difference, received_at: Timestamp) {
+    pub(super) fn add(
+        &mut self,
+        ordinal: i64,
+        event: &NewEvent,
+        body: &EncodedBody,
+        difference: Difference,
+        received_at: Timestamp,
+    ) {
         let fingerprint = match difference {
             Difference::None => EXACT,
-            Difference::Type | Difference::Body => fingerprint(&event, event.event_type.as_deref()),
+            Difference::Type | Difference::Body => fingerprint(event, event.event_type.as_deref()),
         };
-        let body = (difference == Difference::Body).then_some(event.body);
-        let first = Duplicate { count: 0, received_at, event_type: event.event_type, body };
+        let body = (difference == Difference::Body).then(|| body.clone());
+        let body_bytes = event.body.len() as u64;
+        let first = Duplicate { count: 0, received_at, event_type: event.event_type.clone(), body_bytes, body };
         self.0.entry((ordinal, fingerprint)).or_insert(first).count += 1;
     }
 
@@ -98,10 +109,20 @@ impl Duplicates {
             live.sort_unstable();
             self.0.retain(|(ordinal, _), _| live.binary_search(ordinal).is_ok());
         }
+        let mut rows = Vec::new();
+        for (key, duplicate) in &self.0 {
+            match duplicate.body.clone() {
+                Some(body) => {
+                    rows.extend(body.into_parts().map(|(position, part)| (*key, position, duplicate, Some(part))))
+                }
+                None => rows.push((*key, 0, duplicate, None)),
+            }
+        }
         UPSERT
-            .write(connection, self.0.into_iter().collect(), |values, ((ordinal, fingerprint), duplicate)| {
-                values.push(ordinal).push(fingerprint).push(duplicate.count).push(duplicate.received_at);
-                values.push(duplicate.event_type).push(duplicate.body);
+            .write(connection, rows, |values, ((ordinal, fingerprint), position, duplicate, part)| {
+                let count = if position == 0 { duplicate.count } else { 0 };
+                values.push(ordinal).push(fingerprint).push(position).push(count).push(duplicate.received_at);
+                Part::bind(values.push(duplicate.event_type.as_deref()).push(duplicate.body_bytes), part);
             })
             .await
     }
@@ -123,8 +144,7 @@ fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
 
 /// Returns up to [`VARIANTS_MAX`] of an Event's variants, oldest first.
 pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, sqlx::Error> {
-    let mut variants: Vec<EventVariant> =
-        connection.read_all(VARIANTS, values![VARIANT_BYTES_MAX, id, EXACT, VARIANTS_MAX]).await?;
+    let mut variants: Vec<EventVariant> = connection.read_all(VARIANTS, values![id, EXACT, VARIANTS_MAX]).await?;
     variants.sort_by_key(|variant| variant.received_at);
     Ok(variants)
 }
@@ -132,7 +152,6 @@ pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Re
 impl FromColumns for EventVariant {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (received_at, count, event_type, body_bytes) = columns.next()?;
-        // SQLite's `substr` returns NULL for an empty blob.
-        Ok(Self { received_at, count, event_type, body_bytes, body: columns.next::<Option<_>>()?.unwrap_or_default() })
+        Ok(Self { received_at, count, event_type, body_bytes, body: columns.next::<Part>()?.decode()? })
     }
 }

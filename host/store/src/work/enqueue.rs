@@ -9,6 +9,13 @@ use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKe
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 
+use crate::StoreError;
+use crate::body::EncodedBody;
+use crate::engine::headers;
+
+/// Deliveries up to this size are compressed on the caller's thread, in about a millisecond.
+const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;
+
 /// A verified inbound request.
 #[derive(Debug, Clone)]
 pub struct Delivery {
@@ -99,5 +106,31 @@ impl Delivery {
     /// Returns the total body size, which counts against the queue's byte limit.
     pub(crate) fn bytes(&self) -> usize {
         self.events.iter().map(|event| event.body.len()).sum()
+    }
+}
+
+/// A delivery along with the stored form of its headers and bodies.
+#[derive(Debug, Clone)]
+pub(crate) struct EncodedDelivery {
+    pub(crate) delivery: Delivery,
+    pub(super) headers: Bytes,
+    /// One per event.
+    pub(super) bodies: Vec<EncodedBody>,
+}
+
+impl EncodedDelivery {
+    /// Compresses `delivery` on the current thread.
+    pub(crate) fn new(delivery: Delivery) -> Self {
+        let bodies = delivery.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
+        Self { headers: headers::encode_compressed(&delivery.headers).into(), bodies, delivery }
+    }
+
+    /// Compresses `delivery`, on the blocking pool if it is large.
+    pub(crate) async fn encode(delivery: Delivery) -> Result<Self, StoreError> {
+        if delivery.bytes() <= INLINE_ENCODING_BYTES_MAX {
+            return Ok(Self::new(delivery));
+        }
+        let encoded = tokio::task::spawn_blocking(|| Self::new(delivery)).await;
+        encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a delivery: {error}")))
     }
 }

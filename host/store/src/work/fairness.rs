@@ -11,21 +11,18 @@
 //! Invariants:
 //! - The rows and statements of a claim are bounded, whatever the number of namespaces and their backlogs.
 //! - The rows taken from a namespace are its first ones in the tier (CLM-3).
-//! - A claim is short only if the tier has no more ready rows.
+//! - A claim is short only if the tier has no more ready rows, other than those that concurrent claims have locked.
 
 use std::collections::BTreeMap;
 
 use forebay_core::model::names::Namespace;
-use forebay_core::model::queue::QueueClass;
 
-use super::candidate::{Candidate, ClaimableRow, candidate_columns};
+use super::candidate::{Candidate, Range, fetch_each, from_range, lock_candidates};
 use super::claim::ClaimRequest;
 use super::shares::{NamespaceShares, Tier};
 use crate::engine::codes::sql;
 use crate::engine::row::FromColumns;
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
-use crate::transaction::{Scope, Transaction};
+use crate::transaction::Transaction;
 
 /// Index entries per page of the search for namespaces.
 const SEARCH_PAGE_ROWS: usize = 32;
@@ -37,29 +34,19 @@ const READS_MAX: usize = 3;
 const UNKNOWN_BACKLOG: usize = usize::MAX;
 
 /// Selects the namespace of each ready row that sorts after a given namespace.
-pub(crate) static NAMESPACES_AFTER: Statement = Statement::union(sql!(
-    "SELECT ready_namespace FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? \
-     AND state IN ({claimable}) AND state = {ready} AND queue_class = ? AND ready_namespace > ? \
-     ORDER BY ready_namespace {limit}"
+pub(crate) const NAMESPACES_AFTER: &str = sql!(concat!(
+    "SELECT ready_namespace",
+    from_range!("{ready}"),
+    " AND ready_namespace > ? ORDER BY ready_namespace {limit}"
 ));
 
-/// Selects the first ready rows of a namespace.
-pub(crate) static NAMESPACE_ROWS: Statement = Statement::union(sql!(concat!(
-    "SELECT ",
-    candidate_columns!(),
-    ", pack, work_type, generation FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? \
-     AND state IN ({claimable}) AND state = {ready} AND queue_class = ? AND ready_namespace = ? \
-     ORDER BY turn, id {limit}"
-)));
-
-/// A range of ready rows in the claim index.
-type Range = (Scope, QueueClass);
+/// Locks the first ready rows of a namespace.
+pub(crate) const NAMESPACE_ROWS: &str = lock_candidates!("{ready}", " AND ready_namespace = ?");
 
 /// The first page of each non-empty range.
 #[derive(Default)]
-pub(super) struct ReadyPages(BTreeMap<Range, Page>);
+pub(super) struct ReadyPages(Vec<(Range, Page)>);
 
-#[derive(Default)]
 struct Page {
     rows: Vec<Candidate>,
     /// The last namespace of the whole range, if it has more than one.
@@ -67,24 +54,25 @@ struct Page {
 }
 
 impl ReadyPages {
-    /// Adds a row, along with the last namespace of its range if that differs from the row's.
-    pub(super) fn push(&mut self, row: Candidate, last_namespace: Option<Namespace>) {
-        let page = self.0.entry((row.scope.clone(), row.class)).or_default();
-        page.rows.push(row);
-        page.last_namespace = page.last_namespace.take().or(last_namespace);
+    /// Adds the first rows of a range, along with its last namespace.
+    pub(super) fn push(&mut self, range: Range, rows: Vec<Candidate>, last_namespace: Option<Namespace>) {
+        let Some(first) = rows.first() else { return };
+        let last_namespace = last_namespace.filter(|last| *last != first.namespace);
+        self.0.push((range, Page { rows, last_namespace }));
     }
 
-    /// Appends ready rows to `candidates` until the request is filled.
-    pub(super) async fn fill(
+    /// Selects up to `limit` ready rows.
+    pub(super) async fn select(
         self,
         tx: &mut Transaction<'_>,
         request: &ClaimRequest,
-        candidates: &mut Vec<Candidate>,
-    ) -> Result<(), sqlx::Error> {
+        limit: usize,
+    ) -> Result<Vec<Candidate>, sqlx::Error> {
         let (preferred, fallback): (Vec<_>, Vec<_>) =
-            self.0.into_iter().partition(|((_, class), _)| request.preference.contains(*class));
+            self.0.into_iter().partition(|(range, _)| request.preference.contains(range.class));
+        let mut candidates = Vec::new();
         for (tier, pages) in [(Tier::Preferred, preferred), (Tier::Fallback, fallback)] {
-            let rows_max = request.rows() - candidates.len();
+            let rows_max = limit - candidates.len();
             if rows_max > 0 && !pages.is_empty() {
                 let (ranges, pages) = pages.into_iter().unzip();
                 let (shares, queues, taken) = (&request.shares, BTreeMap::new(), Vec::new());
@@ -92,7 +80,7 @@ impl ReadyPages {
                 candidates.extend(selection.run(tx, pages, request.rows()).await?);
             }
         }
-        Ok(())
+        Ok(candidates)
     }
 }
 
@@ -166,7 +154,7 @@ impl Selection<'_> {
         let mut cursor = self.report_page(&first_page, first_page.len()).max(saved);
         for _ in 0..SEARCH_PAGES_MAX {
             let Some(after) = cursor.take().filter(is_before_last) else { break };
-            let mut page: Vec<Namespace> = self.fetch(tx, &NAMESPACES_AFTER, &[(after, SEARCH_PAGE_ROWS)]).await?;
+            let mut page: Vec<Namespace> = self.fetch(tx, NAMESPACES_AFTER, &[(after, SEARCH_PAGE_ROWS)]).await?;
             page.sort_unstable();
             page.truncate(SEARCH_PAGE_ROWS);
             cursor = self.report_page(&page, SEARCH_PAGE_ROWS);
@@ -192,8 +180,7 @@ impl Selection<'_> {
             *limits.entry(namespace.clone()).or_insert(taken) += 1;
         }
         limits.retain(|namespace, limit| self.queues[namespace].rows.len() < *limit);
-        let rows: Vec<(ClaimableRow, Scope)> = self.fetch(tx, &NAMESPACE_ROWS, &Vec::from_iter(limits.clone())).await?;
-        for row in sorted(rows.into_iter().map(|(row, scope)| row.into_candidate(&scope)).collect()) {
+        for row in sorted(self.fetch(tx, NAMESPACE_ROWS, &Vec::from_iter(limits.clone())).await?) {
             let queue = &mut self.queues.entry(row.namespace.clone()).or_default().rows;
             if queue.len() < limits[&row.namespace] && queue.iter().all(|known| known.ordinal != row.ordinal) {
                 queue.push(row);
@@ -217,27 +204,27 @@ impl Selection<'_> {
         self.shares.tier(self.tier).share.set_backlog(namespace, rows);
     }
 
-    /// Runs `statement` on every range, for each pair of a namespace and a row limit.
+    /// Runs `sql` on every range, for each pair of a namespace and a row limit.
     async fn fetch<T: FromColumns>(
         &self,
         tx: &mut Transaction<'_>,
-        statement: &'static Statement,
+        sql: &'static str,
         limits: &[(Namespace, usize)],
     ) -> Result<Vec<T>, sqlx::Error> {
         let mut seeks = Vec::new();
         for (namespace, limit) in limits {
-            for (scope, class) in &self.ranges {
-                let mut values = scope.values();
-                values.push(*class).push(namespace).push(i64::try_from(*limit).unwrap_or(i64::MAX));
+            for range in &self.ranges {
+                let mut values = range.values();
+                values.push(namespace).push(i64::try_from(*limit).unwrap_or(i64::MAX));
                 seeks.push(values);
             }
         }
-        statement.fetch(&mut tx.connection, seeks, Values::append, T::read).await
+        fetch_each(&mut tx.connection, sql, seeks).await
     }
 }
 
 /// Sorts rows of several ranges in index order.
 fn sorted(mut rows: Vec<Candidate>) -> Vec<Candidate> {
-    rows.sort_unstable_by(|a, b| (&a.namespace, a.turn, a.id).cmp(&(&b.namespace, b.turn, b.id)));
+    rows.sort_unstable_by(|a, b| (&a.namespace, a.order()).cmp(&(&b.namespace, b.order())));
     rows
 }

@@ -1,7 +1,10 @@
 //! Finalization: records execution results, advances lanes and collects emitted messages in one transaction.
 //!
 //! Invariant: only the lease holder can change a row. State, token and epoch are checked in memory and again in the
-//! update's predicate.
+//! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
+//! items before it have left its lanes.
+//!
+//! A group takes three round trips: lock the items, lock their lanes and read the successors, then write and commit.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
@@ -18,9 +21,11 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
 use super::claim::Renewal;
+use super::contention::{Attempt, Attempted, OnBusy};
 use super::finish::{Disposition, Finish, FinishOutcome};
 use super::handoff::{self, Handoff};
-use super::lane::{self, LaneIds};
+use super::lane::LaneIds;
+use super::promotion::{self, Departure, LockedLanes};
 use super::records;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Lock;
@@ -28,7 +33,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::shards::{ShardId, shard_of};
-use crate::transaction::{Results, Scope, Transaction, check_row_count};
+use crate::transaction::{Results, Scope, Transaction};
 
 pub(crate) static LOAD: Statement = Statement::lock(
     "(id)",
@@ -51,14 +56,15 @@ pub(crate) static FINALIZE: Statement = Statement::update(
          failures = updated.failures, finished_at = updated.finished_at, ignored = updated.ignored, note = updated.note, \
          failure_class = coalesce(updated.failure_class, work_item.failure_class), \
          failure_message = coalesce(updated.failure_message, work_item.failure_message), \
-         output_digest = updated.output_digest, lease_token = NULL, \
+         output_digest = updated.output_digest, lease_token = NULL, blockers = 0, \
+         epoch = CASE WHEN updated.old_state = {blocked} THEN updated.epoch + 1 ELSE updated.epoch END, \
          projection_active_key = CASE WHEN updated.state = {done} OR updated.source_lane_id IS NULL THEN NULL ELSE projection_active_key END"
     ),
-    "updated (ordinal, lease_token, epoch, state, turn, source_lane_id, run_after, attempt, failures, finished_at, \
+    "updated (ordinal, old_state, lease_token, epoch, state, turn, source_lane_id, run_after, attempt, failures, finished_at, \
      ignored, note, failure_class, failure_message, delivery_lane_id, output_digest)",
     sql!(
-        "work_item.ordinal = updated.ordinal AND work_item.state = {processing} \
-         AND work_item.lease_token = updated.lease_token AND work_item.epoch = updated.epoch"
+        "work_item.ordinal = updated.ordinal AND work_item.state = updated.old_state \
+         AND (updated.old_state = {blocked} OR work_item.lease_token = updated.lease_token) AND work_item.epoch = updated.epoch"
     ),
 );
 
@@ -166,70 +172,136 @@ impl EmittedMessage {
     }
 }
 
+/// The changes that a group of finishes makes.
+struct Plan {
+    /// Locked rows that no finish has taken yet.
+    rows: HashMap<WorkItemId, LockedItem>,
+    lanes: LockedLanes,
+    updates: Vec<ItemUpdate>,
+    emitted: Vec<EmittedMessage>,
+    handoffs: Vec<Handoff>,
+}
+
 /// Applies finishes in order. Returns their results and the emitted messages, which the caller must store.
 pub(crate) async fn finish(
     tx: &mut Transaction<'_>,
-    finishes: Vec<Finish>,
-) -> Result<(Results<FinishOutcome>, Vec<EmittedMessage>), sqlx::Error> {
-    if finishes.is_empty() {
+    attempts: Vec<Attempt<Finish>>,
+) -> Result<(Results<Attempted<Finish, FinishOutcome>>, Vec<EmittedMessage>), sqlx::Error> {
+    if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let mut rows = load(tx, finishes.iter().map(|finish| finish.work_item_id).collect()).await?;
-    let mut results = Vec::with_capacity(finishes.len());
-    let mut updates = Vec::new();
-    let mut emitted = Vec::new();
-    let mut handoffs = Vec::new();
-    for finish in finishes {
+    let rows = load(tx, attempts.iter().flat_map(|attempt| item_ids(&attempt.request)).collect()).await?;
+    let leaving = attempts.iter().map(|attempt| &attempt.request).filter(|finish| may_leave_lanes(&finish.disposition));
+    let departures: Vec<_> =
+        leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
+    let lanes = LockedLanes::lock(tx, &departures, OnBusy::for_group(tx.connection.engine(), &attempts)).await?;
+    let mut plan = Plan { rows, lanes, updates: Vec::new(), emitted: Vec::new(), handoffs: Vec::new() };
+    let mut results = Vec::with_capacity(attempts.len());
+    for attempt in attempts {
+        let is_busy =
+            item_ids(&attempt.request).filter_map(|id| plan.rows.get(&id)).any(|row| plan.lanes.is_busy(row.lanes));
+        let result = if is_busy { attempt.defer() } else { Attempted::Done(plan.add(results.len(), attempt.request)?) };
+        results.push(Ok(result));
+    }
+    for (finish, item) in write(tx, plan.updates, plan.lanes, plan.handoffs).await? {
+        results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
+    }
+    Ok((results, plan.emitted))
+}
+
+/// An item that stays in its lanes does not lock them.
+fn may_leave_lanes(disposition: &Disposition) -> bool {
+    match disposition {
+        Disposition::Done { .. } => true,
+        Disposition::Retry { leaves_lane, .. } | Disposition::Dead { leaves_lane, .. } => *leaves_lane,
+        Disposition::Release => false,
+    }
+}
+
+fn item_ids(finish: &Finish) -> impl Iterator<Item = WorkItemId> {
+    std::iter::once(finish.work_item_id).chain(finish.followers.iter().map(|(id, _)| *id))
+}
+
+impl Plan {
+    /// Adds the finish with the given index in the group.
+    fn add(&mut self, index: usize, finish: Finish) -> Result<FinishOutcome, sqlx::Error> {
         // Only the owner's finish removes the row, so that a repeat of it in this group sees a lost lease.
-        let is_owner = rows.get(&finish.work_item_id).is_some_and(|row| row.is_held_by(&finish));
-        let Some(row) = is_owner.then(|| rows.remove(&finish.work_item_id)).flatten() else {
-            results.push(Ok(FinishOutcome::LeaseLost));
-            continue;
+        let is_owner = self.rows.get(&finish.work_item_id).is_some_and(|row| row.is_held_by(&finish));
+        let Some(head) = is_owner.then(|| self.rows.remove(&finish.work_item_id)).flatten() else {
+            return Ok(FinishOutcome::LeaseLost);
         };
-        handoffs.extend(row.handoff(results.len(), &finish));
-        results.push(Ok(FinishOutcome::Applied));
-        let (update, messages) = ItemUpdate::new(row, finish.disposition, finish.now);
-        emitted.extend(messages.into_iter().map(|message| EmittedMessage {
+        if let Some(handoff) = head.handoff(index, &finish) {
+            // The handoff advances the lanes, once it knows which item is next.
+            self.handoffs.push(handoff);
+            self.update(head, finish.disposition, finish.now);
+            return Ok(FinishOutcome::Applied);
+        }
+        let scope = head.scope.clone();
+        let (mut next, mut followers) = (Some((head, finish.disposition)), finish.followers.into_iter());
+        while let Some((row, disposition)) = next.take() {
+            let (departure, is_done) = (row.departure(), matches!(disposition, Disposition::Done { .. }));
+            if self.update(row, disposition, finish.now) {
+                self.lanes.advance(departure)?;
+            }
+            if is_done && let Some((id, disposition)) = followers.next() {
+                next = self.take_follower(id, &scope).map(|row| (row, disposition));
+            }
+        }
+        Ok(FinishOutcome::Applied)
+    }
+
+    /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and was not drained.
+    fn take_follower(&mut self, id: WorkItemId, scope: &Scope) -> Option<LockedItem> {
+        let row = self.rows.get(&id).filter(|row| row.scope == *scope && !row.is_projected)?;
+        let row = self.lanes.take_promoted(row.ordinal).then(|| self.rows.remove(&id))??;
+        Some(LockedItem { attempt: row.attempt + 1, ..row })
+    }
+
+    /// Adds a row's update and its messages. Returns `true` if its lanes must advance.
+    fn update(&mut self, row: LockedItem, disposition: Disposition, now: Timestamp) -> bool {
+        let (update, messages) = ItemUpdate::new(row, disposition, now);
+        self.emitted.extend(messages.into_iter().map(|message| EmittedMessage {
             event_id: update.row.event_id,
             work_item_id: update.row.id,
             namespace: update.row.namespace.clone(),
             queue_class: update.row.queue_class,
             message,
-            now: finish.now,
+            now,
         }));
-        updates.push(update);
+        let advances_lanes = update.advances_lanes();
+        self.updates.push(update);
+        advances_lanes
     }
-    for (finish, item) in write(tx, updates, handoffs).await? {
-        results[finish] = Ok(FinishOutcome::Continued(Box::new(item)));
-    }
-    Ok((results, emitted))
 }
 
-/// Writes the updates and advances the lanes. Returns each claimed successor with the index of its finish request.
+/// Writes the updates and the lanes. Returns each claimed successor with the index of its finish request.
 async fn write(
     tx: &mut Transaction<'_>,
     mut updates: Vec<ItemUpdate>,
+    mut lanes: LockedLanes,
     handoffs: Vec<Handoff>,
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
-    let mut released_lanes = Vec::new();
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
         tx.work_changed |= !update.state.is_terminal();
-        released_lanes.extend(update.advances_lanes().then_some(update.row.lanes));
     }
-    let expected = updates.len();
     let records = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
-    let written = FINALIZE.execute(&mut tx.connection, updates, ItemUpdate::bind).await?;
-    check_row_count(written, expected)?;
+    FINALIZE.write_exact(&mut tx.connection, updates, ItemUpdate::bind).await?;
     records::insert(tx, records).await?;
-    let locked =
-        lane::lock(tx, released_lanes.iter().copied().chain(handoffs.iter().map(Handoff::lane)).collect()).await?;
-    let successors = handoff::supersede(tx, &locked, handoffs).await?;
-    lane::advance(tx, &locked, released_lanes).await?;
+    let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
+    lanes.save(tx).await?;
     handoff::claim(tx, successors).await
 }
 
 impl LockedItem {
+    fn departure(&self) -> Departure {
+        if self.state == WorkState::Blocked {
+            Departure { lanes: self.lanes, after: self.lane_ordinal }
+        } else {
+            Departure::of_head(self.lanes)
+        }
+    }
+
     fn is_held_by(&self, finish: &Finish) -> bool {
         self.state == WorkState::Processing && self.lease == Some(finish.lease) && self.epoch == finish.epoch
     }
@@ -237,10 +309,9 @@ impl LockedItem {
     /// Returns a handoff if the item succeeded, coalesces, and the caller asked for a successor.
     fn handoff(&self, index: usize, finish: &Finish) -> Option<Handoff> {
         let succeeded = matches!(finish.disposition, Disposition::Done { .. });
-        let lane = self.lanes.source.filter(|_| succeeded);
         Some(Handoff {
             finish_index: index,
-            source_lane_id: lane?,
+            lanes: (succeeded && self.lanes.source.is_some()).then_some(self.lanes)?,
             scope: self.scope.clone(),
             route: self.coalesces.clone()?,
             queue_class: self.queue_class,
@@ -309,7 +380,7 @@ impl ItemUpdate {
     }
 
     fn bind(values: &mut Values, update: Self) {
-        values.push(update.row.ordinal).push(update.row.lease).push(update.row.epoch);
+        values.push(update.row.ordinal).push(update.row.state).push(update.row.lease).push(update.row.epoch);
         values.push(update.state).push(update.turn);
         let lanes = if update.leaves_lanes { LaneIds::default() } else { update.row.lanes };
         values.push(lanes.source).push(update.run_after);
@@ -388,10 +459,9 @@ pub(crate) async fn skip_dead(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) ->
 
 /// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
 pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
-    let (ordinals, lanes): (Vec<i64>, Vec<LaneIds>) = dead_heads.into_iter().unzip();
-    let locked = lane::lock(tx, lanes.iter().copied().collect()).await?;
-    LEAVE_LANE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
-    lane::advance(tx, &locked, lanes).await
+    let ordinals = dead_heads.iter().map(|(ordinal, _)| *ordinal).collect();
+    LEAVE_LANE.write_exact(&mut tx.connection, ordinals, Values::bind_one).await?;
+    promotion::leave(tx, dead_heads).await
 }
 
 async fn load(

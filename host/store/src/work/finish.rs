@@ -20,6 +20,11 @@ pub struct Finish {
     pub epoch: u32,
     /// Result of the execution.
     pub disposition: Disposition,
+    /// Results of the [followers](crate::Store::followers) that were executed after this item, in order.
+    ///
+    /// Each is applied as if it had been claimed, provided that all before it are done and it is next in its lanes.
+    /// Otherwise it and the rest are discarded, and stay queued.
+    pub followers: Vec<(WorkItemId, Disposition)>,
     /// Lease for claiming a coalescing item's successor in the same transaction.
     pub successor: Option<SuccessorLease>,
     /// Current time.
@@ -80,17 +85,30 @@ pub enum FinishOutcome {
     LeaseLost,
 }
 
-impl Finish {
+impl Disposition {
     /// Returns the emitted messages.
-    pub(crate) fn messages(&self) -> &[NewMessage] {
-        match &self.disposition {
+    pub fn messages(&self) -> &[NewMessage] {
+        match self {
             Disposition::Done { messages, .. } => messages,
             Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => &[],
         }
     }
+}
+
+impl Finish {
+    /// Returns the messages emitted by the item and its followers.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &NewMessage> {
+        let followers = self.followers.iter().flat_map(|(_, disposition)| disposition.messages());
+        self.disposition.messages().iter().chain(followers)
+    }
+
+    /// Returns the number of items and messages.
+    pub(crate) fn rows(&self) -> usize {
+        1 + self.followers.len() + self.messages().count()
+    }
 
     /// Returns the total body size of the emitted messages.
     pub(crate) fn body_bytes(&self) -> usize {
-        self.messages().iter().map(|message| message.body.len()).sum()
+        self.messages().map(|message| message.body.len()).sum()
     }
 }

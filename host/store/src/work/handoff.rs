@@ -14,20 +14,24 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
-use super::candidate::Candidate;
+use super::candidate::{Candidate, candidate_columns};
 use super::claiming::{self, LeaseGrant};
 use super::finish::SuccessorLease;
-use super::lane::{LaneIds, LockedLanes};
+use super::lane::LaneIds;
+use super::promotion::{Departure, LockedLanes};
 use super::supersede::{self, SupersededItem};
+use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
+use crate::engine::statement::ReadBatch;
 use crate::engine::values::values;
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction};
 
 /// A request to claim the successor of a finished head.
 pub(crate) struct Handoff {
     /// Index of the finish request in its batch.
     pub(crate) finish_index: usize,
-    pub(crate) source_lane_id: i64,
+    /// The head's lanes, which include a source lane.
+    pub(crate) lanes: LaneIds,
     pub(crate) scope: Scope,
     /// Route whose WorkItems supersede one another.
     pub(crate) route: String,
@@ -45,9 +49,11 @@ pub(crate) struct PendingClaim {
 
 /// Selects the first 64 blocked items of a source lane, which bounds how many are superseded at once. No row locks are
 /// needed: a coalescing item is only in this lane, so the lane lock protects it.
-pub(crate) const WAITING: &str = "\
-    SELECT ordinal, id, event_id, namespace, pack, work_type, generation, queue_class, lane_ordinal, epoch, attempt, \
-    failures, coalesces FROM work_item WHERE waiting_source = ? ORDER BY lane_ordinal LIMIT 64";
+pub(crate) const WAITING: &str = sql!(concat!(
+    "SELECT lane_ordinal, coalesces, ",
+    candidate_columns!(),
+    " FROM work_item WHERE waiting_source = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
+));
 
 /// A blocked item in a source lane.
 struct WaitingItem {
@@ -55,17 +61,20 @@ struct WaitingItem {
     coalesces: Option<String>,
 }
 
-/// Supersedes all but the latest waiting item for each handoff, and returns the successors to claim. The caller must
-/// have locked the lanes and must advance them afterwards.
+/// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
 pub(crate) async fn supersede(
     tx: &mut Transaction<'_>,
-    locked: &LockedLanes,
+    locked: &mut LockedLanes,
     handoffs: Vec<Handoff>,
 ) -> Result<Vec<PendingClaim>, sqlx::Error> {
     let mut successors = Vec::new();
-    for handoff in handoffs {
-        assert!(locked.contains(handoff.lane()), "lane must be locked before a handoff");
-        let mut waiting = load_waiting(tx, handoff.source_lane_id).await?;
+    let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
+    let mut reads = ReadBatch::new(tx.connection.engine());
+    let queues: Vec<_> =
+        handoffs.iter().map(|handoff| reads.push_sql(WAITING, values![handoff.lanes.source])).collect();
+    let results = reads.fetch(&mut tx.connection).await?;
+    for (handoff, queue) in handoffs.into_iter().zip(queues) {
+        let mut waiting = results.decode(queue, WaitingItem::read)?;
         let can_coalesce = |waiting: &WaitingItem| {
             waiting.coalesces.as_ref() == Some(&handoff.route) && waiting.candidate.scope == handoff.scope
         };
@@ -88,14 +97,9 @@ pub(crate) async fn supersede(
             successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });
         }
     }
+    locked.refresh(tx, &departures).await?;
+    departures.into_iter().try_for_each(|departure| locked.advance(departure))?;
     Ok(successors)
-}
-
-impl Handoff {
-    /// Returns the lane from which the successor is claimed.
-    pub(crate) fn lane(&self) -> LaneIds {
-        LaneIds { source: Some(self.source_lane_id), delivery: None }
-    }
 }
 
 /// Claims successors that are now lane heads. Returns each with the index of its finish request.
@@ -106,32 +110,16 @@ pub(crate) async fn claim(
     let mut claimed = Vec::with_capacity(successors.len());
     for PendingClaim { finish_index, candidate, grant } in successors {
         let acquired = claiming::acquire(tx, grant, vec![candidate]).await?;
-        // Failing here rolls back the whole transaction, including the predecessor's finish.
-        check_row_count(acquired.len() as u64, 1)?;
         claimed.extend(acquired.into_iter().map(|item| (finish_index, item)));
     }
     Ok(claimed)
 }
 
-async fn load_waiting(tx: &mut Transaction<'_>, source_lane_id: i64) -> Result<Vec<WaitingItem>, sqlx::Error> {
-    tx.connection.read_all(WAITING, values![source_lane_id]).await
-}
-
 impl FromColumns for WaitingItem {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let candidate = Candidate {
-            ordinal: columns.next()?,
-            id: columns.next()?,
-            event_id: columns.next()?,
-            namespace: columns.next()?,
-            scope: columns.next()?,
-            class: columns.next()?,
-            state: WorkState::Ready,
-            turn: columns.next()?,
-            epoch: columns.next()?,
-            attempt: columns.next()?,
-            failures: columns.next()?,
-        };
-        Ok(Self { candidate, coalesces: columns.next()? })
+        let (position, coalesces, mut candidate): (i64, _, Candidate) = columns.next()?;
+        // The state in which the claim will find the row, once its lane has advanced.
+        (candidate.state, candidate.turn) = (WorkState::Ready, position);
+        Ok(Self { candidate, coalesces })
     }
 }

@@ -1,45 +1,36 @@
 //! Materialization: stores the receipt, Events, lanes and WorkItems of a delivery in one transaction.
 //!
-//! Duplicates are detected by reading within the transaction. With SQLite's single writer, that read is authoritative.
-//! On a shared database, the snapshot can miss a concurrent commit, and waiting for a lock does not refresh it. The
-//! insert then fails with a duplicate key, and the retry uses a locking read that sees the winner. The other deliveries
-//! in the group are retried with it.
+//! A group of deliveries takes three round trips:
 //!
-//! Each event is deduplicated on its own, and nothing is rejected because of its content:
-//!
-//! | the event's key | result |
-//! |---|---|
-//! | is new | a new Event |
-//! | exists with the same payload and source | a duplicate |
-//! | exists with another payload, under [`ReusedKey::Variant`] | a variant of the existing Event |
-//! | exists with another payload or source | the same rules, with a key derived from the content |
+//! 1. Read the owners of the delivery keys, and lock the lanes that are not busy (see `contention`).
+//! 2. Create the missing lanes, and insert the Events whose keys are free (see `keys`).
+//! 3. Write everything else and commit.
 //!
 //! If an existing Event has no WorkItem, the next delivery with its key creates one.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
-use crate::engine::statement::sorted;
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
-use forebay_core::model::anomaly::Anomaly;
-use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{Namespace, PackName, RouteName};
-use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
+use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use super::duplicates::{Difference, Duplicates, derived_key};
-use super::enqueue::{Delivery, EnqueueCounts, EnqueueOutcome, NewEvent};
+use super::contention::{Attempt, Attempted, OnBusy};
+use super::duplicates::{Difference, Duplicates};
+use super::enqueue::{Delivery, EncodedDelivery, EnqueueCounts, EnqueueOutcome};
+use super::events::BODIES;
+use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, Lanes};
 use super::projection::{self, Projection, ProjectionRole};
-use crate::engine::codes::{Coded as _, sql};
-use crate::engine::dialect::{Conflict, Engine, Lock};
-use crate::engine::row::Columns;
+use crate::body::EncodedBody;
+use crate::engine::codes::Coded as _;
+use crate::engine::dialect::Conflict;
 use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::Values;
 use crate::transaction::{Results, Scope, Transaction};
 
 /// Work type of an Event's original WorkItem, the one created by its delivery.
@@ -54,29 +45,8 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
     event * WORK_TYPES_PER_EVENT + work_type.code()
 }
 
-const BY_KEY: &str = sql!(
-    "\
-    SELECT event.namespace, event.route, event.delivery_key, event.ordinal, event.id, receipt.id, receipt.pack, \
-    receipt.generation, event.payload_digest, event.source_key, event.event_type, work_item.ordinal IS NOT NULL, \
-    receipt.delivery_lane \
-    FROM requested {join} event ON event.namespace = requested.namespace AND event.route = requested.route \
-    AND event.delivery_key = requested.delivery_key {join} receipt ON receipt.ordinal = event.receipt \
-    LEFT JOIN work_item ON work_item.ordinal = {original_item}"
-);
-
-/// Snapshot read, which may be stale on a shared database.
-static SELECT_EVENTS: Statement = Statement::select("(namespace, route, delivery_key)", BY_KEY);
-
-/// Locking read of the latest rows, including gap locks.
-static LOCK_EVENTS: Statement = Statement::lock("(namespace, route, delivery_key)", BY_KEY, Lock::Update);
-
 static INSERT_RECEIPTS: Statement = Statement::insert(
     "receipt (ordinal, id, pack, generation, received_at, content_type, headers, delivery_lane)",
-    Conflict::Fail,
-);
-
-static INSERT_EVENTS: Statement = Statement::insert(
-    "event (ordinal, id, receipt, namespace, route, delivery_key, source_key, event_type, anomalies, payload_digest, body)",
     Conflict::Fail,
 );
 
@@ -86,74 +56,6 @@ static INSERT_WORK_ITEMS: Statement = Statement::insert(
      replay_event, queue_class, coalesces, action, projection_key, projection_active_key)",
     Conflict::Fail,
 );
-
-/// Deduplication key of an Event.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct EventKey {
-    namespace: Namespace,
-    route: RouteName,
-    delivery_key: String,
-}
-
-impl EventKey {
-    fn derived(delivery: &Delivery, event: &NewEvent) -> Self {
-        Self { delivery_key: derived_key(event), ..Self::new(delivery, event) }
-    }
-
-    fn bind(values: &mut Values, key: Self) {
-        values.push(&key.namespace).push(&key.route).push(key.delivery_key);
-    }
-
-    fn new(delivery: &Delivery, event: &NewEvent) -> Self {
-        Self {
-            namespace: delivery.namespace.clone(),
-            route: delivery.route.clone(),
-            delivery_key: event.delivery_key.clone(),
-        }
-    }
-}
-
-/// An Event that is already stored or is being inserted by this transaction.
-struct ExistingEvent {
-    ordinal: i64,
-    id: EventId,
-    receipt_id: ReceiptId,
-    pack: PackName,
-    generation: GenerationNumber,
-    payload_digest: [u8; 32],
-    source_key: Option<String>,
-    event_type: Option<String>,
-    delivery_lane: Option<RouteName>,
-    has_work_item: bool,
-}
-
-impl ExistingEvent {
-    /// Returns `true` if `event` is a redelivery of this Event. Source keys are only comparable if the same generation
-    /// derived both.
-    fn matches(&self, delivery: &Delivery, event: &NewEvent) -> bool {
-        (self.payload_digest == event.payload_digest || delivery.reused_key == ReusedKey::Variant)
-            && (self.generation != delivery.generation || self.source_key == event.source_key)
-    }
-
-    fn difference(&self, delivery: &Delivery, event: &NewEvent) -> Difference {
-        if self.payload_digest != event.payload_digest {
-            Difference::Body
-        } else if self.generation == delivery.generation && self.event_type != event.event_type {
-            Difference::Type
-        } else {
-            Difference::None
-        }
-    }
-}
-
-/// An Event to insert.
-struct PlannedEvent {
-    ordinal: i64,
-    receipt: i64,
-    namespace: Namespace,
-    route: RouteName,
-    event: NewEvent,
-}
 
 /// Links a `workflow_action_apply` WorkItem to its action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,160 +88,129 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) action: Option<ActionRef>,
 }
 
-/// Rows to insert for a group of deliveries.
-struct Plan {
-    existing: HashMap<EventKey, ExistingEvent>,
-    lanes: Lanes,
-    receipts: Vec<(i64, Delivery)>,
-    events: Vec<PlannedEvent>,
+/// Rows to insert for a group of deliveries, apart from the Events.
+#[derive(Default)]
+struct Plan<'a> {
+    receipts: Vec<(i64, &'a EncodedDelivery)>,
+    bodies: Vec<(i64, EncodedBody)>,
     duplicates: Duplicates,
     work_items: Vec<PlannedWorkItem>,
 }
 
-/// Applies deliveries in order.
+/// Applies deliveries in order, deferring those whose lanes are busy.
+pub(crate) async fn enqueue(
+    tx: &mut Transaction<'_>,
+    attempts: Vec<Attempt<EncodedDelivery>>,
+) -> Result<Results<Attempted<EncodedDelivery, EnqueueOutcome>>, sqlx::Error> {
+    let on_busy = OnBusy::for_group(tx.connection.engine(), &attempts);
+    let group: Vec<_> = attempts.iter().map(|attempt| &attempt.request).collect();
+    let results = apply(tx, &group, on_busy).await?.into_iter().zip(attempts);
+    Ok(results.map(|(result, attempt)| Ok(result?.map_or_else(|| attempt.defer(), Attempted::Done))).collect())
+}
+
+/// Applies deliveries in order. The result is `None` for a delivery that was skipped because its lane is busy.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
-    deliveries: Vec<Delivery>,
-) -> Result<Results<EnqueueOutcome>, sqlx::Error> {
-    if deliveries.is_empty() {
+    group: &[&EncodedDelivery],
+    on_busy: OnBusy,
+) -> Result<Results<Option<EnqueueOutcome>>, sqlx::Error> {
+    if group.is_empty() {
         return Ok(Vec::new());
     }
+    let deliveries: Vec<&Delivery> = group.iter().map(|encoded| &encoded.delivery).collect();
     let keys: Vec<_> =
         deliveries.iter().map(|delivery| (&delivery.namespace, &delivery.pack, delivery.generation)).collect();
-    let authority = std::mem::take(&mut tx.authority).refresh(&mut tx.connection, &keys).await?;
-    let (existing, lanes) = load(tx, &deliveries).await?;
-    let mut plan = Plan {
-        existing,
-        lanes,
-        receipts: Vec::new(),
-        events: Vec::new(),
-        duplicates: Duplicates::default(),
-        work_items: Vec::new(),
-    };
-    let mut results = Vec::with_capacity(deliveries.len());
-    for delivery in deliveries {
-        results.push(match authority.check(&delivery.namespace, &delivery.pack, delivery.generation) {
-            Ok(()) => Ok(plan.add(tx, delivery)),
-            Err(error) => Err(error),
-        });
+    tx.authority.refresh(&mut tx.connection, &keys).await?;
+    let lane_keys: Vec<Vec<LaneKey>> = deliveries.iter().copied().map(lane_keys).collect();
+    // If all deliveries need the same lanes, none could proceed without the others.
+    let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
+    let (mut owners, mut lanes) = look_up(tx, &deliveries, lane_keys.concat(), on_busy).await?;
+
+    let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (delivery, keys) in deliveries.into_iter().zip(lane_keys) {
+        let authorized = tx.authority.check(&delivery.namespace, &delivery.pack, delivery.generation);
+        let is_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
+        if authorized.is_ok() && !is_busy {
+            let receipt = tx.sequences.receipt();
+            admitted.push((results.len(), arrivals.len()..arrivals.len() + delivery.events.len()));
+            arrivals.extend(delivery.events.iter().map(|event| Arrival::new(delivery, event, receipt)));
+            needed.extend(keys);
+        }
+        results.push(authorized.map(|()| None));
     }
-    tx.authority = authority;
-    plan.store(tx).await?;
+    let mut reads = ReadBatch::new(tx.connection.engine());
+    let locks = lanes.lock(tx, &mut reads, needed);
+    lanes.receive(&owners.resolve(tx, &mut arrivals, reads).await?, locks)?;
+
+    let mut plan = Plan::default();
+    for (index, range) in admitted {
+        results[index] = Ok(Some(plan.add(group[index], &arrivals[range], &mut owners)));
+    }
+    plan.store(tx, lanes).await?;
     Ok(results)
 }
 
-impl Plan {
-    fn add(&mut self, tx: &mut Transaction<'_>, mut delivery: Delivery) -> EnqueueOutcome {
-        let mut counts = EnqueueCounts::default();
-        let receipt = tx.sequences.receipt();
-        let events_before = self.events.len();
-        let mut first_receipt = delivery.receipt_id;
-        let mut ids = Vec::with_capacity(delivery.events.len());
-        for event in std::mem::take(&mut delivery.events) {
-            let (id, receipt_id) = self.add_event(tx, &delivery, receipt, event, &mut counts);
-            if ids.is_empty() {
-                first_receipt = receipt_id;
-            }
-            ids.push(id);
-        }
-        if self.events.len() == events_before {
-            return EnqueueOutcome::Duplicate { receipt_id: first_receipt, events: ids, counts };
-        }
-        self.receipts.push((receipt, delivery));
-        EnqueueOutcome::Stored { events: ids, counts }
+/// Reads the owners of the delivery keys, and the lanes.
+async fn look_up(
+    tx: &mut Transaction<'_>,
+    deliveries: &[&Delivery],
+    lane_keys: Vec<LaneKey>,
+    on_busy: OnBusy,
+) -> Result<(Owners, Lanes), sqlx::Error> {
+    let (mut reads, mut lanes) = (ReadBatch::new(tx.connection.engine()), Lanes::default());
+    let lane_lookup = lanes.look_up(tx, &mut reads, lane_keys, on_busy);
+    let mut keys = Vec::new();
+    for delivery in deliveries {
+        keys.extend(delivery.events.iter().map(|event| EventKey::new(delivery, event)));
     }
+    let owners = Owners::look_up(&mut reads, keys);
+    let results = reads.fetch(&mut tx.connection).await?;
+    lanes.receive(&results, lane_lookup)?;
+    Ok((Owners::from_lookup(&results, owners)?, lanes))
+}
 
-    /// Plans the Event and its WorkItem, unless they exist. Returns the ids of the Event that owns the key and of its
-    /// receipt.
-    fn add_event(
-        &mut self,
-        tx: &mut Transaction<'_>,
-        delivery: &Delivery,
-        receipt: i64,
-        mut event: NewEvent,
-        counts: &mut EnqueueCounts,
-    ) -> (EventId, ReceiptId) {
-        let mut key = EventKey::new(delivery, &event);
-        if self.existing.get(&key).is_some_and(|existing| !existing.matches(delivery, &event)) {
-            event.delivery_key = derived_key(&event);
-            event.anomalies = event.anomalies.iter().chain([Anomaly::DeliveryKeyReused]).collect();
-            key = EventKey::new(delivery, &event);
-        }
-        let (work_item_id, queue_class) = (event.work_item_id, event.queue_class);
-        let existing = match self.existing.entry(key) {
-            Entry::Occupied(entry) => {
-                let existing = entry.into_mut();
-                let difference = existing.difference(delivery, &event);
+impl<'a> Plan<'a> {
+    /// Adds the rows for a delivery whose arrivals are resolved.
+    fn add(&mut self, encoded: &'a EncodedDelivery, arrivals: &[Arrival<'_>], owners: &mut Owners) -> EnqueueOutcome {
+        let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
+        for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {
+            let owner = owners.get(arrival);
+            events.push(owner.id);
+            if arrival.inserted.is_some() {
+                arrival.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
+                self.bodies.push((owner.ordinal, body.clone()));
+            } else {
+                let difference = owner.difference(arrival);
                 match difference {
                     Difference::None => counts.duplicates += 1,
                     Difference::Type | Difference::Body => counts.variants += 1,
                 }
-                self.duplicates.add(existing.ordinal, event, difference, delivery.received_at);
-                existing
+                self.duplicates.add(owner.ordinal, arrival.event, body, difference, encoded.delivery.received_at);
             }
-            Entry::Vacant(entry) => {
-                event.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
-                let ordinal = tx.sequences.event();
-                let existing = entry.insert(ExistingEvent {
-                    ordinal,
-                    id: event.id,
-                    receipt_id: delivery.receipt_id,
-                    pack: delivery.pack.clone(),
-                    generation: delivery.generation,
-                    payload_digest: event.payload_digest,
-                    source_key: event.source_key.clone(),
-                    event_type: event.event_type.clone(),
-                    delivery_lane: delivery_lane_route(delivery),
-                    has_work_item: false,
-                });
-                let (namespace, route) = (delivery.namespace.clone(), delivery.route.clone());
-                self.events.push(PlannedEvent { ordinal, receipt, namespace, route, event });
-                existing
+            if !std::mem::replace(&mut owner.has_work_item, true) {
+                self.work_items.push(PlannedWorkItem::original(owner, arrival));
             }
-        };
-        if !existing.has_work_item {
-            existing.has_work_item = true;
-            self.work_items.push(PlannedWorkItem {
-                ordinal: item_ordinal(existing.ordinal, WORK_TYPE),
-                id: work_item_id,
-                event_id: existing.id,
-                namespace: delivery.namespace.clone(),
-                scope: Scope { pack: existing.pack.clone(), work_type: WORK_TYPE, generation: existing.generation },
-                source_key: existing.source_key.clone(),
-                delivery_lane: existing.delivery_lane.clone(),
-                queue_class,
-                coalesces: coalesces(delivery.coalescing, &delivery.route),
-                projection: projection(delivery.coalescing, &delivery.route, existing.source_key.as_deref()),
-                created_at: delivery.received_at,
-                replay_of: None,
-                action: None,
-            });
         }
-        (existing.id, existing.receipt_id)
+        if let Some(arrival) = arrivals.iter().find(|arrival| arrival.inserted.is_some()) {
+            self.receipts.push((arrival.receipt, encoded));
+            return EnqueueOutcome::Stored { events, counts };
+        }
+        let receipt_id = arrivals.first().map_or(encoded.delivery.receipt_id, |first| owners.get(first).receipt_id);
+        EnqueueOutcome::Duplicate { receipt_id, events, counts }
     }
 
-    async fn store(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), sqlx::Error> {
         INSERT_RECEIPTS
-            .write(&mut tx.connection, self.receipts, |values, (ordinal, delivery)| {
+            .write(&mut tx.connection, self.receipts, |values, (ordinal, EncodedDelivery { delivery, headers, .. })| {
                 values.push(ordinal).push(delivery.receipt_id).push(&delivery.pack);
                 values.push(delivery.generation).push(delivery.received_at);
-                values.push(delivery.content_type).push(delivery.headers.as_slice());
+                values.push(delivery.content_type.as_str()).push(headers.as_ref());
                 values.push(delivery.ordering == Ordering::Delivery);
             })
             .await?;
-        INSERT_EVENTS
-            .write(
-                &mut tx.connection,
-                self.events,
-                |values, PlannedEvent { ordinal, receipt, namespace, route, event }| {
-                    values.push(ordinal).push(event.id).push(receipt);
-                    values.push(&namespace).push(&route).push(event.delivery_key).push(event.source_key);
-                    values.push(event.event_type).push(event.anomalies.0).push(event.payload_digest).push(event.body);
-                },
-            )
-            .await?;
+        BODIES.insert(&mut tx.connection, self.bodies).await?;
         self.duplicates.store(&mut tx.connection).await?;
-        store_work_items(tx, self.lanes, self.work_items).await
+        store_work_items(tx, lanes, self.work_items).await
     }
 }
 
@@ -353,7 +224,7 @@ pub(crate) async fn store_work_items(
     let mut rows = Vec::with_capacity(items.len());
     let mut queued = BTreeMap::new();
     for item in items {
-        let position = lanes.append(tx, item.lanes().collect(), item.ordinal, item.created_at);
+        let position = lanes.append(tx, item.lanes(), item.ordinal, item.created_at)?;
         let state = position.blockers.state();
         tx.count_work_items(&item.scope, None, state, 1);
         tx.work_changed |= state == WorkState::Ready;
@@ -392,6 +263,25 @@ pub(crate) async fn store_work_items(
 }
 
 impl PlannedWorkItem {
+    /// Plans the first WorkItem of the Event `owner`.
+    fn original(owner: &Owner, Arrival { delivery, event, .. }: &Arrival<'_>) -> Self {
+        Self {
+            ordinal: item_ordinal(owner.ordinal, WORK_TYPE),
+            id: event.work_item_id,
+            event_id: owner.id,
+            namespace: delivery.namespace.clone(),
+            scope: Scope { pack: owner.pack.clone(), work_type: WORK_TYPE, generation: owner.generation },
+            source_key: owner.source_key.clone(),
+            delivery_lane: owner.in_delivery_lane.then(|| delivery.route.clone()),
+            queue_class: event.queue_class,
+            coalesces: coalesces(delivery.coalescing, &delivery.route),
+            projection: projection(delivery.coalescing, &delivery.route, owner.source_key.as_deref()),
+            created_at: delivery.received_at,
+            replay_of: None,
+            action: None,
+        }
+    }
+
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
         let projection = self.projection.as_ref().map(|projection| &projection.route);
@@ -429,72 +319,12 @@ fn lanes<'a>(
     lanes.chain(projection_lane)
 }
 
-/// Loads the existing Events. On SQLite, also prefetches the lanes in the same round trip.
-async fn load(
-    tx: &mut Transaction<'_>,
-    deliveries: &[Delivery],
-) -> Result<(HashMap<EventKey, ExistingEvent>, Lanes), sqlx::Error> {
-    let events = deliveries.iter().flat_map(|delivery| delivery.events.iter().map(move |event| (delivery, event)));
-    let mut keys = HashSet::new();
-    let mut lane_keys = HashSet::new();
-    for (delivery, event) in events {
-        if !keys.insert(EventKey::new(delivery, event)) {
-            // An earlier event of this group may take the key.
-            keys.insert(EventKey::derived(delivery, event));
-        }
-        let (route, source) = (delivery_lane_route(delivery), event.source_key.as_deref());
-        let projection = projection(delivery.coalescing, &delivery.route, source).map(|projection| projection.route);
-        lane_keys.extend(lanes(&delivery.namespace, &delivery.pack, route.as_ref(), projection.as_ref(), source));
-    }
-    let engine = tx.connection.engine();
-    let mut reads = ReadBatch::new(engine);
-    let select = if tx.attempt == 0 { &SELECT_EVENTS } else { &LOCK_EVENTS };
-    let existing = reads.push(select, sorted(keys), EventKey::bind);
-    let prefetch = match engine {
-        Engine::Sqlite => Lanes::prefetch(&mut reads, sorted(lane_keys)),
-        Engine::MySql { .. } | Engine::Postgres => Lanes::prefetch(&mut reads, Vec::new()),
-    };
-    let results = reads.fetch(&mut tx.connection).await?;
-    let mut existing: HashMap<_, _> = results.decode(existing, decode_event)?.into_iter().collect();
-    if !existing.is_empty() {
-        let derived = derived_keys(&existing, deliveries);
-        existing.extend(select.fetch(&mut tx.connection, derived, EventKey::bind, decode_event).await?);
-    }
-    Ok((existing, Lanes::from_prefetch(&results, prefetch)?))
-}
-
-/// Returns the derived keys of the events whose own key belongs to a different Event.
-fn derived_keys(existing: &HashMap<EventKey, ExistingEvent>, deliveries: &[Delivery]) -> Vec<EventKey> {
-    let events = deliveries.iter().flat_map(|delivery| delivery.events.iter().map(move |event| (delivery, event)));
-    let reused = events.filter(|(delivery, event)| {
-        existing.get(&EventKey::new(delivery, event)).is_some_and(|owner| !owner.matches(delivery, event))
-    });
-    sorted(reused.map(|(delivery, event)| EventKey::derived(delivery, event)).collect())
-}
-
-fn decode_event(columns: &mut Columns<'_>) -> Result<(EventKey, ExistingEvent), sqlx::Error> {
-    let key = EventKey { namespace: columns.next()?, route: columns.next()?, delivery_key: columns.next()? };
-    let existing = ExistingEvent {
-        ordinal: columns.next()?,
-        id: columns.next()?,
-        receipt_id: columns.next()?,
-        pack: columns.next()?,
-        generation: columns.next()?,
-        payload_digest: columns.next()?,
-        source_key: columns.next()?,
-        event_type: columns.next()?,
-        has_work_item: columns.next()?,
-        delivery_lane: columns.next::<bool>()?.then(|| key.route.clone()),
-    };
-    Ok((key, existing))
-}
-
-/// Returns the route if it uses a delivery lane.
-fn delivery_lane_route(delivery: &Delivery) -> Option<RouteName> {
-    match delivery.ordering {
-        Ordering::Delivery => Some(delivery.route.clone()),
-        Ordering::None | Ordering::Source => None,
-    }
+/// Returns the lanes of all events of a delivery.
+fn lane_keys(delivery: &Delivery) -> Vec<LaneKey> {
+    let route = (delivery.ordering == Ordering::Delivery).then_some(&delivery.route);
+    let projection = (delivery.coalescing == Coalescing::SourceProjection).then_some(&delivery.route);
+    let sources = delivery.events.iter().map(|event| event.source_key.as_deref());
+    sources.flat_map(|source| lanes(&delivery.namespace, &delivery.pack, route, projection, source)).collect()
 }
 
 /// Returns the route if later events of a source supersede earlier ones.
@@ -523,6 +353,7 @@ pub(crate) fn is_replay(ordinal: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::codes::sql;
 
     #[test]
     fn sql_fragments_match_ordinal_layout() {

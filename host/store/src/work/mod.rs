@@ -5,21 +5,26 @@
 
 pub(super) mod duplicates;
 pub(super) mod enqueue;
+pub(super) mod events;
+mod keys;
 pub(super) mod materialize;
 
 mod candidate;
 pub(super) mod claim;
 pub(super) mod claiming;
 pub(super) mod fairness;
+pub(super) mod followers;
 pub(super) mod shares;
 
 pub(super) mod finalize;
 pub(super) mod finish;
 pub(super) mod records;
 
+pub(super) mod contention;
 pub(super) mod handoff;
 pub(super) mod lane;
 pub(super) mod projection;
+pub(super) mod promotion;
 pub(super) mod supersede;
 
 pub(super) mod drain;

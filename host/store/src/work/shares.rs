@@ -21,6 +21,7 @@ struct State {
     tiers: [TierState; 2],
     /// The tier that last served each namespace, which is charged for its executor time.
     served_by: HashMap<Namespace, Tier>,
+    outrun: bool,
 }
 
 /// A claim takes rows of its preferred classes before any others (QCL-2), so each tier is scheduled separately.
@@ -41,7 +42,7 @@ impl NamespaceShares {
     /// Creates the state for a claimer that has not claimed yet.
     pub fn new(weights: &NamespaceWeights) -> Self {
         let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(Arc::clone(weights)), cursor: None });
-        Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new() })))
+        Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), outrun: false })))
     }
 
     /// Charges `namespace` for the time that one of its rows occupied an executor.
@@ -50,6 +51,16 @@ impl NamespaceShares {
         if let Some(&tier) = state.served_by.get(namespace) {
             state.tiers[tier as usize].share.charge(namespace, time);
         }
+    }
+
+    /// Returns `true` if the last claim left rows because other hosts held their locks or the budget. If that claim was
+    /// short, the queue is not necessarily empty.
+    pub fn was_outrun(&self) -> bool {
+        self.0.lock().outrun
+    }
+
+    pub(super) fn set_outrun(&self, outrun: bool) {
+        self.0.lock().outrun = outrun;
     }
 
     pub(super) fn tier(&self, tier: Tier) -> MappedMutexGuard<'_, TierState> {

@@ -9,7 +9,7 @@ use forebay_core::model::work_item::WorkState;
 
 use crate::engine::codes::sql;
 use crate::engine::statement::Statement;
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction};
 
 pub(crate) static SUPERSEDE: Statement = Statement::update(
     "work_item",
@@ -35,11 +35,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) 
     for item in &items {
         tx.count_work_items(&item.scope, Some(WorkState::Blocked), WorkState::Done, 1);
     }
-    let expected = items.len();
-    let matched = SUPERSEDE
-        .execute(&mut tx.connection, items, |values, item| {
+    SUPERSEDE
+        .write_exact(&mut tx.connection, items, |values, item| {
             values.push(item.ordinal).push(item.at).push(format!("superseded by {}", item.superseded_by));
         })
-        .await?;
-    check_row_count(matched, expected)
+        .await
 }

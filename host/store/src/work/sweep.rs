@@ -6,9 +6,10 @@
 //! number and length of lanes. A suspect lane is checked again under lock before it is changed.
 
 use forebay_core::model::lane::{LaneKind, LaneSnapshot};
-use forebay_core::model::work_item::WorkState;
 
-use super::lane::{self, LaneIds, LaneSet};
+use super::contention::OnBusy;
+use super::lane::LaneIds;
+use super::promotion::{Departure, LockedLanes, Waiting};
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::row::Columns;
@@ -103,7 +104,9 @@ macro_rules! lane_state {
             ", front (lane_id, ordinal) AS (SELECT requested.lane_id, (SELECT waiting.ordinal FROM work_item AS waiting \
              WHERE waiting.",
             $waiting,
-            " = requested.lane_id ORDER BY waiting.lane_ordinal LIMIT 1) FROM requested) \
+            " = requested.lane_id AND waiting.work_type IN ({any_work_type}) ORDER BY waiting.",
+            $waiting,
+            ", waiting.lane_ordinal LIMIT 1) FROM requested) \
              SELECT front.lane_id, first.ordinal, first.blockers, head.ordinal, first.",
             $other,
             ", other.head, first.pack, first.work_type, first.generation FROM front \
@@ -183,18 +186,14 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, sweeps: Vec<Vec<Suspect>>) -
 }
 
 async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, sqlx::Error> {
-    lane::lock(tx, LaneSet::from_iter([suspect.lanes])).await?;
+    let locked = LockedLanes::lock(tx, &[Departure::of_head(suspect.lanes)], OnBusy::Wait).await?;
     let observed = observe(&mut tx.connection, suspect.kind, vec![suspect.lane_id]).await?.pop();
     // If the first item has changed, its other lane is not locked. Leave it to the next sweep.
     let Some(Observation { state, scope, .. }) = observed.filter(|observed| observed.suspect == suspect) else {
         return Ok(false);
     };
     let Some((head, blockers)) = state.required_repair() else { return Ok(false) };
-    if blockers.state() == WorkState::Ready {
-        tx.count_work_items(&scope, Some(WorkState::Blocked), WorkState::Ready, 1);
-        tx.work_changed = true;
-    }
-    lane::set_heads(tx, vec![(suspect.lane_id, Some(head))]).await?;
-    lane::set_blockers(tx, vec![(suspect.first, blockers)]).await?;
+    let first = Waiting { scope, stored: state.blockers, blockers };
+    locked.repair(tx, (suspect.lane_id, head), (suspect.first, first)).await?;
     Ok(true)
 }

@@ -75,7 +75,7 @@ impl Store {
     }
 
     /// Returns the number of transaction attempts and how many of them conflicted.
-    pub(crate) fn attempts_and_conflicts(&self) -> (u64, u64) {
+    pub fn attempts_and_conflicts(&self) -> (u64, u64) {
         let plan = self.fault_plan();
         (plan.attempts.load(Ordering::Relaxed), plan.conflicts.load(Ordering::Relaxed))
     }

@@ -6,7 +6,8 @@ use super::queue::Request;
 use super::requests::{Batches, Control, Reply, RetryMode};
 use crate::error::StoreError;
 use crate::transaction::Transaction;
-use crate::work::enqueue::{Delivery, EnqueueOutcome};
+use crate::work::contention::{Attempt, Attempted};
+use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
 
 /// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
 const ROWS_MAX: usize = 1_024;
@@ -16,8 +17,8 @@ const BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A delivery in the writer's queue. Its byte permit is released when the reply is sent.
 pub(crate) struct QueuedDelivery {
-    pub(crate) delivery: Delivery,
-    pub(crate) reply: Reply<EnqueueOutcome>,
+    pub(crate) attempt: Attempt<EncodedDelivery>,
+    pub(crate) reply: Reply<Attempted<EncodedDelivery, EnqueueOutcome>>,
     pub(crate) permit: OwnedSemaphorePermit,
 }
 
@@ -38,9 +39,9 @@ impl Group {
     }
 
     fn push_delivery(&mut self, entry: QueuedDelivery) {
-        self.rows += entry.delivery.events.len();
-        self.body_bytes += entry.delivery.bytes();
-        self.batches.deliveries.push_with_permit(entry.delivery, entry.reply, entry.permit);
+        self.rows += entry.attempt.request.delivery.events.len();
+        self.body_bytes += entry.attempt.request.delivery.bytes();
+        self.batches.deliveries.push_with_permit(entry.attempt, entry.reply, entry.permit);
     }
 
     fn push_control(&mut self, control: Control) {

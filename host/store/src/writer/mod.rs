@@ -44,7 +44,8 @@ use crate::engine::server::Server;
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::transaction::counter_stripes;
-use crate::work::enqueue::{Delivery, EnqueueOutcome};
+use crate::work::contention::{Attempt, Attempted};
+use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
 
 /// Capacity of each queue except intake's. When it is full, senders wait in FIFO order.
 const CONTROL_REQUESTS_MAX: usize = 1_024;
@@ -161,14 +162,17 @@ impl Writer {
     }
 
     /// Submits a delivery and waits for the result. Fails with [`StoreError::Busy`] if the queue is full.
-    pub(super) async fn enqueue(&self, delivery: Delivery) -> Result<EnqueueOutcome, StoreError> {
+    pub(super) async fn enqueue(
+        &self,
+        attempt: Attempt<EncodedDelivery>,
+    ) -> Result<Attempted<EncodedDelivery, EnqueueOutcome>, StoreError> {
         // A delivery larger than the byte limit is accepted when the queue is otherwise empty.
-        let bytes = u32::try_from(delivery.bytes()).unwrap_or(u32::MAX).min(self.bytes_max);
+        let bytes = u32::try_from(attempt.request.delivery.bytes()).unwrap_or(u32::MAX).min(self.bytes_max);
         let permit = Arc::clone(&self.bytes).try_acquire_many_owned(bytes);
         let permit = permit.map_err(|_| StoreError::Busy { queue: "bytes" })?;
         let (reply, response) = oneshot::channel();
         let _queued = self.queued_bytes.raise(bytes);
-        self.queue(WriteClass::Intake).try_send(Request::Delivery(QueuedDelivery { delivery, reply, permit }))?;
+        self.queue(WriteClass::Intake).try_send(Request::Delivery(QueuedDelivery { attempt, reply, permit }))?;
         response.await.unwrap_or_else(|_| Err(no_reply_error()))
     }
 

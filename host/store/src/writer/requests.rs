@@ -28,8 +28,9 @@ use crate::shards::nodes::{self, Heartbeat, Membership};
 use crate::shards::{LockedShards, ShardId, ShardLease, ShardRequest};
 use crate::transaction::Transaction;
 use crate::work::claim::{ClaimRequest, Renewal};
+use crate::work::contention::{Attempt, Attempted};
 use crate::work::drain::{self, ActionDrain, Drain, DrainedRows};
-use crate::work::enqueue::{Delivery, EnqueueOutcome};
+use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
 use crate::work::finalize::EmittedMessage;
 use crate::work::finish::{Finish, FinishOutcome};
 use crate::work::replay::{self, Replay, ReplayOutcome};
@@ -163,7 +164,7 @@ macro_rules! requests {
         #[derive(Default)]
         pub(crate) struct Batches {
             $($kind: Batch<$request, $response>,)*
-            pub(crate) deliveries: Batch<Delivery, EnqueueOutcome>,
+            pub(crate) deliveries: Batch<Attempt<EncodedDelivery>, Attempted<EncodedDelivery, EnqueueOutcome>>,
         }
 
         impl Batches {
@@ -208,7 +209,8 @@ requests! {
     // Records that every Event below this ordinal has a WorkItem.
     coverage_marks: MarkCovered(i64) => ();
     action_drains: DrainActions(ActionDrain) => DrainedRows, rows |drain| drain.ids.len();
-    finishes: Finish(Finish) => FinishOutcome, rows |finish| 1 + finish.messages().len(), bytes |finish| finish.body_bytes();
+    finishes: Finish(Attempt<Finish>) => Attempted<Finish, FinishOutcome>,
+        rows |finish| finish.request.rows(), bytes |finish| finish.request.body_bytes();
     renewals: Renew(Renewal) => Vec<WorkItemId>, rows |renewal| renewal.rows.len();
     skips: SkipDead(WorkItemId) => bool;
     replays: Replay(Vec<Replay>) => Vec<ReplayOutcome>, rows |batch| batch.len();
@@ -253,7 +255,7 @@ impl Batches {
         self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
-        self.deliveries.results = materialize::apply(tx, self.deliveries.requests(retry)).await?;
+        self.deliveries.results = materialize::enqueue(tx, self.deliveries.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));
         tx.write_counters().await

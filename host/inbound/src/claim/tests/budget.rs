@@ -66,14 +66,13 @@ async fn two_nodes_share_and_fill_one_budget() {
 
 // PRS-2
 #[tokio::test]
-async fn concurrent_claims_overshoot_by_at_most_one_batch() {
+async fn concurrent_claims_never_exceed_the_budget() {
     let [mut first, mut second] = Node::pair().await;
     first.harness.enqueue(["event"; 100]).await;
     for _ in 0..4 {
         tokio::join!(first.tick(), second.tick());
         let total = first.rows() + second.rows();
-        assert!((BUDGET..=2 * BUDGET).contains(&total), "{total} rows");
-        assert!(first.rows() <= BUDGET && second.rows() <= BUDGET);
+        assert_eq!(total, BUDGET);
         // Once the budget is reached, neither node claims more.
         tokio::join!(first.tick(), second.tick());
         assert_eq!(first.rows() + second.rows(), total);

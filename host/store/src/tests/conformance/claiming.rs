@@ -268,3 +268,51 @@ fn claim_statements_do_not_read_events() {
     }
     assert!(claiming.contains("FROM work_item"), "the claim statements have moved to another file");
 }
+
+// CLM-3: two hosts can assign the same lane ordinal in different lanes.
+#[apply(all_engines)]
+#[tokio::test]
+async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
+    let fixture = start().await;
+    let queue = fixture.enqueue_for("acme", QueueClass::Default, 4).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let first = raw.count("SELECT min(turn) FROM work_item").await;
+    for (turn, (run_after, created_at)) in (first..).zip([(2, 0), (1, 2), (1, 1), (1, 1)]) {
+        let set = format!("turn = 1, lane_ordinal = 1, run_after = {run_after}, created_at = {created_at}");
+        raw.execute(&format!("UPDATE work_item SET {set} WHERE turn = {turn}")).await;
+    }
+    let expected = [queue[2], queue[3], queue[1], queue[0]];
+    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap().next;
+    assert!(peeked.iter().map(|item| item.id).eq(expected));
+    assert_eq!(fixture.drain().await, expected);
+}
+
+// CLM-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn promotion_and_peek_ignore_foreign_work_types() {
+    let fixture = start().await;
+    let (_, head) = fixture.deliver("d-1", Some("repo")).await;
+    fixture.deliver("foreign", Some("repo")).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("UPDATE work_item SET ordinal = ordinal + 8, work_type = 9 WHERE state = 0").await;
+    let columns = "pack, work_type, generation, state, stripe, count";
+    raw.execute(&format!("INSERT INTO work_item_counter ({columns}) VALUES ('github', 9, 1, 1, 0, 1)")).await;
+    let (_, last) = fixture.deliver("d-2", Some("repo")).await;
+    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().next.len(), 1);
+    assert_eq!(fixture.drain().await, [head, last]);
+    assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
+    assert_eq!(raw.count("SELECT state FROM work_item WHERE work_type = 9").await, 0);
+}
+
+// PRS-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn budget_counts_claims_of_the_same_transaction() {
+    let fixture = start().await;
+    let queue = fixture.enqueue_for("acme", QueueClass::Default, 20).await;
+    let request = || ClaimRequest { budget: Some(7), ..fixture.claim_request(2) };
+    let claims = futures_util::future::join_all((0..10).map(|_| fixture.store.claim(request()))).await;
+    assert_eq!(claims.into_iter().map(|claim| claim.unwrap().len()).sum::<usize>(), 7);
+    assert_eq!(fixture.store.claim(ClaimRequest { only: Some(queue[19]), ..request() }).await.unwrap(), []);
+}

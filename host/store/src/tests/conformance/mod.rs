@@ -5,6 +5,7 @@
 use super::*;
 
 mod actions;
+mod bodies;
 mod checkpoints;
 mod claiming;
 mod classes;
@@ -26,6 +27,7 @@ mod publishing;
 mod readiness;
 mod replaying;
 mod retention;
+mod runs;
 mod stats;
 mod sweeping;
 mod unstorable;

@@ -78,7 +78,10 @@ impl Runner {
                 };
                 let claimed = store.claim(request).await.unwrap();
                 self.claimed.extend(claimed.iter().cloned());
-                format!("{claimed:?}")
+                // Lane ids differ between engines.
+                let comparable =
+                    |item: ClaimedWorkItem| (item.backlog.is_some(), ClaimedWorkItem { backlog: None, ..item });
+                format!("{:?}", claimed.into_iter().map(comparable).collect::<Vec<_>>())
             }
             Step::Finish { index, spec, repeat } => self.finish(*index, spec, *repeat).await,
             Step::Renew { count } => {
@@ -237,6 +240,8 @@ impl Runner {
         if matches!(spec, FinishSpec::Done { continues: true, .. }) {
             let lease = LeaseToken::new(now, self.fixture.entropy());
             finish.successor = Some(SuccessorLease { lease, lease_duration: LEASE });
+            let followers = self.fixture.store.followers(&[&item], 2).await.unwrap().remove(0);
+            finish.followers = followers.into_iter().map(|follower| (follower.item.id, done(vec![]))).collect();
         }
         let finished = self.fixture.store.finish(finish).await;
         if let Ok(FinishOutcome::Continued(successor)) = &finished {

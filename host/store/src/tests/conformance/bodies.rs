@@ -1,0 +1,61 @@
+//! Compression and splitting of Event bodies.
+
+use forebay_core::model::event::Header;
+use forebay_core::model::pack::ReusedKey;
+use forebay_core::model::retention::{DAY, RetentionPeriods};
+
+use super::*;
+
+const MIB: usize = 1024 * 1024;
+
+// COA-4, RET-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events() {
+    let fixture = start().await;
+    let random: Vec<u8> = (0..=u8::MAX).flat_map(|n| digest(&[n])).collect();
+    let bodies = [Vec::new(), random, vec![b'x'; MIB], b"0123456".repeat(MIB)];
+    let event =
+        |body: &Vec<u8>| NewEvent { body: body.clone().into(), ..fixture.event(&body.len().to_string(), None, "") };
+    let headers = vec![Header { name: "x-long".to_owned(), value: vec![b'x'; 4_000].into() }];
+    let delivery = Delivery { headers: headers.clone(), ..fixture.delivery(bodies.iter().map(event).collect()) };
+    let ids: Vec<_> = delivery.events.iter().map(|event| event.id).collect();
+    fixture.store.enqueue(delivery).await.unwrap();
+    let events = fixture.store.load_events(&ids).await.unwrap();
+    assert!(events.iter().map(|event| &event.body).eq(&bodies) && events[0].headers == headers);
+
+    let mut raw = RawConnection::open(&fixture).await;
+    assert_eq!(raw.count("SELECT count(*) FROM event_body").await, 3 + 7);
+    assert!(raw.count("SELECT sum(length(bytes)) FROM event_body").await < 12_000);
+    assert!(raw.count("SELECT length(headers) FROM receipt").await < 100);
+
+    for _ in 0..2 {
+        let variant = NewEvent { body: bodies[3].clone().into(), ..fixture.event("0", None, "other") };
+        fixture
+            .store
+            .enqueue(Delivery { reused_key: ReusedKey::Variant, ..fixture.delivery(vec![variant]) })
+            .await
+            .unwrap();
+    }
+    let detail = fixture.store.event(ids[0]).await.unwrap().unwrap();
+    assert_eq!((detail.duplicates, detail.variants.len(), detail.variants[0].body_bytes), (2, 1, 7 << 20));
+    assert!(detail.variants[0].body.eq(&bodies[3][..MIB]));
+
+    fixture.drain().await;
+    fixture.deliver("newest", None).await;
+    let (policy, later) = (RetentionPeriods::from_days(30, 30, None), START + 31 * DAY);
+    fixture.store.purge(RetentionCategory::Events, &policy, None, later).await.unwrap();
+    assert_eq!(raw.count("SELECT count(*) FROM event_body").await, 1);
+    assert_eq!(raw.count("SELECT count(*) FROM event_duplicate").await, 0);
+}
+
+#[tokio::test]
+async fn damaged_body_is_an_error() {
+    for damage in ["UPDATE event_body SET bytes = substr(bytes, 1, 12)", "DELETE FROM event_body WHERE id % 4096 = 1"] {
+        let fixture = Fixture::new().await;
+        let event = NewEvent { body: vec![0; MIB + 1].into(), ..fixture.event("d-1", None, "") };
+        fixture.enqueue(vec![event.clone()]).await;
+        RawConnection::open(&fixture).await.execute(damage).await;
+        assert!(matches!(fixture.store.load_events(&[event.id]).await, Err(StoreError::InvalidState(_))), "{damage}");
+    }
+}

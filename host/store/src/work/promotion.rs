@@ -1,0 +1,218 @@
+//! Advances lanes whose heads leave. One round trip locks the lanes and reads the successors. The lanes then advance
+//! in memory, any number of times, and are written once.
+//!
+//! Every write is a compare-and-swap on what was read. That covers a successor that another transaction promotes in its
+//! other lane or drains, and a server that loses a lock.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use forebay_core::model::lane::{self, BlockerUnderflow, Blockers, LaneIds, Successor};
+use forebay_core::model::work_item::WorkState;
+
+use super::contention::OnBusy;
+use super::lane::{LaneRow, lock_by_id, save_lanes};
+use crate::engine::codes::sql;
+use crate::engine::row::{FromColumns, corrupt};
+use crate::engine::statement::{ReadBatch, ReadResults, Statement};
+use crate::transaction::{Scope, Transaction};
+
+/// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored
+/// (CLM-4). MySQL only reads the index in order if the sort key includes the lane.
+macro_rules! successors {
+    ($lane:literal) => {
+        sql!(concat!(
+            "SELECT requested.lane_id, requested.after_ordinal, work_item.ordinal, work_item.blockers, work_item.pack, \
+             work_item.work_type, work_item.generation FROM requested {join} work_item ON work_item.ordinal = \
+             (SELECT waiting.ordinal FROM work_item AS waiting WHERE ",
+            $lane,
+            " = requested.lane_id AND waiting.lane_ordinal > requested.after_ordinal \
+             AND waiting.work_type IN ({any_work_type}) ORDER BY ",
+            $lane,
+            ", waiting.lane_ordinal LIMIT 1)"
+        ))
+    };
+}
+
+pub(crate) static DELIVERY_SUCCESSORS: Statement =
+    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_delivery"));
+
+pub(crate) static SOURCE_SUCCESSORS: Statement =
+    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_source"));
+
+/// Updates blocker counts and states. A projection item is activated when it becomes ready.
+pub(crate) static SET_BLOCKERS: Statement = Statement::update(
+    "work_item",
+    sql!(
+        "blockers = waiting.blockers, state = waiting.state, turn = lane_ordinal, \
+         projection_active_key = CASE WHEN waiting.state = {ready} THEN projection_key END"
+    ),
+    "waiting (ordinal, generation, old_blockers, blockers, state)",
+    sql!(
+        "work_item.ordinal = waiting.ordinal AND work_item.state = {blocked} \
+         AND work_item.generation = waiting.generation AND work_item.blockers = waiting.old_blockers"
+    ),
+);
+
+/// An item that may leave its lanes in this transaction.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Departure {
+    pub(crate) lanes: LaneIds,
+    /// The item's successors are the first blocked items after this position.
+    pub(crate) after: i64,
+}
+
+impl Departure {
+    /// The departure of a head that is not blocked.
+    pub(crate) fn of_head(lanes: LaneIds) -> Self {
+        Self { lanes, after: -1 }
+    }
+}
+
+/// A blocked item that may become a head.
+pub(crate) struct Waiting {
+    pub(crate) scope: Scope,
+    pub(crate) stored: Blockers,
+    pub(crate) blockers: Blockers,
+}
+
+/// Locked lanes, and the items that succeed those that may leave them.
+#[derive(Default)]
+pub(crate) struct LockedLanes {
+    lanes: BTreeMap<i64, LaneRow>,
+    /// Lanes that were skipped because another transaction holds them.
+    busy: BTreeSet<i64>,
+    /// Ordinals of successors, by lane and [`Departure::after`].
+    successors: HashMap<(i64, i64), i64>,
+    waiting: BTreeMap<i64, Waiting>,
+}
+
+impl LockedLanes {
+    /// Locks the lanes of `departures` until the transaction ends, which must use `READ COMMITTED`.
+    pub(crate) async fn lock(
+        tx: &mut Transaction<'_>,
+        departures: &[Departure],
+        on_busy: OnBusy,
+    ) -> Result<Self, sqlx::Error> {
+        let mut reads = ReadBatch::new(tx.connection.engine());
+        let rows = lock_by_id(&mut reads, departures.iter().map(|departure| departure.lanes), on_busy);
+        let mut locked = Self::default();
+        let results = locked.read_successors(tx, reads, departures).await?;
+        locked.lanes = results.decode(rows, LaneRow::read)?.into_iter().map(|row| (row.id, row)).collect();
+        if on_busy == OnBusy::Skip {
+            let ids = departures.iter().flat_map(|departure| departure.lanes.ids());
+            locked.busy = ids.filter(|id| !locked.lanes.contains_key(id)).collect();
+        }
+        Ok(locked)
+    }
+
+    /// Reads the successors of `departures` again, after blocked items were removed from their lanes.
+    pub(crate) async fn refresh(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        departures: &[Departure],
+    ) -> Result<(), sqlx::Error> {
+        for departure in departures {
+            departure.lanes.ids().for_each(|id| _ = self.successors.remove(&(id, departure.after)));
+        }
+        self.read_successors(tx, ReadBatch::new(tx.connection.engine()), departures).await.map(drop)
+    }
+
+    async fn read_successors(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        mut reads: ReadBatch,
+        departures: &[Departure],
+    ) -> Result<ReadResults, sqlx::Error> {
+        let mut push = |statement, lane: fn(LaneIds) -> Option<i64>| {
+            let keys = departures.iter().filter_map(|departure| Some((lane(departure.lanes)?, departure.after)));
+            reads.push(statement, keys.collect(), |values, (lane_id, after)| {
+                values.push(lane_id).push(after);
+            })
+        };
+        let handles =
+            [push(&DELIVERY_SUCCESSORS, |lanes| lanes.delivery), push(&SOURCE_SUCCESSORS, |lanes| lanes.source)];
+        let results = reads.fetch(&mut tx.connection).await?;
+        for handle in handles {
+            for (key, item, blockers, scope) in results.decode(handle, FromColumns::read)? {
+                self.successors.insert(key, item);
+                self.waiting.entry(item).or_insert(Waiting { scope, stored: blockers, blockers });
+            }
+        }
+        Ok(results)
+    }
+
+    /// Returns `true` if another transaction holds any of `lanes`.
+    pub(crate) fn is_busy(&self, lanes: LaneIds) -> bool {
+        lanes.ids().any(|id| self.busy.contains(&id))
+    }
+
+    /// Returns those of `lanes` whose head is `item`.
+    fn headed_by(&self, item: i64, lanes: LaneIds) -> LaneIds {
+        let is_head = |id: &i64| self.lanes.get(id).is_some_and(|row| row.lane.head == Some(item));
+        LaneIds { delivery: lanes.delivery.filter(is_head), source: lanes.source.filter(is_head) }
+    }
+
+    /// Makes the successors of a departing head the heads of its lanes.
+    pub(crate) fn advance(&mut self, departure: Departure) -> Result<(), sqlx::Error> {
+        assert!(!self.is_busy(departure.lanes), "{departure:?} must be locked");
+        let mut next = Vec::new();
+        for id in departure.lanes.ids() {
+            let head = self.successors.remove(&(id, departure.after));
+            next.extend(head.and_then(|item| Some(Successor { item, blockers: self.waiting.get(&item)?.blockers })));
+            self.lanes.entry(id).and_modify(|row| row.lane.head = head);
+        }
+        let promoted = lane::promote(next)
+            .map_err(|BlockerUnderflow(item)| corrupt("blocker count", format_args!("work item {item}")))?;
+        for (item, blockers) in promoted {
+            self.waiting.entry(item).and_modify(|waiting| waiting.blockers = blockers);
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if `item` has become the head of all its lanes. Its row is then left to the caller to update.
+    pub(crate) fn take_promoted(&mut self, item: i64) -> bool {
+        let is_promoted = |waiting: &Waiting| waiting.blockers == Blockers::NONE && waiting.stored != Blockers::NONE;
+        self.waiting.get(&item).is_some_and(is_promoted) && self.waiting.remove(&item).is_some()
+    }
+
+    /// Writes the new heads and blocker counts. The departed items' rows must be written first.
+    pub(crate) async fn save(mut self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+        self.waiting.retain(|_, waiting| waiting.blockers != waiting.stored);
+        self.write(tx).await
+    }
+
+    /// Overwrites one lane's head and one item's blocker count.
+    pub(crate) async fn repair(
+        mut self,
+        tx: &mut Transaction<'_>,
+        (lane_id, head): (i64, i64),
+        item: (i64, Waiting),
+    ) -> Result<(), sqlx::Error> {
+        self.lanes.entry(lane_id).and_modify(|row| row.lane.head = Some(head));
+        Self { waiting: BTreeMap::from([item]), ..self }.write(tx).await
+    }
+
+    async fn write(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+        for waiting in self.waiting.values().filter(|waiting| waiting.blockers == Blockers::NONE) {
+            tx.count_work_items(&waiting.scope, Some(WorkState::Blocked), WorkState::Ready, 1);
+            tx.work_changed = true;
+        }
+        SET_BLOCKERS
+            .write_exact(&mut tx.connection, self.waiting.into_iter().collect(), |values, (item, waiting)| {
+                values.push(item).push(waiting.scope.generation).push(waiting.stored);
+                values.push(waiting.blockers).push(waiting.blockers.state());
+            })
+            .await?;
+        save_lanes(tx, self.lanes.into_values().collect()).await
+    }
+}
+
+/// Advances the lanes in which a removed item, given by ordinal, was the head. Its row must already be updated.
+pub(crate) async fn leave(tx: &mut Transaction<'_>, removed: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
+    let departures: Vec<_> = removed.iter().map(|(_, lanes)| Departure::of_head(*lanes)).collect();
+    let mut locked = LockedLanes::lock(tx, &departures, OnBusy::Wait).await?;
+    for (item, lanes) in removed {
+        locked.advance(Departure::of_head(locked.headed_by(item, lanes)))?;
+    }
+    locked.save(tx).await
+}
