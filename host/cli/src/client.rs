@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use forebay_server::admin::wire::ErrorBody;
+use forebay_server::admin::wire::{ErrorBody, List};
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use serde::Serialize;
@@ -72,6 +72,20 @@ impl Client {
     /// Sends a GET request. A non-2xx status is an error.
     pub(super) async fn get(&self, path: &str) -> Result<ApiResponse, CliError> {
         self.request(Method::GET, path, Bytes::new()).await
+    }
+
+    /// Fetches all pages of a list.
+    pub(super) async fn get_all<T: DeserializeOwned>(&self, query: Query) -> Result<List<T>, CliError> {
+        let mut all = List { items: Vec::new(), next: None };
+        loop {
+            let query = query.clone().param("limit", Some(1_000)).param("after", all.next);
+            let page: List<T> = self.get(query.as_str()).await?.json()?;
+            all.items.extend(page.items);
+            all.next = page.next;
+            if all.next.is_none() {
+                return Ok(all);
+            }
+        }
     }
 
     /// Sends a GET request and returns the response regardless of its status.
@@ -163,7 +177,7 @@ pub(super) fn http_client(url: &Uri) -> reqwest::Result<reqwest::Client> {
 }
 
 /// Returns whether `host` is a loopback or wildcard address.
-fn is_local(host: &str) -> bool {
+pub(super) fn is_local(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
         Err(_) => host.eq_ignore_ascii_case("localhost"),

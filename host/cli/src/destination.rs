@@ -3,16 +3,16 @@
 use std::fmt::Write;
 
 use clap::{Args, Subcommand, ValueEnum};
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_server::admin::wire::{
-    DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
+    Binding, BindingUpdate, DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
 };
 use forebay_server::config::parse_destination_value;
 use serde_json::{Map, Value};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, sanitize};
+use super::output::{NONE, Table, format_fields, print, print_json, sanitize};
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -29,12 +29,21 @@ pub(super) enum Command {
     /// Remove a destination created with `set`
     #[command(after_help = REMOVE_HELP)]
     Remove(RemoveArguments),
+    /// Give a namespace its own base URL, credential or rate limit, replacing its previous binding
+    Bind(BindArguments),
+    /// Remove a namespace's binding; its pending messages go to the destination's own URL
+    Unbind(BindingArguments),
+    /// List a destination's bindings
+    Bindings(TargetArguments),
 }
 
 pub(super) const HELP: &str = "\
 Examples:
   forebay destination list
-  forebay destination set crm url=https://crm.example/hooks secret=crm-signing";
+  forebay destination set crm url=https://crm.example/hooks secret=crm-signing
+  forebay destination bind shop --namespace acme --url https://acme.shop.example/api
+  forebay destination bindings shop
+  forebay destination unbind shop --namespace acme";
 
 const LIST_HELP: &str = "\
 Origins:
@@ -116,6 +125,30 @@ pub(super) struct RemoveArguments {
     version: Option<u64>,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct BindingArguments {
+    #[command(flatten)]
+    target: TargetArguments,
+    /// Namespace that the binding applies to
+    #[arg(long, value_name = "NAME")]
+    namespace: Namespace,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct BindArguments {
+    #[command(flatten)]
+    binding: BindingArguments,
+    /// Base URL
+    #[arg(long, required_unless_present_any = ["credential", "rate_limit"])]
+    url: Option<String>,
+    /// Name of one of the namespace's credentials
+    #[arg(long, value_name = "NAME")]
+    credential: Option<String>,
+    /// Request rate, such as 100/10s
+    #[arg(long, value_name = "RATE")]
+    rate_limit: Option<String>,
+}
+
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum PendingPolicy {
     Wait,
@@ -133,7 +166,34 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show(TargetArguments { name, host }) => show(&name, &host).await,
         Command::Set(args) => set(args).await,
         Command::Remove(args) => remove(args).await,
+        Command::Bind(BindArguments { binding, url, credential, rate_limit }) => {
+            set_binding(binding, Some(BindingUpdate { url, credential, rate_limit })).await
+        }
+        Command::Unbind(binding) => set_binding(binding, None).await,
+        Command::Bindings(TargetArguments { name, host }) => {
+            let list = Client::new(&host)?.get_all(Query::new(format!("/api/v1/destinations/{name}/bindings"))).await?;
+            Ok(if host.json { print_json(&list) } else { print(&binding_table(&list.items)) }?)
+        }
     }
+}
+
+async fn set_binding(args: BindingArguments, update: Option<BindingUpdate>) -> Result<(), CliError> {
+    let BindingArguments { target: TargetArguments { name, host }, namespace } = args;
+    let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{namespace}"));
+    let response = match update {
+        Some(update) => client.put(&path, &update).await?,
+        None => client.delete(&path).await?,
+    };
+    response.print(&host, |binding| binding_table(&[binding]))
+}
+
+fn binding_table(bindings: &[Binding]) -> String {
+    let mut table = Table::new(["NAMESPACE", "URL", "CREDENTIAL", "RATE LIMIT"]);
+    for Binding { namespace, url, credential, rate_limit } in bindings {
+        let [url, credential, rate_limit] = [url, credential, rate_limit].map(|cell| cell.as_deref().unwrap_or(NONE));
+        table.row([namespace, url, credential, rate_limit]);
+    }
+    table.render()
 }
 
 async fn list(host: &HostArguments) -> Result<(), CliError> {
@@ -209,6 +269,10 @@ fn format_destination(destination: &DestinationStatus) -> String {
         pairs.extend([
             ("url", Some(settings.url.clone())),
             ("secret", settings.secret.clone()),
+            ("credential", settings.credential.clone()),
+            ("allow_shared_credential", settings.allow_shared_credential.map(|allowed| allowed.to_string())),
+            ("rate_limit", settings.rate_limit.clone()),
+            ("total_rate_limit", settings.total_rate_limit.clone()),
             ("deadline_ms", Some(settings.deadline_ms.to_string())),
             ("retry_initial_ms", Some(settings.retry_initial_ms.to_string())),
             ("retry_max_ms", Some(settings.retry_max_ms.to_string())),

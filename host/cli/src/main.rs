@@ -6,6 +6,7 @@
 mod bulk;
 mod client;
 mod config;
+mod credential;
 mod destination;
 mod dev;
 mod doctor;
@@ -82,6 +83,9 @@ enum Command {
     /// Manage destinations at runtime
     #[command(subcommand, after_help = destination::HELP)]
     Destination(destination::Command),
+    /// Manage the credentials that the host sends to destinations
+    #[command(subcommand, after_help = credential::HELP)]
+    Credential(credential::Command),
     /// Inspect, pause, close and resume Destination Lanes
     #[command(subcommand, after_help = lane::HELP)]
     Lane(lane::Command),
@@ -129,6 +133,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Queue(command) => queue::run(command).await,
         Command::Message(command) => message::run(command).await,
         Command::Destination(command) => destination::run(command).await,
+        Command::Credential(command) => credential::run(command).await,
         Command::Lane(command) => lane::run(command).await,
         Command::Shard(command) => shard::run(command).await,
         Command::Stats(args) => stats::run(args).await,

@@ -27,3 +27,8 @@ pub(super) fn report(error: &clap::Error) -> ExitCode {
     };
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE))
 }
+
+/// Parses a `KEY=VALUE` argument.
+pub(super) fn parse_pair(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("expected KEY=VALUE")
+}

@@ -8,7 +8,7 @@
 //! - Each node validates stored destinations by its own configuration rules. An invalid one is reported, and its
 //!   messages wait on that node in their original order.
 //! - The publisher learns of a destination before the timeline claims for it. Both receive complete snapshots.
-//! - Notifications are hints; the store is also polled every second.
+//! - Notifications are hints; the store is also polled every second. The same poll updates the tenants' resources.
 //! - The polling task restarts after a panic. If it is disabled, the node reports not ready, because its destinations
 //!   may be stale.
 
@@ -23,7 +23,8 @@ use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
 use forebay_platform::env::{self, TaskDisabled};
 use forebay_platform::secrets::Secrets;
-use forebay_store::{DestinationRow, Store, StoreError};
+use forebay_store::{DESTINATION_KIND, DestinationRow, Store, StoreError};
+use forebay_tenants::Tenants;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +52,8 @@ pub struct DestinationDeps {
     pub secrets: Secrets,
     /// Source of stored destinations.
     pub store: Store,
+    /// Per-namespace configuration, which the registry keeps in sync with the store.
+    pub tenants: Tenants,
 }
 
 /// The current destinations of a node. Clones share state.
@@ -72,9 +75,8 @@ struct Shared {
 
 #[derive(Default)]
 struct PollState {
-    version: Option<u64>,
-    /// Whether a second poll saw the same version. A single snapshot may include a change but miss an earlier one.
-    confirmed: bool,
+    /// Mirror revision of the destinations that were last applied.
+    revision: Option<u64>,
     /// Errors already logged, to avoid repeating them.
     logged_errors: BTreeMap<DestinationName, String>,
 }
@@ -114,6 +116,11 @@ impl DestinationRegistry {
         Ok(registry)
     }
 
+    /// Returns the per-namespace configuration.
+    pub fn tenants(&self) -> &Tenants {
+        &self.shared.deps.tenants
+    }
+
     /// Returns a receiver of the current and all future snapshots.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Destinations>> {
         self.shared.current.subscribe()
@@ -144,7 +151,7 @@ impl DestinationRegistry {
         while !stop.is_cancelled() {
             changes.mark_unchanged();
             if let Err(error) = self.refresh(publisher.as_ref()).await {
-                tracing::warn!(%error, "failed to load destinations; keeping the previous set");
+                tracing::warn!(%error, "failed to load destinations and credentials; keeping the previous ones");
             }
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -268,14 +275,15 @@ impl DestinationRegistry {
     async fn refresh(&self, publisher: Option<&Publisher>) -> Result<(), StoreError> {
         let store = &self.shared.deps.store;
         let mut poll_state = self.shared.poll_state.lock().await;
-        let version = store.resources_since(poll_state.version.unwrap_or(0)).await?.version;
-        let is_new = poll_state.version != Some(version);
-        if is_new || !poll_state.confirmed {
+        let mirror = self.tenants().mirror();
+        mirror.sync().await?;
+        let revision = Some(mirror.revision(DESTINATION_KIND));
+        if poll_state.revision != revision {
             let rows = store.destinations().await?;
             let destinations = self.merge(rows, &mut poll_state.logged_errors);
             self.apply(destinations, publisher);
         }
-        (poll_state.version, poll_state.confirmed) = (Some(version), !is_new);
+        poll_state.revision = revision;
         Ok(())
     }
 

@@ -28,8 +28,8 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 const FLUSH_RESERVATIONS_MAX: usize = 1_024;
 /// Time for which a block stays usable, so that unused requests cannot be saved up for a larger burst.
 const BLOCK_TTL: Duration = Duration::from_secs(1);
-/// Time after which a consumer that has not come back for its block is forgotten.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a consumer that has not come back for its block is forgotten. Outlasts the backoff of reads.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 /// Kind of request. Kinds take turns, so that a backlog of messages cannot starve reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

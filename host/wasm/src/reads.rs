@@ -32,8 +32,8 @@ const RESERVED_HEADERS: [HeaderName; 8] = [
 pub struct ReadRequest {
     /// HTTP method.
     pub method: Method,
-    /// One of the reader's hosts.
-    pub host: Authority,
+    /// One of the reader's hosts, or `None` if it reads from a destination.
+    pub host: Option<Authority>,
     /// Path and query.
     pub path: PathAndQuery,
     /// Headers set by the guest. Contains no reserved or secret headers.
@@ -71,7 +71,7 @@ pub(super) fn validate_request(
     if request.headers.len() > HEADERS_MAX {
         return Err(invalid(&format!("has {} headers (maximum {HEADERS_MAX})", request.headers.len())));
     }
-    let mut host = reader.hosts.first().cloned().ok_or_else(|| invalid("has no host"))?;
+    let mut host = reader.hosts.first().cloned();
     let mut headers = HeaderMap::new();
     for guest_header in request.headers {
         let name =
@@ -79,7 +79,7 @@ pub(super) fn validate_request(
         let value = HeaderValue::from_bytes(&guest_header.value)
             .map_err(|_| invalid(&format!("has an invalid value for header `{name}`")))?;
         if name == header::HOST {
-            host = validate_host(&value, reader)?;
+            host = Some(validate_host(&value, reader)?);
         } else if RESERVED_HEADERS.contains(&name) || reader.secret_headers.iter().any(|secret| secret.name == name) {
             return Err(invalid(&format!("sets the reserved header `{name}`")));
         } else {

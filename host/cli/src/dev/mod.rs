@@ -398,7 +398,7 @@ fn load_config(args: &Arguments, file: &Path) -> Result<Config, CliError> {
 
 /// Returns a channel of stdin lines, which closes at EOF. The thread is detached because a blocking read cannot be
 /// cancelled.
-fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
+pub(super) fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
     let (tx, rx) = mpsc::channel(LINES_MAX);
     let read = move || {
         for line in io::stdin().lines().map_while(Result::ok) {

@@ -113,6 +113,9 @@ impl Report {
 
 /// Formats a reader as `contacts from api.example.com with secret api-token`.
 fn format_reader(reader: &Reader) -> String {
+    if let Some(destination) = &reader.destination {
+        return format!("{} from destination {destination}", reader.name);
+    }
     let hosts: Vec<&str> = reader.hosts.iter().map(|host| host.as_str()).collect();
     let secrets: Vec<&str> = reader.secret_headers.iter().map(|header| header.secret.as_str()).collect();
     let suffix = if secrets.is_empty() { String::new() } else { format!(" with secret {}", secrets.join(", ")) };

@@ -61,7 +61,10 @@ impl RecordedProvider {
         };
         self.calls.lock().push(RecordedCall {
             reader: call.reader.name.to_string(),
-            request: format!("{} https://{}{}", request.method, request.host, request.path),
+            request: match &request.host {
+                Some(host) => format!("{} https://{host}{}", request.method, request.path),
+                None => format!("{} {}", request.method, request.path),
+            },
             headers: request.headers.iter().map(header).collect(),
             body,
         });

@@ -6,6 +6,7 @@ mod dry_run;
 mod new;
 mod preview;
 mod rollout;
+mod settings;
 mod test;
 
 use std::fmt;
@@ -66,6 +67,9 @@ pub(super) enum Command {
     /// Dry-run a pack on past events and show how the results differ
     #[command(after_help = preview::HELP)]
     Preview(preview::Arguments),
+    /// Show or override a pack's settings in one namespace
+    #[command(after_help = settings::HELP)]
+    Settings(settings::Arguments),
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
@@ -81,6 +85,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Rollback(args) => rollout::rollback(args).await,
         Command::Deactivate(args) => rollout::deactivate(args).await,
         Command::Drain(args) => rollout::drain(args).await,
+        Command::Settings(args) => settings::run(args).await,
         Command::Preview(args) => preview::preview(args).await,
     }
 }

@@ -93,7 +93,9 @@ impl Manifest {
 pub struct Reader {
     /// Name that the guest uses to select the reader.
     pub name: ReaderName,
-    /// Allowed hosts, with a port unless it is 443. The first is the default.
+    /// Destination that supplies the base URL, credential and rate limits.
+    pub destination: Option<DestinationName>,
+    /// Allowed hosts, with a port unless it is 443. The first is the default. Empty if there is a destination.
     pub hosts: Vec<Authority>,
     /// Maximum number of keys per call; at least 1.
     pub keys_max: u32,

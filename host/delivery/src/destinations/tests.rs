@@ -1,5 +1,6 @@
 use std::sync::atomic::{self, AtomicU32};
 
+use forebay_platform::outbound::Client;
 use forebay_store::testing::{Fixture, namespace};
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
 
@@ -29,12 +30,14 @@ impl Harness {
         let in_flight_max = InFlightMax { messages: 100, bytes: 64 << 20 };
         let fixed =
             parse_destination(&"fixed".parse().unwrap(), r#"{"url":"https://fixed.example/"}"#, in_flight_max).unwrap();
+        let secrets = Secrets::open(&dir, fixture.env.clone()).unwrap();
         let deps = DestinationDeps {
             configured: [fixed].into_iter().collect(),
             namespaces: vec![namespace(), "umbrella".parse().unwrap()],
             in_flight_max,
             check_capacity: Arc::new(|count| (count > 3).then(|| format!("{count} is too many"))),
-            secrets: Secrets::open(&dir, fixture.env.clone()).unwrap(),
+            tenants: Tenants::new(fixture.store.clone(), secrets.clone(), Client::allowing(&[]), fixture.env.clone()),
+            secrets,
             store: fixture.store.clone(),
         };
         Self { registry: DestinationRegistry::open(deps).await.unwrap(), fixture }

@@ -8,6 +8,7 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::names::Namespace;
 use forebay_platform::secrets::Secrets;
 use forebay_store::Payload;
+use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -22,12 +23,18 @@ pub(super) trait Adapter: Send + Sync {
     /// Returns `true` if attempts need the message's payload.
     fn needs_payload(&self) -> bool;
 
+    /// Obtains the credential and rate limit capacity for one attempt, before it is admitted.
+    fn try_access(&self, _namespace: &Namespace) -> Result<Access, Hold> {
+        Ok(Access::default())
+    }
+
     /// Makes one attempt to deliver an admitted message. Must not start sending after `send_deadline`.
     ///
     /// `payload` is `None` if the adapter does not need it or it could not be loaded.
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
+        access: &'a Access,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport>;
@@ -42,17 +49,24 @@ pub(super) trait Adapter: Send + Sync {
 pub(super) struct HttpDestination {
     pub(super) http: Arc<HttpAdapter>,
     pub(super) secrets: Secrets,
+    pub(super) tenants: Tenants,
     pub(super) destination: Destination,
 }
 
 impl HttpDestination {
-    async fn call(&self, message: &ClaimedMessage, payload: Payload, send_deadline: &SendDeadline) -> AttemptReport {
+    async fn call(
+        &self,
+        message: &ClaimedMessage,
+        access: &Access,
+        payload: Payload,
+        send_deadline: &SendDeadline,
+    ) -> AttemptReport {
         let Some(name) = &self.destination.secret else {
-            return self.http.call(&self.destination, &message.namespace, &[], payload, send_deadline).await;
+            return self.http.call(&self.destination, &message.namespace, access, &[], payload, send_deadline).await;
         };
         match self.secrets.get(&message.namespace, name) {
             Ok(secrets) => {
-                self.http.call(&self.destination, &message.namespace, &secrets, payload, send_deadline).await
+                self.http.call(&self.destination, &message.namespace, access, &secrets, payload, send_deadline).await
             }
             // Never fall back to sending unsigned.
             Err(error) => AttemptResult::misconfigured(error.to_string()).into(),
@@ -65,15 +79,20 @@ impl Adapter for HttpDestination {
         true
     }
 
+    fn try_access(&self, namespace: &Namespace) -> Result<Access, Hold> {
+        self.tenants.try_access(namespace, &self.destination, Traffic::Messages)
+    }
+
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
+        access: &'a Access,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
         async move {
             match payload {
-                Some(payload) => self.call(message, payload, send_deadline).await,
+                Some(payload) => self.call(message, access, payload, send_deadline).await,
                 None => AttemptResult::aborted("failed to load the message body").into(),
             }
         }
@@ -81,7 +100,8 @@ impl Adapter for HttpDestination {
     }
 
     fn config_error(&self, namespace: &Namespace) -> Option<String> {
-        check_secret(&self.destination, namespace, &self.secrets).err()
+        let secret_error = || check_secret(&self.destination, namespace, &self.secrets).err();
+        self.tenants.problem(namespace, &self.destination).or_else(secret_error)
     }
 }
 
@@ -118,6 +138,7 @@ impl Adapter for NativeAdapter {
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
+        _: &'a Access,
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
@@ -146,6 +167,7 @@ impl Adapter for FlowAdapter {
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
+        _: &'a Access,
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {

@@ -77,12 +77,19 @@ impl Engine {
     }
 
     /// Updates each claim to its destination's current route, and recalls claims whose destination was removed.
+    /// Claims that lack a credential or exceed a rate limit return to their lanes.
     fn refresh_routes(&self, claims: Vec<Claim>) -> Vec<Claim> {
         let refresh = |mut claim: Claim| match self.routes.get(&claim.message.destination) {
-            Some(route) => {
-                claim.route = route;
-                Some(claim)
-            }
+            Some(route) => match route.adapter.try_access(&claim.message.namespace) {
+                Ok(access) => {
+                    (claim.route, claim.access) = (route, access);
+                    Some(claim)
+                }
+                Err(hold) => {
+                    claim.settle(ClaimResult::Held(hold.retry_in));
+                    None
+                }
+            },
             None => {
                 claim.settle(ClaimResult::Recalled);
                 None
@@ -231,7 +238,7 @@ impl Engine {
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
         let AttemptReport { result, response } = match send_deadline.remaining() {
-            Ok(_) => claim.route.adapter.attempt(&claim.message, payload, &send_deadline).await,
+            Ok(_) => claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline).await,
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
             Err(reason) => AttemptResult::deadline_exceeded(reason).into(),

@@ -10,6 +10,7 @@ use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
+use forebay_tenants::Access;
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -48,6 +49,8 @@ pub struct Settlement {
 pub(super) struct Claim {
     pub(super) message: ClaimedMessage,
     pub(super) route: Arc<Route>,
+    /// Base URL and credential, granted just before admission.
+    pub(super) access: Access,
     /// Deadline for starting to send.
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
@@ -69,7 +72,17 @@ impl Claim {
         drain_token: TaskTrackerToken,
     ) -> Self {
         let (result, permit) = (ClaimResult::NotAdmitted, Some(permit));
-        Self { message, route, send_deadline, claimed_at, result, settlements, permit, _drain_token: drain_token }
+        Self {
+            message,
+            route,
+            access: Access::default(),
+            send_deadline,
+            claimed_at,
+            result,
+            settlements,
+            permit,
+            _drain_token: drain_token,
+        }
     }
 
     /// Marks the claim as possibly admitted, so that dropping it reports [`ClaimResult::Unrecorded`].

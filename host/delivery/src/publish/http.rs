@@ -22,7 +22,8 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{Channels, ConnectError, Dialer, Pool, PoolLimits, find_cause, root_cause};
 use forebay_platform::secrets::Secret;
 use forebay_store::{AttemptTrace, Payload};
-use http::Uri;
+use forebay_tenants::Access;
+use http::{StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Error;
@@ -62,9 +63,9 @@ impl HttpAdapter {
         Self { keep_alive, single_use, dialer, response_bytes_max, env }
     }
 
-    /// Checks a destination's URL against the address guard, without resolving DNS names.
-    pub(super) fn check(&self, destination: &Destination) -> Result<(), ConnectError> {
-        self.dialer.check(&destination.url)
+    /// Checks a URL against the address guard, without resolving DNS names.
+    pub(super) fn check(&self, url: &Uri) -> Result<(), ConnectError> {
+        self.dialer.check(url)
     }
 
     /// Returns the counter of open connections.
@@ -78,15 +79,20 @@ impl HttpAdapter {
         &self,
         destination: &Destination,
         namespace: &Namespace,
+        access: &Access,
         secrets: &[Secret],
         payload: Payload,
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
         let deadline = env::deadline(destination.deadline);
-        let request = match request::build(&destination.url, namespace, payload, secrets, self.env.now()) {
+        let (url, is_first_attempt) = (access.base_url(destination), payload.failed_attempts == 0);
+        let mut request = match request::build(url, namespace, payload, secrets, self.env.now()) {
             Ok(request) => request,
             Err(error) => return AttemptResult::from_build_error(&error).into(),
         };
+        if let Err(error) = access.authenticate(request.headers_mut()) {
+            return AttemptResult::Permanent { status: None, error }.into();
+        }
         let mut request = request.map(|body| DeadlineBody::new(body, send_deadline.clone()));
         let connection = capture_connection(&mut request);
         let pool = match destination.uncertain {
@@ -95,12 +101,17 @@ impl HttpAdapter {
         };
         let response_future = with_send_deadline(pool.request(request), send_deadline, || was_sent(&connection));
         let result = match timeout_at(deadline, response_future).await {
-            Ok(Ok(Ok(response))) => {
+            Ok(Ok(Ok(mut response))) => {
+                access.mask_headers(response.headers_mut());
+                // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
+                if response.status() == StatusCode::UNAUTHORIZED && access.report_unauthorized() && is_first_attempt {
+                    return AttemptResult::Busy { status: 401, retry_after: Some(Duration::ZERO) }.into();
+                }
                 let (status, headers) = (response.status(), response.headers());
                 let result =
                     AttemptResult::from_response(status, headers, &destination.permanent_statuses, self.env.now());
                 let response = drain(response.into_body(), self.response_bytes_max, deadline).await;
-                return AttemptReport { result, response: mask_url(response, &destination.url) };
+                return AttemptReport { result, response: access.mask(mask_url(response, url)) };
             }
             Ok(Ok(Err(error))) => classify_error(&error, &connection),
             Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason),
@@ -110,7 +121,7 @@ impl HttpAdapter {
             }
         };
         if was_sent(&connection) {
-            pool.retire(&destination.url);
+            pool.retire(url);
         }
         result.into()
     }

@@ -1,5 +1,7 @@
 //! A claimed message and the possible results of publishing it.
 
+use std::time::Duration;
+
 use forebay_core::lanes::AttemptHealth;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::AfterAttempt;
@@ -39,6 +41,8 @@ pub enum ClaimResult {
     /// Not admitted: the claim was recalled, timed out, or has an unknown destination. The message is unchanged, and no
     /// store failure is implied.
     Recalled,
+    /// Not admitted: the namespace must wait this long for a credential or a rate limit. The message is unchanged.
+    Held(Duration),
     /// Admitted, and the outcome is durable.
     Outcome {
         /// Transition applied to the message.

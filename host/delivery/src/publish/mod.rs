@@ -7,7 +7,7 @@
 //! - Every attempt uses a connection whose address was checked when it was dialled.
 //!
 //! Scheduling, fairness and lane limits belong to the timeline, which acquires a permit for each message before handing
-//! it over. The publisher reports destination failures to the timeline and does no throttling itself.
+//! it over. The publisher reports failures and rate limit waits to the timeline, which suspends the lanes.
 
 mod adapter;
 mod admission;
@@ -48,6 +48,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{self, Channels, Dialer, Guard, PoolLimits, Proxy};
 use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
+use forebay_tenants::Tenants;
 use http::HttpAdapter;
 pub use message::{ClaimResult, ClaimedMessage};
 pub use metrics::describe;
@@ -119,6 +120,7 @@ impl Publisher {
         destinations: &Destinations,
         store: Store,
         secrets: Secrets,
+        tenants: Tenants,
         env: Env,
     ) -> Result<Self, PublishError> {
         let guard = Guard::new(&options.allow_networks, &options.deny_addresses).map_err(PublishError)?;
@@ -132,7 +134,7 @@ impl Publisher {
         let shared_http = Arc::clone(&http);
         let adapter = move |destination: &Destination| -> Box<dyn Adapter> {
             let (http, secrets) = (Arc::clone(&shared_http), secrets.clone());
-            Box::new(HttpDestination { http, secrets, destination: destination.clone() })
+            Box::new(HttpDestination { http, secrets, tenants: tenants.clone(), destination: destination.clone() })
         };
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
         let publisher = Self::new(destinations, Box::new(adapter), in_flight_limits, store, env);
@@ -184,10 +186,10 @@ impl Publisher {
         self.engine.routes.set_destinations(destinations);
     }
 
-    /// Checks a destination's URL against the address guard, without resolving DNS names.
-    pub fn check(&self, destination: &Destination) -> Result<(), String> {
+    /// Checks a URL against the address guard, without resolving DNS names.
+    pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
         let Some(http) = &self.http else { return Ok(()) };
-        http.check(destination).map_err(|error| error.to_string())
+        http.check(url).map_err(|error| error.to_string())
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.

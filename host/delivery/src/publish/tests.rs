@@ -12,9 +12,11 @@ use forebay_core::model::message::{AfterAttempt, MessageState, NewMessage, TooLa
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
+use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkRequest, SinkResponse};
 use forebay_store::testing::{self, CommitFault, LEASE, START, namespace};
 use forebay_store::{CancelOutcome, MessageDetail, OutcomeRecord, ShardId};
+use forebay_tenants::Tenants;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -80,7 +82,9 @@ impl Fixture {
         std::fs::create_dir(&secrets).unwrap();
         let secrets = Secrets::open(&secrets, shared.env.clone()).unwrap();
         let destinations: Destinations = destinations.into_iter().collect();
-        let publisher = Publisher::start(options, &destinations, store.clone(), secrets, shared.env.clone()).unwrap();
+        let tenants = Tenants::new(store.clone(), secrets.clone(), Client::allowing(&[]), shared.env.clone());
+        let publisher =
+            Publisher::start(options, &destinations, store.clone(), secrets, tenants, shared.env.clone()).unwrap();
         Self { shared, store, publisher, lease }
     }
 
@@ -374,7 +378,11 @@ async fn run_with_faults(seed: u64) {
             ClaimResult::Outcome { after, .. } => state == after.state(),
             ClaimResult::Stale => state == MessageState::Cancelled,
             ClaimResult::Unrecorded => state == MessageState::Publishing,
-            ClaimResult::Fenced | ClaimResult::MaybeExpired | ClaimResult::NotAdmitted | ClaimResult::Recalled => {
+            ClaimResult::Fenced
+            | ClaimResult::MaybeExpired
+            | ClaimResult::NotAdmitted
+            | ClaimResult::Held(_)
+            | ClaimResult::Recalled => {
                 matches!(state, MessageState::Scheduled | MessageState::Cancelled)
             }
         };

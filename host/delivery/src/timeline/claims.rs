@@ -306,6 +306,10 @@ impl Claims {
                     summary.fenced |= *result == ClaimResult::Fenced;
                     Disposition::RequeueAt(entry.eligible_at)
                 }
+                ClaimResult::Held(delay) => {
+                    schedule.back_off(entry.lane, now + *delay, now);
+                    Disposition::RequeueAt(entry.eligible_at)
+                }
                 ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
             };
             self.claims.remove(&key);
@@ -387,6 +391,7 @@ fn attempt_health(result: &ClaimResult) -> AttemptHealth {
         | ClaimResult::MaybeExpired
         | ClaimResult::NotAdmitted
         | ClaimResult::Recalled
+        | ClaimResult::Held(_)
         | ClaimResult::Unrecorded => AttemptHealth::NotCalled,
     }
 }

@@ -48,8 +48,8 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
 pub use reads::{
-    CallOutcome, DisabledTransport, HttpReadTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause,
-    read_all,
+    CallOutcome, DestinationTransport, DisabledTransport, HttpReadTransport, ReadCallError, ReadTransport, ReaderCall,
+    SuspectedCause, read_all,
 };
 pub use run::RUN_ITEMS_MAX;
 pub use slots::{Reservation, rows_in_flight_max};

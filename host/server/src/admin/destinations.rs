@@ -89,7 +89,7 @@ async fn set(
     let to_error = |problems: Vec<String>| ApiError::Invalid(problems.join("; "));
     let (destination, notes) = registry.check(&name, &document).map_err(to_error)?;
     publisher
-        .check(&destination)
+        .check(&destination.url)
         .map_err(|reason| ApiError::Invalid(format!("`destinations.{name}.url`: {reason}")))?;
     if let Some(row) = &row
         && !reorder

@@ -107,6 +107,7 @@ fn local_problem(deps: &AdminDeps, reason: BlockReason, entry: &MessageEntry) ->
         reason,
         BlockReason::CircuitOpen
             | BlockReason::RetryBackoff
+            | BlockReason::Throttled
             | BlockReason::LaneFull
             | BlockReason::Capacity
             | BlockReason::Fairness
@@ -195,7 +196,9 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             format!("The last attempt failed. The next attempt is at {}.", wire::rfc3339(entry.eligible_at)),
             format!("To retry now: forebay message reschedule {} --in 0s", entry.id),
         ),
-        BlockReason::Throttled => ("The destination is throttling requests.".to_owned(), show_lane),
+        BlockReason::Throttled => {
+            ("The destination is throttling requests, or its rate limit has been reached.".to_owned(), show_lane)
+        }
         BlockReason::LaneFull => (
             "The lane has reached its in-flight limit.".to_owned(),
             format!(

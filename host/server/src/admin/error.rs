@@ -7,6 +7,7 @@ use forebay_core::model::message::{MessageState, TooLate};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::work_item::WorkState;
 use forebay_store::StoreError;
+use forebay_tenants::TenantError;
 use http::{HeaderValue, StatusCode, header};
 
 use super::error_codes::{self, Code};
@@ -114,6 +115,9 @@ pub(super) enum ApiError {
     /// A rollout, preview or verification failed.
     #[error(transparent)]
     Rollout(RolloutError),
+    /// An operation on a credential, binding or setting failed.
+    #[error(transparent)]
+    Tenant(#[from] TenantError),
     /// A store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -148,6 +152,10 @@ impl ApiError {
             ApiError::Rollout(RolloutError::Rejected(_)) => error_codes::PACK_REJECTED,
             ApiError::Rollout(RolloutError::NotFound(_)) => error_codes::NOT_FOUND,
             ApiError::Rollout(RolloutError::Conflict(_)) => error_codes::CONFLICT,
+            ApiError::Tenant(TenantError::Invalid(_)) => error_codes::INVALID,
+            ApiError::Tenant(TenantError::NotFound(_)) => error_codes::NOT_FOUND,
+            ApiError::Tenant(TenantError::Conflict(_)) => error_codes::CONFLICT,
+            ApiError::Tenant(TenantError::Store(error)) => store_code(error),
             ApiError::Timeout => error_codes::TIMEOUT,
             ApiError::Store(error) | ApiError::Rollout(RolloutError::Store(error)) => store_code(error),
         }
@@ -189,6 +197,7 @@ impl ApiError {
             | ApiError::Timeout
             | ApiError::NotServing
             | ApiError::Rollout(_)
+            | ApiError::Tenant(_)
             | ApiError::Store(_) => None,
         }
     }

@@ -48,7 +48,7 @@ codes! {
         "The destination's version does not match, so the change was not applied. See `message` for the current version.";
     TOO_MANY_DESTINATIONS = 409 "too_many_destinations": "The limit on destinations has been reached.";
     CONFIGURED = 409 "configured": "The destination is defined in the configuration file and must be changed there.";
-    CONFLICT = 409 "conflict": "The operation conflicts with the pack's state, and was not applied. See `message`.";
+    CONFLICT = 409 "conflict": "The operation conflicts with the resource's state, and was not applied. See `message`.";
     REJECTED = 409 "rejected": "The store rejected the operation. See `message` for details.";
     UNSTORABLE = 409 "unstorable": "The data cannot be stored in the database.";
 

@@ -39,6 +39,7 @@ mod rejections;
 mod retention;
 mod routes;
 mod shards;
+mod tenants;
 #[cfg(test)]
 mod tests;
 pub mod wire;

@@ -28,6 +28,7 @@ pub(super) fn operations() -> Vec<Operation> {
         work_item_routes(),
         message_routes(),
         destination_routes(),
+        super::tenants::operations(),
         lane_routes(),
         shard_routes(),
         pack_routes(),
@@ -399,7 +400,7 @@ fn pack_routes() -> Vec<Operation> {
 }
 
 /// Adds the response and the errors common to operations that modify an existing resource.
-fn mutation<T: ToSchema>(operation: Operation, description: &'static str) -> Operation {
+pub(super) fn mutation<T: ToSchema>(operation: Operation, description: &'static str) -> Operation {
     operation
         .response::<T>(description)
         .errors(&[codes::NOT_FOUND])
@@ -431,7 +432,7 @@ fn id_schema(prefix: &str) -> Value {
     json!({"type": "string", "pattern": format!("^{prefix}_[0-9a-f]{{32}}$")})
 }
 
-fn name_schema() -> Value {
+pub(super) fn name_schema() -> Value {
     json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"})
 }
 

@@ -17,6 +17,7 @@ mod rejections;
 mod retention;
 mod shards;
 mod stats;
+mod tenants;
 mod verification;
 mod work_items;
 
@@ -38,6 +39,7 @@ pub use retention::*;
 use serde::{Deserialize, Serialize};
 pub use shards::*;
 pub use stats::*;
+pub use tenants::*;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 pub use verification::*;

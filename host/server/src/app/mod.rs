@@ -37,12 +37,13 @@ use forebay_core::model::pack::Manifest;
 use forebay_delivery::publish::{self, PublishError};
 use forebay_delivery::timeline::{self, TimelineError};
 use forebay_inbound::claim;
-use forebay_inbound::execute::{self, HttpReadTransport};
+use forebay_inbound::execute::{self, DestinationTransport, HttpReadTransport};
 use forebay_inbound::intake::{self, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::outbound::{Client, ClientError};
 use forebay_platform::secrets::{SecretError, Secrets};
 use forebay_store::{self as store, Store, StoreError};
+use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, LoadError};
 pub use running::{RunningApp, ShutdownError};
 use tokio::net::{TcpListener, TcpSocket};
@@ -145,8 +146,8 @@ pub enum StartError {
     /// The publisher failed to start.
     #[error("failed to start publisher: {0}")]
     Publish(#[from] PublishError),
-    /// The HTTP client for readers could not be created.
-    #[error("failed to create HTTP client for readers: {0}")]
+    /// The outbound HTTP client could not be created.
+    #[error("failed to create outbound HTTP client: {0}")]
     Outbound(#[from] ClientError),
     /// The timeline failed to start.
     #[error("failed to start timeline: {0}")]
@@ -213,6 +214,7 @@ fn describe_metrics() {
     publish::describe();
     store::describe_metrics();
     supervise::describe();
+    forebay_tenants::describe();
     timeline::describe();
 }
 
@@ -228,13 +230,17 @@ async fn start_services(
     let node_id = NodeId::new(env.now(), env.id_entropy());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
-    let registry = DestinationRegistry::open(options::destinations(config, &secrets, running.store())).await?;
+    let client = Client::new(&options::outbound(config, running.addresses()))?;
+    let tenants = Tenants::new(running.store().clone(), secrets.clone(), client.clone(), env.clone());
+    let registry =
+        DestinationRegistry::open(options::destinations(config, &secrets, running.store(), &tenants)).await?;
+    let destinations = registry.subscribe();
     running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
     running.start_timeline(options::timeline(config, directories), node_id).await?;
     let routes = RouteTable::empty();
-    let client = Client::new(&options::outbound(config, running.addresses()))?;
     let manifests: Vec<Manifest> = packs.iter().map(|pack| pack.manifest.clone()).collect();
-    let transport = Arc::new(HttpReadTransport::new(client, secrets.clone(), config.readers.clone()));
+    let http = HttpReadTransport::new(client, secrets.clone(), config.readers.clone());
+    let transport = Arc::new(DestinationTransport { http, destinations, tenants });
     running
         .start_supervisor(options::supervise(config, directories, &guests), packs, guests, transport, routes.clone())
         .await?;

@@ -19,6 +19,7 @@ use forebay_inbound::intake::IntakeOptions;
 use forebay_platform::outbound::ClientOptions;
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{DatabaseUrl, LeaseClock, PACKET_MARGIN_BYTES, Store, StoreOptions, TransactionTimeouts};
+use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
 
 use super::descriptors::DescriptorBudget;
@@ -101,7 +102,7 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> Publi
 }
 
 /// Builds the destination registry's dependencies. Stored destinations are validated like configured ones.
-pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store) -> DestinationDeps {
+pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store, tenants: &Tenants) -> DestinationDeps {
     let descriptors = DescriptorBudget::new(config);
     DestinationDeps {
         configured: config.destinations.clone(),
@@ -110,10 +111,11 @@ pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store) ->
         check_capacity: Arc::new(move |destinations| descriptors.warning_for(destinations)),
         secrets: secrets.clone(),
         store: store.clone(),
+        tenants: tenants.clone(),
     }
 }
 
-/// Builds the HTTP client options for readers, which share the `[publish]` network policy.
+/// Builds the HTTP client options for readers and token requests, which share the `[publish]` network policy.
 pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
     ClientOptions {
         allow_networks: config.publish.allow_networks.clone(),

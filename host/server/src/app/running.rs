@@ -39,6 +39,7 @@ pub struct RunningApp {
     intake: Option<Service>,
     rejections: RejectionLog,
     publisher: Option<Publisher>,
+    credentials: Option<Service>,
     /// The registry follows changes in the store until the guard is dropped.
     destinations: Option<(DestinationRegistry, DropGuard)>,
     timeline: Option<(Timeline, CancellationToken)>,
@@ -120,6 +121,7 @@ impl RunningApp {
             intake: None,
             rejections: RejectionLog::default(),
             publisher: None,
+            credentials: None,
             destinations: None,
             timeline: None,
             supervisor: None,
@@ -178,7 +180,11 @@ impl RunningApp {
         secrets: Secrets,
     ) -> Result<(), StartError> {
         let destinations = registry.subscribe().borrow().clone();
-        let publisher = Publisher::start(options, &destinations, self.store.clone(), secrets, self.env.clone())?;
+        let (tenants, stop) = (registry.tenants().clone(), CancellationToken::new());
+        let task = env::spawn("credentials", Arc::clone(tenants.credentials()).run(stop.clone()));
+        self.credentials = Some(Service { task, stop });
+        let publisher =
+            Publisher::start(options, &destinations, self.store.clone(), secrets, tenants, self.env.clone())?;
         let stop = CancellationToken::new();
         env::spawn("destinations", registry.clone().run(publisher.clone(), stop.clone()));
         self.publisher = Some(publisher);
@@ -278,6 +284,10 @@ impl RunningApp {
             step.send_replace("recording delivery outcomes");
             publisher.drain().await;
         }
+        if let Some(credentials) = self.credentials.take() {
+            step.send_replace("saving refreshed tokens");
+            credentials.shutdown().await;
+        }
         if let Some(admin) = self.admin.take() {
             step.send_replace("draining admin requests");
             admin.shutdown().await;
@@ -291,7 +301,10 @@ impl Drop for RunningApp {
     fn drop(&mut self) {
         // Cancel the tasks that `shutdown` did not stop.
         self.upkeep.abort();
-        for service in [self.intake.take(), self.retention_service.take(), self.admin.take()].into_iter().flatten() {
+        for service in [self.intake.take(), self.retention_service.take(), self.credentials.take(), self.admin.take()]
+            .into_iter()
+            .flatten()
+        {
             service.stop.cancel();
         }
         if let Some((_, stop)) = self.timeline.take() {

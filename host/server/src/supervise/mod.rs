@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
-use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
@@ -392,6 +392,12 @@ impl Supervisor {
             }
         }
         destinations
+    }
+
+    /// Returns the manifest of a pack's active generation, if it is loaded.
+    pub fn active_manifest(&self, pack: &PackName) -> Option<Manifest> {
+        let (_, number) = self.shared.routes.routed().into_iter().find(|(name, _)| name == pack)?;
+        Some(Manifest::clone(self.shared.generations.get(pack, number)?.manifest()))
     }
 
     /// Returns `true` if this node processes events for `namespace`.

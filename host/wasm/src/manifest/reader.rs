@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::names::{ReaderName, SecretName};
+use forebay_core::model::names::{DestinationName, ReaderName, SecretName};
 use forebay_core::model::pack::{Reader, SecretHeader};
 use http::HeaderName;
 use http::uri::Authority;
@@ -19,9 +19,11 @@ pub(super) struct RawReader {
     /// Name by which the guest refers to the reader.
     #[schemars(example = &"contacts")]
     pub(super) name: Parsed<ReaderName>,
-    /// Allowed hosts, as `name` or `name:port`. The scheme is always HTTPS.
+    /// Destination to read from, sharing its base URL, credential and rate limits with steps and messages.
+    destination: Option<Parsed<DestinationName>>,
+    /// Instead of `destination`: allowed hosts, as `name` or `name:port`. The scheme is always HTTPS.
     #[schemars(length(min = 1, max = 16), example = ["api.example.com"])]
-    hosts: Vec<String>,
+    hosts: Option<Vec<String>>,
     /// Maximum keys per request.
     #[schemars(range(min = 1, max = 1_000), example = 100)]
     max_keys: u32,
@@ -59,9 +61,20 @@ struct RawSecretHeader {
 impl RawReader {
     pub(super) fn check(self) -> Result<Reader, Invalid> {
         unique("secret_headers", self.secret_headers.iter().map(|entry| &entry.header.0))?;
+        let destination = self.destination.map(|name| name.0);
+        if destination.is_some() == self.hosts.is_some() {
+            return invalid("destination", "or `hosts` must be set, but not both");
+        }
+        if destination.is_some() && !self.secret_headers.is_empty() {
+            return invalid("secret_headers", "cannot be used with `destination`, which has its own credential");
+        }
         Ok(Reader {
             name: self.name.0,
-            hosts: unique("hosts", self.hosts)?.iter().map(|host| parse_host(host)).collect::<Result<_, _>>()?,
+            destination,
+            hosts: unique("hosts", self.hosts.unwrap_or_default())?
+                .iter()
+                .map(|host| parse_host(host))
+                .collect::<Result<_, _>>()?,
             keys_max: self.max_keys,
             response_bytes_max: u64::from(self.response_kib) * 1_024,
             timeout: self.timeout_ms.map(Duration::from_millis),

@@ -432,10 +432,12 @@ fn rejects_invalid_readers() {
     let hosts = "hosts = [\"a.example\"]\n";
     assert_rejected(
         &reader(""),
-        expect![[r#"
-            pack.toml line 7: `readers[0].hosts` is missing: add e.g. `hosts = ["api.example.com"]`
-            pack.toml line 7: `readers[0].max_keys` is missing: add e.g. `max_keys = 100`"#]],
+        expect!["pack.toml line 7: `readers[0].max_keys` is missing: add e.g. `max_keys = 100`"],
     );
+    for target in [String::new(), format!("{hosts}destination = 'api'")] {
+        let error = parse_manifest(&reader(&format!("max_keys = 1\n{target}"))).unwrap_err().to_string();
+        assert!(error.ends_with("`readers[0].destination` or `hosts` must be set, but not both"), "{error}");
+    }
     assert_rejected(
         &reader("hosts = []\nmax_keys = 1\n"),
         expect!["pack.toml line 9: `readers[0].hosts` must be an array of strings with 1 to 16 entries"],

@@ -59,7 +59,7 @@ async fn batch_read_round_trip() {
 
     let request = encode(&generation, &["a", "b"]).await.unwrap();
     assert_eq!((request.method.as_str(), request.path.as_str()), ("POST", "/records"));
-    assert_eq!((request.host.as_str(), &request.body[..]), ("records.example", &br#"["a","b"]"#[..]));
+    assert_eq!((request.host.as_ref().unwrap().as_str(), &request.body[..]), ("records.example", &br#"["a","b"]"#[..]));
     let decoded = decode(&generation, &["a", "b"], r#"{"a":"1"}"#).await.unwrap();
     assert_eq!(decoded.records["a"], "1");
 

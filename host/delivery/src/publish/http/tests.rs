@@ -33,7 +33,7 @@ fn adapter_with_guard(guard: Guard) -> HttpAdapter {
 
 impl HttpAdapter {
     async fn send(&self, to: &Destination, secrets: &[Secret], payload: Payload, by: &SendDeadline) -> AttemptResult {
-        self.call(to, &"acme".parse().unwrap(), secrets, payload, by).await.result
+        self.call(to, &"acme".parse().unwrap(), &Access::default(), secrets, payload, by).await.result
     }
 }
 
@@ -219,7 +219,7 @@ async fn private_addresses_are_denied_in_any_notation() {
     ] {
         let destination = destination(&format!("http://{host}:{port}/"));
         let adapter = adapter_with_guard(Guard::new(&[], &[]).unwrap());
-        let is_malformed = matches!(adapter.check(&destination), Err(ConnectError::Host(_)));
+        let is_malformed = matches!(adapter.check(&destination.url), Err(ConnectError::Host(_)));
         let result = adapter.send(&destination, &[], payload(), &no_deadline()).await;
         assert!(is_malformed || matches!(result, AttemptResult::Denied(_)), "{host}: {result:?}");
         assert_eq!(result.outcome(), Outcome::Retriable { retry_after: None }, "the DNS record may be corrected");

@@ -36,9 +36,11 @@ use forebay_core::model::names::Namespace;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Clock, ManualClock};
+use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::{Fixture, START, env as env_of};
 use forebay_store::{Admission, AdmissionRequest, OutcomeRecord};
+use forebay_tenants::Tenants;
 use tokio_util::sync::CancellationToken;
 
 use self::receiver::Receiver;
@@ -128,6 +130,7 @@ impl Harness {
             namespaces: vec![forebay_store::testing::namespace()],
             in_flight_max: InFlightMax { messages: 1_024, bytes: 64 << 20 },
             check_capacity: Arc::new(|_| None),
+            tenants: Tenants::new(self.store.clone(), secrets.clone(), Client::allowing(&[]), env_of(&self.clock)),
             secrets,
             store: self.store.clone(),
         };
@@ -179,8 +182,15 @@ impl Harness {
         let secrets = Secrets::open(&secrets_directory, env.clone()).unwrap();
         let registry = self.registry(secrets.clone()).await;
         let initial_destinations = registry.subscribe().borrow().clone();
-        let publisher =
-            Publisher::start(options, &initial_destinations, self.store.clone(), secrets, env.clone()).unwrap();
+        let publisher = Publisher::start(
+            options,
+            &initial_destinations,
+            self.store.clone(),
+            secrets,
+            registry.tenants().clone(),
+            env.clone(),
+        )
+        .unwrap();
         let options = TimelineOptions {
             directory: self.fixture.directory.path().join(dir),
             lease: LEASE,

@@ -15,6 +15,7 @@
 
 mod batcher;
 mod bisect;
+mod destination;
 mod group;
 mod network;
 mod permits;
@@ -27,6 +28,7 @@ use metrics::{describe_counter, describe_histogram};
 pub use self::batcher::read_all;
 pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher};
 pub use self::bisect::SuspectedCause;
+pub use self::destination::DestinationTransport;
 pub(super) use self::group::BatchReader;
 pub use self::network::HttpReadTransport;
 pub use self::transport::{CallOutcome, DisabledTransport, ReadCallError, ReadTransport, ReaderCall};

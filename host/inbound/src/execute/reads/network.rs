@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Reader, SecretHeader};
 use forebay_core::model::reading::ReaderOrigin;
+use forebay_core::model::url;
 use forebay_platform::env;
 use forebay_platform::outbound::{CallFailure, Client};
 use forebay_platform::secrets::Secrets;
@@ -15,7 +17,6 @@ use forebay_wasm::ReadResponse;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{HOST, HeaderValue, USER_AGENT};
-use http::uri::{PathAndQuery, Scheme};
 use http::{Request, Uri};
 use http_body_util::Full;
 use tokio::time::Instant;
@@ -39,8 +40,18 @@ impl HttpReadTransport {
     }
 
     async fn send(&self, call: ReaderCall<'_>, deadline: Instant) -> Result<ReadResponse, ReadCallError> {
-        let reader = call.reader;
-        let request = self.build_request(&call)?;
+        let origin = self.origin(call.pack, call.reader).map(|origin| origin.origin.clone());
+        let base_url = origin.or_else(|| format!("https://{}", call.request.host.as_ref()?).parse().ok());
+        let base_url = base_url.ok_or_else(|| ReadCallError::permanent(CallOutcome::Denied, call.reader, "no host"))?;
+        self.exchange(call.reader, self.build_request(&call, &base_url)?, deadline).await
+    }
+
+    pub(super) async fn exchange(
+        &self,
+        reader: &Reader,
+        request: Request<Full<Bytes>>,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ReadCallError> {
         let deadline = reader.timeout.map_or(deadline, |timeout| env::deadline(timeout).min(deadline));
         let bytes_max = usize::try_from(reader.response_bytes_max).unwrap_or(usize::MAX);
         match self.client.call(request, bytes_max, deadline).await {
@@ -67,19 +78,15 @@ impl HttpReadTransport {
         }
     }
 
-    fn build_request(&self, call: &ReaderCall<'_>) -> Result<Request<Full<bytes::Bytes>>, ReadCallError> {
+    pub(super) fn build_request(
+        &self,
+        call: &ReaderCall<'_>,
+        base_url: &Uri,
+    ) -> Result<Request<Full<Bytes>>, ReadCallError> {
         let guest_request = &call.request;
-        let uri = match self.origin(call.pack, call.reader) {
-            Some(origin) => join_path(&origin.origin, &guest_request.path),
-            None => Uri::builder()
-                .scheme(Scheme::HTTPS)
-                .authority(guest_request.host.clone())
-                .path_and_query(guest_request.path.clone())
-                .build()
-                .ok(),
-        };
-        let uri =
-            uri.ok_or_else(|| ReadCallError::permanent(CallOutcome::Denied, call.reader, "invalid request path"))?;
+        let uri = url::join(base_url, guest_request.path.as_str()).map_err(|error| {
+            ReadCallError::permanent(CallOutcome::Denied, call.reader, error).with_cause(SuspectedCause::Key)
+        })?;
         let mut headers = guest_request.headers.clone();
         headers.entry(USER_AGENT).or_insert(DEFAULT_USER_AGENT);
         // The client derives `Host` from the URL.
@@ -123,30 +130,5 @@ impl ReadTransport for HttpReadTransport {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>> {
         self.send(call, deadline).boxed()
-    }
-}
-
-/// Appends `path` to `origin`, preserving the origin's path prefix.
-fn join_path(origin: &Uri, path: &PathAndQuery) -> Option<Uri> {
-    let prefix = origin.path().trim_end_matches('/');
-    let mut parts = origin.clone().into_parts();
-    parts.path_and_query = Some(format!("{prefix}{path}").parse().ok()?);
-    Uri::from_parts(parts).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn path_is_appended_to_origin_prefix() {
-        for (origin, path, expected) in [
-            ("https://a.example", "/v1?x=1", "https://a.example/v1?x=1"),
-            ("http://a.example:81/", "/v1", "http://a.example:81/v1"),
-            ("http://a.example/proxy/", "/v1", "http://a.example/proxy/v1"),
-        ] {
-            let uri = join_path(&origin.parse().unwrap(), &path.parse().unwrap()).unwrap();
-            assert_eq!(uri.to_string(), expected);
-        }
     }
 }

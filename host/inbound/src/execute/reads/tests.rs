@@ -42,6 +42,7 @@ fn reader(keys_max: u32) -> Reader {
         timeout: None,
         decoded_statuses: vec![404],
         secret_headers: Vec::new(),
+        destination: None,
     }
 }
 
@@ -98,7 +99,7 @@ impl Flow for ReadingFlow {
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         let request = ReadRequest {
             method: Method::POST,
-            host: reader.hosts[0].clone(),
+            host: reader.hosts.first().cloned(),
             path: "/records?of=all".parse().unwrap(),
             headers: HeaderMap::new(),
             body: Bytes::from(keys.join(",")),

@@ -54,6 +54,18 @@ pub struct DestinationSettings {
     /// Name of the signing secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// Name of the credential to send.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credential: Option<String>,
+    /// Whether a namespace without that credential uses the shared one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow_shared_credential: Option<bool>,
+    /// Request rate of each namespace, such as `100/10s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<String>,
+    /// Request rate of all namespaces together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub total_rate_limit: Option<String>,
     /// Timeout for one attempt, in milliseconds.
     pub deadline_ms: u64,
     /// Backoff after the first failed attempt, in milliseconds.
@@ -86,6 +98,14 @@ pub struct DestinationUpdate {
     pub url: Option<String>,
     /// Name of the signing secret.
     pub secret: Option<String>,
+    /// Name of the credential to send.
+    pub credential: Option<String>,
+    /// Whether a namespace without that credential uses the shared one.
+    pub allow_shared_credential: Option<bool>,
+    /// Request rate of each namespace, such as `100/10s`.
+    pub rate_limit: Option<String>,
+    /// Request rate of all namespaces together.
+    pub total_rate_limit: Option<String>,
     /// Timeout for one attempt, in milliseconds.
     pub deadline_ms: Option<u64>,
     /// Backoff after the first failed attempt, in milliseconds.
@@ -200,6 +220,10 @@ impl From<&Destination> for DestinationSettings {
         Self {
             url: redact_url(&destination.url),
             secret: destination.secret.as_ref().map(ToString::to_string),
+            credential: destination.access.credential.as_ref().map(ToString::to_string),
+            allow_shared_credential: destination.access.allow_shared_credential.then_some(true),
+            rate_limit: destination.access.rate_limit.as_ref().map(ToString::to_string),
+            total_rate_limit: destination.access.total_rate_limit.as_ref().map(ToString::to_string),
             deadline_ms: millis(destination.deadline),
             retry_initial_ms: millis(destination.retry.initial),
             retry_max_ms: millis(destination.retry.max),
@@ -222,7 +246,7 @@ impl From<forebay_store::PendingCount> for PendingMessages {
 }
 
 /// Returns the scheme, host and port, with any path or query replaced by `…`.
-fn redact_url(url: &http::Uri) -> String {
+pub(super) fn redact_url(url: &http::Uri) -> String {
     let authority = url.authority().map_or("", |authority| authority.as_str());
     let suffix = if url.path_and_query().is_none_or(|path| path == "/") { "/" } else { "/…" };
     format!("{}://{authority}{suffix}", url.scheme_str().unwrap_or("https"))

@@ -3,12 +3,14 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::{GenerationNumber, SecretHeader};
 use forebay_core::model::reading::ReaderOrigin;
 use forebay_platform::env::Env;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
 use forebay_platform::secrets::Secrets;
+use forebay_tenants::{CredentialId, CredentialSpec, Tenants};
 use tempfile::TempDir;
 
 use super::*;
@@ -35,7 +37,7 @@ fn reader_with_auth() -> Reader {
 fn request(reader: &Reader) -> ReadRequest {
     ReadRequest {
         method: Method::POST,
-        host: reader.hosts[0].clone(),
+        host: reader.hosts.first().cloned(),
         path: "/records?a=1".parse().unwrap(),
         headers: HeaderMap::new(),
         body: Bytes::from_static(b"body"),
@@ -147,4 +149,39 @@ async fn provider_error_on_one_key_fails_only_its_events() {
             }
         }
     }
+}
+
+// CRD-1, CRD-3, CRD-6
+#[tokio::test]
+async fn destination_supplies_base_url_credential_and_rate_limit() {
+    const TOKEN: &str = "secret-token";
+    let fixture = forebay_store::testing::Fixture::new().await;
+    let mut sink =
+        Sink::start(|_| SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n{TOKEN}"))).await;
+    let (client, secrets) =
+        (Client::allowing(&["127.0.0.0/8"]), Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap());
+    let mut api = Destination::new("api".parse().unwrap(), origin(&sink).origin);
+    (api.access.credential, api.access.rate_limit) = ("api".parse().ok(), "1/h burst 2".parse().ok());
+    let transport = crate::execute::DestinationTransport {
+        tenants: Tenants::new(fixture.store.clone(), secrets.clone(), client.clone(), fixture.env.clone()),
+        http: HttpReadTransport::new(client, secrets, Vec::new()),
+        destinations: tokio::sync::watch::channel(Arc::new([api].into_iter().collect())).1,
+    };
+    let (reader, namespace, pack) =
+        (Reader { destination: "api".parse().ok(), ..reader(10) }, "acme".parse().unwrap(), pack());
+    let call = |path: &str| {
+        let request = ReadRequest { path: path.parse().unwrap(), ..request(&reader) };
+        transport
+            .call(ReaderCall { pack: &pack, namespace: &namespace, reader: &reader, request }, deadline(LONG_DEADLINE))
+    };
+    assert_eq!(call("/a").await.unwrap_err().outcome, CallOutcome::NoSecret);
+    let id = CredentialId { namespace: "acme".parse().ok(), name: "api".parse().unwrap() };
+    transport.tenants.credentials().set(&id, &CredentialSpec::Bearer { token: TOKEN.to_owned() }).await.unwrap();
+    assert_eq!(call("/a").await.unwrap().body, "************");
+    let received = sink.next().await;
+    assert_eq!(received.request_line, "POST /proxy/a HTTP/1.1");
+    assert_eq!(received.header("authorization"), Some("Bearer secret-token"));
+    assert_eq!(call("/../a").await.unwrap_err().outcome, CallOutcome::Denied);
+    let throttled = call("/a").await.unwrap_err();
+    assert!(throttled.outcome == CallOutcome::Throttled && !throttled.failure.class.spends_budget());
 }

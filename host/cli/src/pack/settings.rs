@@ -1,0 +1,55 @@
+//! `forebay pack settings`: shows and overrides a pack's settings in one namespace.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use forebay_core::model::names::{Namespace, PackName};
+use forebay_server::admin::wire::{PackSettings, SettingsUpdate};
+
+use crate::client::{Client, HostArguments};
+use crate::exit::CliError;
+use crate::output::Table;
+
+pub(super) const HELP: &str = "\
+Overrides apply to all generations and hosts. Flows that are waiting for steps keep their old settings. Settings are \
+not encrypted: store tokens with `forebay credential set`.
+
+Examples:
+  forebay pack settings orders --namespace acme
+  forebay pack settings orders --namespace acme channel=sales
+  forebay pack settings orders --namespace acme --unset channel";
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Pack name
+    pack: PackName,
+    /// Namespace whose settings to show or change
+    #[arg(long, value_name = "NAME")]
+    namespace: Namespace,
+    /// Settings to override
+    #[arg(value_name = "KEY=VALUE", value_parser = crate::usage::parse_pair)]
+    set: Vec<(String, String)>,
+    /// Restore a setting's default; repeatable
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(Arguments { pack, namespace, set, unset, host }: Arguments) -> Result<(), CliError> {
+    let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/settings/{namespace}"));
+    let mut overrides: BTreeMap<_, _> = unset.into_iter().map(|key| (key, None)).collect();
+    overrides.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
+    let response = if overrides.is_empty() {
+        client.get(&path).await?
+    } else {
+        client.patch(&path, &SettingsUpdate { overrides }).await?
+    };
+    response.print(&host, |PackSettings { defaults, overrides }| {
+        let mut table = Table::new(["SETTING", "VALUE", "FROM"]);
+        for (key, value) in BTreeMap::from_iter(defaults.iter().chain(&overrides)) {
+            table.row([key, value, if overrides.contains_key(key) { "namespace" } else { "manifest" }]);
+        }
+        table.render()
+    })
+}

@@ -1,0 +1,316 @@
+//! Operations on credentials, destination bindings and pack settings.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{FromRequestParts, Path, State};
+use forebay_core::model::names::{DestinationName, Namespace, PackName};
+use forebay_core::model::redact::quotable;
+use forebay_core::model::url;
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_delivery::publish::Publisher;
+use forebay_store::PageRequest;
+use forebay_tenants::{Binding, CredentialId, Tenants};
+use http::Uri;
+use http::request::Parts;
+use serde_json::json;
+
+use super::error::ApiError;
+use super::operations::{Operation, delete, get, patch, post, put};
+use super::parameters::{Parameters, PathId, parse_json};
+use super::routes::{mutation, name_schema};
+use super::{AdminDeps, Stage, error_codes as codes, wire};
+use crate::supervise::Supervisor;
+
+type Body = Result<Bytes, BytesRejection>;
+type Reply<T> = Result<Json<T>, ApiError>;
+
+pub(super) fn operations() -> Vec<Operation> {
+    let add_errors = |operation: Operation| {
+        let operation = if operation.body.is_some() { operation.errors(&[codes::TOO_LARGE]) } else { operation };
+        operation.errors(&[codes::NOT_FOUND, codes::CONFLICT, codes::NOT_SERVING]).errors(codes::STORE_ERRORS)
+    };
+    credential_operations().into_iter().chain(override_operations()).map(add_errors).collect()
+}
+
+fn credential_operations() -> Vec<Operation> {
+    let with_id = |operation: Operation| {
+        operation
+            .path_param("name", "Credential name.", name_schema())
+            .query_param("namespace", "Owning namespace. Required unless `shared` is true.", name_schema())
+            .query_param("shared", "Select the shared credential.", json!({"type": "boolean", "default": false}))
+    };
+    let change = |operation| mutation::<wire::Credential>(with_id(operation), "The credential's status.");
+    vec![
+        get("/api/v1/credentials", "list_credentials", list_credentials)
+            .summary("Lists credentials by namespace and name")
+            .query_param("namespace", "Filter by namespace.", name_schema())
+            .paginated(json!({"type": "string"}))
+            .page_response::<wire::Credential>("A page of credentials."),
+        with_id(get("/api/v1/credentials/{name}", "show_credential", show_credential))
+            .summary("Returns the status of a credential")
+            .response::<wire::Credential>("The credential's status."),
+        change(put("/api/v1/credentials/{name}", "set_credential", set_credential))
+            .summary("Creates or replaces a credential")
+            .description("An OAuth2 grant survives if `client_id` and `token_url` are unchanged.")
+            .json_body::<wire::CredentialSpec>(),
+        change(delete("/api/v1/credentials/{name}", "remove_credential", remove_credential))
+            .summary("Deletes a credential without revoking it at the provider"),
+        mutation::<wire::Authorization>(
+            with_id(post("/api/v1/credentials/{name}/authorize", "begin_authorization", begin_authorization)),
+            "The URL for the user.",
+        )
+        .summary("Starts an OAuth2 authorization with PKCE")
+        .json_body::<wire::BeginAuthorization>(),
+        change(post("/api/v1/credentials/{name}/callback", "finish_authorization", finish_authorization))
+            .summary("Exchanges an authorization code for tokens")
+            .json_body::<wire::FinishAuthorization>(),
+        mutation::<wire::Rekeyed>(post("/api/v1/rekey", "rekey", rekey), "Progress of the rotation.")
+            .summary("Re-encrypts up to 100 credentials with the current key"),
+    ]
+}
+
+fn override_operations() -> Vec<Operation> {
+    let namespace = |operation: Operation| operation.path_param("namespace", "Namespace name.", name_schema());
+    let destination = |operation: Operation| operation.path_param("name", "Destination name.", name_schema());
+    let binding =
+        |operation| mutation::<wire::Binding>(namespace(destination(operation)), "The overrides now in effect.");
+    let pack = |operation: Operation| namespace(operation.path_param("pack", "Pack name.", name_schema()));
+    vec![
+        destination(get("/api/v1/destinations/{name}/bindings", "list_bindings", list_bindings))
+            .summary("Lists a destination's bindings by namespace")
+            .paginated(name_schema())
+            .page_response::<wire::Binding>("A page of bindings."),
+        binding(put("/api/v1/destinations/{name}/bindings/{namespace}", "bind_destination", bind))
+            .summary("Sets a namespace's own base URL, credential or rate limit for a destination")
+            .json_body::<wire::BindingUpdate>(),
+        binding(delete("/api/v1/destinations/{name}/bindings/{namespace}", "unbind_destination", unbind))
+            .summary("Removes a binding"),
+        pack(get("/api/v1/packs/{pack}/settings/{namespace}", "show_settings", show_settings))
+            .summary("Returns a pack's settings in a namespace")
+            .response::<wire::PackSettings>("The settings."),
+        mutation::<wire::PackSettings>(
+            pack(patch("/api/v1/packs/{pack}/settings/{namespace}", "patch_settings", patch_settings)),
+            "The updated settings.",
+        )
+        .summary("Overrides a pack's settings in a namespace")
+        .description("Flows that are waiting for steps keep the settings that they started with.")
+        .json_body::<wire::SettingsUpdate>(),
+    ]
+}
+
+/// The running components, after catching up with the changes of other hosts.
+struct Services {
+    tenants: Tenants,
+    supervisor: Supervisor,
+    publisher: Publisher,
+    destinations: DestinationRegistry,
+}
+
+impl Services {
+    async fn synced(deps: &AdminDeps) -> Result<Self, ApiError> {
+        let stage = deps.stage.borrow().clone();
+        let Stage::Serving { supervisor, publisher, destinations, .. } = stage else {
+            return Err(ApiError::NotServing);
+        };
+        destinations.tenants().mirror().sync().await?;
+        Ok(Self { tenants: destinations.tenants().clone(), supervisor, publisher, destinations })
+    }
+
+    fn check_namespace(&self, namespace: &Namespace) -> Result<(), ApiError> {
+        let not_found = || ApiError::NotFound { resource: format!("namespace `{namespace}`") };
+        self.supervisor.serves(namespace).then_some(()).ok_or_else(not_found)
+    }
+
+    fn check_url(&self, key: &str, url: Option<&Uri>) -> Result<(), ApiError> {
+        url.map_or(Ok(()), |url| self.publisher.check(url))
+            .map_err(|reason| ApiError::Invalid(format!("`{key}`: {reason}")))
+    }
+
+    fn credential(&self, id: &CredentialId) -> Reply<wire::Credential> {
+        Ok(Json(self.tenants.credentials().status(id)?.into()))
+    }
+
+    fn settings(&self, pack: &PackName, namespace: &Namespace) -> Reply<wire::PackSettings> {
+        self.check_namespace(namespace)?;
+        let manifest = self.supervisor.active_manifest(pack);
+        let manifest = manifest.ok_or_else(|| ApiError::NotFound { resource: format!("active pack `{pack}`") })?;
+        let overrides = self.tenants.mirror().settings(namespace, pack)?.as_deref().cloned().unwrap_or_default();
+        Ok(Json(wire::PackSettings { defaults: manifest.settings, overrides }))
+    }
+}
+
+/// Extracts a credential's identity from the path and the query.
+struct Target(CredentialId);
+
+impl<S: Send + Sync> FromRequestParts<S> for Target {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let PathId(name) = PathId::from_request_parts(parts, state).await?;
+        let mut parameters = Parameters::from_request_parts(parts, state).await?;
+        let (namespace, shared) = (parameters.take::<Namespace>("namespace")?, parameters.take("shared")?);
+        parameters.finish()?;
+        if namespace.is_some() == shared.unwrap_or(false) {
+            return Err(ApiError::Invalid("pass either `namespace=NAME` or `shared=true`".to_owned()));
+        }
+        Ok(Self(CredentialId { namespace, name }))
+    }
+}
+
+/// Extracts a name and a namespace from the path.
+struct Scoped<Name>(Name, Namespace);
+
+impl<S: Send + Sync, Name: FromStr<Err: Display>> FromRequestParts<S> for Scoped<Name> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let Path((name, namespace)) =
+            Path::<(String, String)>::from_request_parts(parts, state).await.map_err(invalid)?;
+        Ok(Self(name.parse().map_err(invalid)?, namespace.parse().map_err(invalid)?))
+    }
+}
+
+fn invalid(error: impl Display) -> ApiError {
+    ApiError::Invalid(error.to_string())
+}
+
+/// Cuts one page out of `items` in the order of `cursor`, and returns the cursor of the next page.
+fn paginate<T>(items: &mut Vec<T>, page: &PageRequest<String>, cursor: impl Fn(&T) -> String) -> Option<String> {
+    items.retain(|item| Some(cursor(item)) > page.after);
+    items.sort_by_cached_key(&cursor);
+    let has_more = items.len() > page.limit as usize;
+    items.truncate(page.limit as usize);
+    items.last().filter(|_| has_more).map(cursor)
+}
+
+async fn list_credentials(
+    State(deps): State<AdminDeps>,
+    mut parameters: Parameters,
+) -> Reply<wire::List<wire::Credential>> {
+    let (namespace, page) = (parameters.take::<Namespace>("namespace")?, parameters.take_page()?);
+    parameters.finish()?;
+    let services = Services::synced(&deps).await?;
+    let mut ids = services.tenants.credentials().ids();
+    ids.retain(|id| namespace.is_none() || id.namespace == namespace);
+    let next =
+        paginate(&mut ids, &page, |id| format!("{}/{}", id.namespace.as_ref().map_or("", Namespace::as_str), id.name));
+    Ok(Json(wire::List { items: ids.iter().filter_map(|id| Some(services.credential(id).ok()?.0)).collect(), next }))
+}
+
+async fn show_credential(State(deps): State<AdminDeps>, Target(id): Target) -> Reply<wire::Credential> {
+    Services::synced(&deps).await?.credential(&id)
+}
+
+async fn set_credential(State(deps): State<AdminDeps>, Target(id): Target, body: Body) -> Reply<wire::Credential> {
+    let (spec, services) = (parse_json(body)?, Services::synced(&deps).await?);
+    id.namespace.iter().try_for_each(|namespace| services.check_namespace(namespace))?;
+    if let wire::CredentialSpec::Oauth2(client) = &spec {
+        services.check_url("token_url", url::parse(&client.token_url).ok().as_ref())?;
+    }
+    services.tenants.credentials().set(&id, &spec).await?;
+    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential set by operator");
+    services.credential(&id)
+}
+
+async fn remove_credential(State(deps): State<AdminDeps>, Target(id): Target) -> Reply<wire::Credential> {
+    let services = Services::synced(&deps).await?;
+    let status = services.credential(&id)?;
+    services.tenants.credentials().remove(&id).await?;
+    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential removed by operator");
+    Ok(status)
+}
+
+async fn begin_authorization(
+    State(deps): State<AdminDeps>,
+    Target(id): Target,
+    body: Body,
+) -> Reply<wire::Authorization> {
+    let (wire::BeginAuthorization { redirect_uri }, services) = (parse_json(body)?, Services::synced(&deps).await?);
+    Ok(Json(wire::Authorization { url: services.tenants.credentials().begin_authorization(&id, &redirect_uri).await? }))
+}
+
+async fn finish_authorization(
+    State(deps): State<AdminDeps>,
+    Target(id): Target,
+    body: Body,
+) -> Reply<wire::Credential> {
+    let (wire::FinishAuthorization { code, state }, services) = (parse_json(body)?, Services::synced(&deps).await?);
+    services.tenants.credentials().finish_authorization(&id, &code, &state).await?;
+    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential authorized");
+    services.credential(&id)
+}
+
+async fn rekey(State(deps): State<AdminDeps>) -> Reply<wire::Rekeyed> {
+    let progress = Services::synced(&deps).await?.tenants.credentials().rekey().await?;
+    Ok(Json(wire::Rekeyed { key_id: progress.key_id, rekeyed: progress.rekeyed, remaining: progress.remaining }))
+}
+
+async fn list_bindings(
+    State(deps): State<AdminDeps>,
+    PathId(name): PathId<DestinationName>,
+    mut parameters: Parameters,
+) -> Reply<wire::List<wire::Binding>> {
+    let page = parameters.take_page()?;
+    parameters.finish()?;
+    let Services { tenants, .. } = Services::synced(&deps).await?;
+    let mut namespaces = tenants.mirror().bound_namespaces(&name);
+    let next = paginate(&mut namespaces, &page, Namespace::to_string);
+    let binding = |namespace| Ok(wire::Binding::new(namespace, tenants.mirror().binding(namespace, &name)?.as_deref()));
+    Ok(Json(wire::List { items: namespaces.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
+}
+
+async fn bind(
+    State(deps): State<AdminDeps>,
+    Scoped(name, namespace): Scoped<DestinationName>,
+    body: Body,
+) -> Reply<wire::Binding> {
+    let wire::BindingUpdate { url, credential, rate_limit } = parse_json(body)?;
+    let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
+    let services = Services::synced(&deps).await?;
+    services.check_namespace(&namespace)?;
+    services.check_url("url", binding.url.as_ref())?;
+    if !services.destinations.is_configured(&name)
+        && deps.store.destinations().await?.iter().all(|row| row.name != name)
+    {
+        return Err(ApiError::NotFound { resource: format!("destination `{name}`") });
+    }
+    services.tenants.mirror().bind(&namespace, &name, &binding).await?;
+    tracing::info!(destination = %name, %namespace, "binding set by operator");
+    Ok(Json(wire::Binding::new(&namespace, Some(&binding))))
+}
+
+async fn unbind(
+    State(deps): State<AdminDeps>,
+    Scoped(name, namespace): Scoped<DestinationName>,
+) -> Reply<wire::Binding> {
+    Services::synced(&deps).await?.tenants.mirror().unbind(&namespace, &name).await?;
+    tracing::info!(destination = %name, %namespace, "binding removed by operator");
+    Ok(Json(wire::Binding::new(&namespace, None)))
+}
+
+async fn show_settings(
+    State(deps): State<AdminDeps>,
+    Scoped(pack, namespace): Scoped<PackName>,
+) -> Reply<wire::PackSettings> {
+    Services::synced(&deps).await?.settings(&pack, &namespace)
+}
+
+async fn patch_settings(
+    State(deps): State<AdminDeps>,
+    Scoped(pack, namespace): Scoped<PackName>,
+    body: Body,
+) -> Reply<wire::PackSettings> {
+    let (wire::SettingsUpdate { overrides }, services) = (parse_json(body)?, Services::synced(&deps).await?);
+    let Json(wire::PackSettings { defaults, .. }) = services.settings(&pack, &namespace)?;
+    if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
+        let (name, declared) = (quotable(name), Vec::from_iter(defaults.into_keys()).join(", "));
+        return Err(invalid(format!("pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]")));
+    }
+    services.tenants.mirror().patch_settings(&namespace, &pack, &overrides).await?;
+    tracing::info!(%pack, %namespace, "pack settings changed by operator");
+    services.settings(&pack, &namespace)
+}
