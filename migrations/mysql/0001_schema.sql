@@ -271,6 +271,32 @@ CREATE TABLE shard (
     lease_until BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+-- Ids must increase across all sessions, which on TiDB requires AUTO_ID_CACHE = 1.
+CREATE TABLE message_outbox (
+    id         BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    shard      BIGINT NOT NULL,
+    ordinal    BIGINT NOT NULL,
+    generation BIGINT NOT NULL,
+    KEY message_outbox_shard (shard, id, ordinal, generation)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T![auto_id_cache] AUTO_ID_CACHE = 1 */;
+
+CREATE TABLE shard_layout (
+    id       BIGINT NOT NULL PRIMARY KEY,
+    shards   BIGINT NOT NULL,
+    resizing BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE service_window (
+    shard       BIGINT NOT NULL,
+    started_at  BIGINT NOT NULL,
+    ended_at    BIGINT NOT NULL,
+    claims      BIGINT NOT NULL,
+    gap_max_ms  BIGINT NOT NULL,
+    namespace   VARCHAR(63) NOT NULL,
+    destination VARCHAR(68) NOT NULL,
+    PRIMARY KEY (shard, started_at)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE shard_trim (
     shard BIGINT NOT NULL PRIMARY KEY,
     seq   BIGINT NOT NULL

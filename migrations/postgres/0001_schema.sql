@@ -276,6 +276,33 @@ CREATE TABLE shard (
     lease_until BIGINT NOT NULL
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
+-- Ids must increase across all sessions, so none may cache them.
+CREATE TABLE message_outbox (
+    id         BIGINT GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
+    shard      BIGINT NOT NULL,
+    ordinal    BIGINT NOT NULL,
+    generation BIGINT NOT NULL
+) WITH (vacuum_truncate = off);
+
+CREATE INDEX message_outbox_shard ON message_outbox (shard, id);
+
+CREATE TABLE shard_layout (
+    id       BIGINT NOT NULL PRIMARY KEY,
+    shards   BIGINT NOT NULL,
+    resizing BIGINT NOT NULL
+);
+
+CREATE TABLE service_window (
+    shard       BIGINT NOT NULL,
+    started_at  BIGINT NOT NULL,
+    ended_at    BIGINT NOT NULL,
+    claims      BIGINT NOT NULL,
+    gap_max_ms  BIGINT NOT NULL,
+    namespace   TEXT COLLATE "C" NOT NULL,
+    destination TEXT COLLATE "C" NOT NULL,
+    PRIMARY KEY (shard, started_at)
+);
+
 CREATE TABLE shard_trim (
     shard BIGINT PRIMARY KEY,
     seq   BIGINT NOT NULL

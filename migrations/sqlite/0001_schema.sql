@@ -350,6 +350,35 @@ CREATE TABLE shard (
     lease_until INTEGER NOT NULL
 ) STRICT;
 
+-- Messages and commands that await their place in the feed. Always empty on SQLite, which assigns it at once.
+CREATE TABLE message_outbox (
+    id         INTEGER PRIMARY KEY,
+    shard      INTEGER NOT NULL,
+    ordinal    INTEGER NOT NULL,
+    generation INTEGER NOT NULL
+) STRICT;
+
+CREATE INDEX message_outbox_shard ON message_outbox (shard, id);
+
+-- One row with the number of shards. While `resizing` is 1, messages are being moved and no host may run.
+CREATE TABLE shard_layout (
+    id       INTEGER NOT NULL PRIMARY KEY,
+    shards   INTEGER NOT NULL,
+    resizing INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- About a minute of a shard's claims, and the lane that waited longest for one.
+CREATE TABLE service_window (
+    shard       INTEGER NOT NULL,
+    started_at  INTEGER NOT NULL,
+    ended_at    INTEGER NOT NULL,
+    claims      INTEGER NOT NULL,
+    gap_max_ms  INTEGER NOT NULL,
+    namespace   TEXT NOT NULL,
+    destination TEXT NOT NULL,
+    PRIMARY KEY (shard, started_at)
+) STRICT, WITHOUT ROWID;
+
 -- The highest feed sequence number deleted from each shard. A consumer behind it may have missed a terminal state.
 CREATE TABLE shard_trim (
     shard INTEGER PRIMARY KEY,

@@ -283,6 +283,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("in_flight_mib", Some(settings.in_flight_mib.to_string())),
             ("ordering", Some(settings.ordering.clone())),
             ("ordering_domains", settings.ordering_domains.map(|domains| domains.to_string())),
+            ("partitions", Some(settings.partitions.to_string())),
             ("weight", Some(settings.weight.to_string())),
         ]);
     }

@@ -25,6 +25,9 @@ pub(super) enum Command {
     /// Show a destination's lanes, optionally for one namespace
     #[command(after_help = "Example:\n  forebay lane show acme/sink")]
     Show(TargetArguments),
+    /// List the longest waits of ready lanes for service, as recorded by all hosts
+    #[command(after_help = "Each row covers about a minute of one shard.\n\nExample:\n  forebay lane gaps --hours 168")]
+    Gaps(GapsArguments),
     /// Pause delivery; pending messages are retained
     #[command(after_help = PAUSE_HELP)]
     Pause(GateArguments),
@@ -91,6 +94,15 @@ pub(super) struct ListArguments {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct GapsArguments {
+    /// How far to look back; records are kept for seven days
+    #[arg(long, value_name = "N", default_value_t = 24)]
+    hours: u16,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct TargetArguments {
     /// NAMESPACE/DESTINATION, or DESTINATION for all namespaces
     #[arg(value_name = "LANE")]
@@ -115,6 +127,10 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: wire::Lanes| lane_table(&lanes))
         }
         Command::Show(TargetArguments { target, host }) => show(target, &host).await,
+        Command::Gaps(GapsArguments { hours, host }) => {
+            let query = Query::new("/api/v1/lanes/gaps").param("hours", Some(hours));
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |gaps: wire::ServiceGaps| gap_table(&gaps))
+        }
         Command::Pause(GateArguments { lane, reason }) => set_gate(lane, "paused", reason).await,
         Command::Resume(lane) => set_gate(lane, "open", None).await,
         Command::Close(GateArguments { lane, reason }) => set_gate(lane, "closed", reason).await,
@@ -143,6 +159,21 @@ fn lane_table(lanes: &wire::Lanes) -> String {
     table.render() + &footer(lanes)
 }
 
+fn gap_table(gaps: &wire::ServiceGaps) -> String {
+    let mut table = Table::new(["LONGEST GAP", "LANE", "SHARD", "FROM", "TO", "CLAIMS"]);
+    for gap in &gaps.items {
+        table.row([
+            &format!("{} ms", gap.gap_ms),
+            &lane_name(Some(&gap.namespace), &gap.destination),
+            &gap.shard.to_string(),
+            &gap.started_at,
+            &gap.ended_at,
+            &gap.claims.to_string(),
+        ]);
+    }
+    table.render()
+}
+
 async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError> {
     let name = target.destination.clone();
     let query = query(target.namespace, Some(target.destination));
@@ -167,7 +198,7 @@ fn format_lane(lane: &wire::Lane) -> String {
         ("circuit", Some(&lane.circuit)),
         ("circuit open until", lane.circuit_until.as_deref()),
         ("throttled until", lane.throttled_until.as_deref()),
-        ("pending", Some(&lane.pending.to_string())),
+        ("pending", Some(&format!("{} messages, {} bytes", lane.pending, lane.pending_bytes))),
         ("in flight", Some(&format!("{} messages, {} bytes", lane.in_flight_messages, lane.in_flight_bytes))),
         ("eligible from", lane.eligible_from.as_deref()),
         ("blocked", lane.blocked_by.as_deref()),

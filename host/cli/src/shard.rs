@@ -1,13 +1,15 @@
-//! `forebay shard`: lists Delay Shards and triggers checkpoints.
+//! `forebay shard`: lists Delay Shards, triggers checkpoints and changes the number of shards.
 
 use std::fmt::Write;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use forebay_server::admin::wire;
+use forebay_store::{DatabaseUrl, SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
-use super::output::{NONE, Table, sanitize};
+use super::output::{NONE, Table, print, print_json, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -25,6 +27,35 @@ pub(super) enum Command {
     /// Checkpoint a shard; must be sent to the host that owns it
     #[command(after_help = "Example:\n  forebay shard checkpoint 0")]
     Checkpoint(CheckpointArguments),
+    /// Change the number of shards; all hosts must be stopped
+    #[command(after_help = RESIZE_HELP)]
+    Resize(Box<ResizeArguments>),
+}
+
+const RESIZE_HELP: &str = "\
+Moves pending messages to their new shards and keeps their order. If it is interrupted, run it again: hosts refuse to \
+start until it has finished.
+
+Example:
+  FOREBAY_DATABASE_URL=postgres://forebay:…@db/forebay forebay shard resize 32";
+
+/// Number of moved messages between progress reports.
+const PROGRESS_MESSAGES: u64 = 20_000;
+
+#[derive(Debug, Args)]
+pub(super) struct ResizeArguments {
+    /// New number of shards
+    #[arg(value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(SHARDS_MAX)))]
+    shards: u16,
+    /// Data directory
+    #[arg(long, value_name = "DIR", default_value = super::serve::DEFAULT_DATA_DIR)]
+    data: PathBuf,
+    /// URL of a shared database to change instead of the data directory
+    #[arg(long, value_name = "URL", env = "FOREBAY_DATABASE_URL", hide_env_values = true)]
+    database_url: Option<DatabaseUrl>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, Args)]
@@ -44,6 +75,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::List(host) => list(host).await,
         Command::Checkpoint(args) => checkpoint(args).await,
+        Command::Resize(args) => resize(*args).await,
     }
 }
 
@@ -117,4 +149,20 @@ async fn checkpoint(CheckpointArguments { shard, host }: CheckpointArguments) ->
             format!("checkpoint of shard {shard} is in progress; check `forebay shard list`\n")
         }
     })
+}
+
+async fn resize(ResizeArguments { shards, data, database_url, json }: ResizeArguments) -> Result<(), CliError> {
+    let mut reported = 0;
+    let mut progress = |moved| {
+        if moved >= reported + PROGRESS_MESSAGES {
+            reported = moved;
+            eprintln!("moved {moved} messages so far");
+        }
+    };
+    let moved = resize_shards(&data, database_url.as_ref(), shards, &mut progress).await;
+    let moved = moved.map_err(|error| CliError::Failed(error.to_string()))?;
+    if json {
+        return Ok(print_json(&serde_json::json!({ "shards": shards, "moved": moved }))?);
+    }
+    Ok(print(&format!("the store has {shards} shards; moved {moved} messages\n"))?)
 }

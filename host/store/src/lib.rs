@@ -54,9 +54,11 @@ pub use maintenance::doctor::{
     DatabaseContents, DatabaseReport, DatabaseServerInfo, Inspection, RepairReport, ServerCapabilities, inspect, repair,
 };
 pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
+pub use maintenance::resize::resize_shards;
+pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
 pub use messages::{
-    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, FeedPage, LoggedAttempt, OutcomeRecord, Payload,
-    RedriveOutcome, RescheduleOutcome, Resolution, ResolveOutcome,
+    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
+    RescheduleOutcome, Resolution, ResolveOutcome,
 };
 pub use packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
@@ -82,10 +84,12 @@ pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount};
 pub use shards::gates::{GateChange, GateOrigin, GateRow};
+pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::nodes::{Membership, NODES_MAX};
+pub use shards::service_windows::ServiceWindow;
 pub use shards::withdrawals::Withdrawal;
 pub use shards::{ShardId, ShardLease, ShardRow};
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::timeout_at;
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use work::drain::{DRAIN_ROWS_MAX, DrainProgress, DrainTarget};
@@ -101,7 +105,7 @@ pub use writer::commit::describe_metrics;
 use self::engine::connection::Connection;
 use self::engine::readers::{Reader, ReaderPool};
 use self::engine::schema::{self, DataDir};
-use self::engine::server::Server;
+use self::engine::server::{Isolation, Server};
 use self::engine::values::values;
 use self::writer::connection::WriterConnection;
 use self::writer::{Control, Writer, WriterDeps};
@@ -115,8 +119,8 @@ pub struct StoreOptions {
     pub database_url: Option<DatabaseUrl>,
     /// Clock used for leases on a shared database.
     pub lease_clock: LeaseClock,
-    /// Number of Delay Shards. Cannot change after the store is created.
-    pub shards: u16,
+    /// Number of Delay Shards. `None` accepts the stored number, or creates the default for the engine.
+    pub shards: Option<u16>,
     /// Maximum number of deliveries queued for the writer.
     pub queue_requests_max: usize,
     /// Maximum total body size of the deliveries queued for the writer.
@@ -176,7 +180,7 @@ impl Store {
     /// # Errors
     ///
     /// Fails without making changes if another process has locked the directory, the schema is newer than this binary,
-    /// the database is corrupt, or `shards` differs from the count that the store was created with.
+    /// the database is corrupt, or `shards` differs from the stored count.
     pub async fn open(options: StoreOptions, env: Env) -> Result<Self, StoreError> {
         let dir = DataDir::lock(&options.data)?;
         match &options.database_url {
@@ -186,14 +190,15 @@ impl Store {
     }
 
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
-        let connection = schema::open(&dir, options.shards).await?;
+        let mut connection = schema::open(&dir).await?;
+        let shards = shards::layout::open(&mut Connection::sqlite(&mut connection), options.shards).await?;
         let path = dir.database_path();
         let readers = ReaderPool::for_file(path.clone(), options.readers, options.read_timeout, env.clone())?;
         let readers = Arc::new(readers);
         let writer_connection = WriterConnection::for_file(connection, &path).await?;
-        let deps = WriterDeps { dir, readers: Arc::clone(&readers), env };
+        let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
-        let (shards, lease_clock) = (options.shards, options.lease_clock);
+        let lease_clock = options.lease_clock;
         Ok(Self { writer, readers, shards, lease_clock, packet_bytes: None })
     }
 
@@ -203,12 +208,15 @@ impl Store {
         options: &StoreOptions,
         env: Env,
     ) -> Result<Self, StoreError> {
-        let server = Server::open(url, options.shards, PACKET_BYTES_MIN, options.timeouts).await?;
+        let server = Server::open(url, PACKET_BYTES_MIN, options.timeouts).await?;
+        let mut session = server.connect(Isolation::ReadCommitted).await?;
+        let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
+        session.close().await;
         let server = Arc::new(server);
         let readers = Arc::new(ReaderPool::for_server(&server, options.readers, options.read_timeout, env.clone()));
-        let deps = WriterDeps { dir, readers: Arc::clone(&readers), env };
+        let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
-        let (shards, lease_clock) = (options.shards, options.lease_clock);
+        let lease_clock = options.lease_clock;
         let store = Self { writer, readers, shards, lease_clock, packet_bytes: Some(server.packet_bytes()) };
         if let Err(error) = store.write((), |tx, ()| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
@@ -242,9 +250,10 @@ impl Store {
         self.writer.notifiers.work.subscribe()
     }
 
-    /// Subscribes to commits that append to a shard's feed. Notifications are only hints.
-    pub fn subscribe_feed(&self) -> watch::Receiver<u64> {
-        self.writer.notifiers.feed.subscribe()
+    /// Subscribes to this host's changes to a shard's feed, and to the results of [`Store::poll_feeds`]. Updates can be
+    /// lost. Panics if the shard does not exist.
+    pub fn subscribe_feed(&self, shard: ShardId) -> broadcast::Receiver<FeedUpdate> {
+        self.writer.notifiers.feeds[usize::from(shard.0)].subscribe()
     }
 
     /// Subscribes to gate changes committed by this host. Notifications are only hints.

@@ -3,11 +3,14 @@
 //! The modules for each subject (`work`, `messages` and so on) define the requests and apply them to a transaction. The
 //! writer calls those modules, so they must not depend on it.
 
+use crate::messages::feed::FeedSegment;
+use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{Cancel, OwnerRequest, Redrive, Reschedule, RescheduleTo, Resolve};
 use crate::packs::install::{Activation, CHUNK_BYTES_MAX, Chunk, Installation};
 use crate::shards::ShardRequest;
 use crate::shards::checkpoints::{Change, CheckpointRequest};
 use crate::shards::nodes::Heartbeat;
+use crate::shards::service_windows::{self, ServiceWindow};
 use crate::shards::withdrawals::{self, Withdraw};
 use crate::work::contention::until_done;
 use crate::work::drain::{ActionDrain, Drain};
@@ -141,6 +144,11 @@ impl Store {
             sweep.repaired = self.writer.control(|reply| Control::Sweep(suspects, reply)).await?;
         }
         Ok(sweep)
+    }
+
+    /// Moves up to `rows_max` messages from a shard's outbox to its feed.
+    pub(crate) async fn sequence(&self, shard: ShardId, rows_max: u32) -> Result<Option<FeedSegment>, StoreError> {
+        self.writer.control(|reply| Control::Sequence(Sequence { shard, rows_max }, reply)).await
     }
 
     /// Performs Publish Admission, fenced by the shard's epoch. Returns one result per request, in order.
@@ -327,6 +335,11 @@ impl Store {
         let request = CheckpointRequest { lease, change: Change::Clear };
         let remaining = self.writer.control(|reply| Control::Checkpoint(Box::new(request), reply)).await?;
         Ok(remaining.is_some())
+    }
+
+    /// Stores service windows, and deletes those of the same shards that are a week older.
+    pub async fn record_service_windows(&self, windows: Vec<ServiceWindow>) -> Result<(), StoreError> {
+        self.write(windows, |tx, windows| Box::pin(service_windows::apply(tx, windows))).await
     }
 
     /// Sets a gate. Other hosts see the change within a second.

@@ -18,7 +18,7 @@ use super::report::Machine;
 const QUIET_LANES: usize = 97;
 const NOISY_LANES: [&str; 3] = ["tarpit", "storm", "flood"];
 const QUIET_PREFIX: &str = "quiet-";
-/// The default `in_flight_messages`.
+/// The `in_flight_messages` of every destination.
 const LANE_IN_FLIGHT_MAX: u32 = 32;
 /// Response delay of the tarpit destination.
 const TARPIT_DELAY: Duration = Duration::from_secs(30);

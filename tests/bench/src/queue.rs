@@ -83,7 +83,7 @@ impl Queue {
             data: directory.path().join("data"),
             lease_clock: if database_url.is_some() { LeaseClock::Database } else { LeaseClock::Node },
             database_url,
-            shards: 2,
+            shards: Some(2),
             writers: 2,
             queue_requests_max: 4_096,
             queue_bytes_max: 64 << 20,

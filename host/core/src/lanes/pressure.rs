@@ -89,6 +89,8 @@ pub enum Resource {
     Index,
     /// Budget for attempts without a recorded outcome, each of which needs recovery.
     UnrecordedAttempts,
+    /// Buffer for evidence of service gaps that has not been stored yet.
+    ServiceEvidence,
 }
 
 /// Number of [`Resource`] variants.

@@ -116,6 +116,8 @@ pub struct Destination {
     pub limits: LaneLimits,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
+    /// Number of shards that each namespace's messages are spread over; 1 if the destination is ordered.
+    pub partitions: u16,
 }
 
 /// What a request to a destination needs before it may be sent. A namespace's binding can override it.
@@ -158,7 +160,7 @@ pub const DEFAULT_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     retry: RetryPolicy::outlasting_outage(Duration::from_secs(1), Duration::from_secs(3_600)),
     uncertain: UncertainPolicy::Retry,
     ordering: Ordering::None,
-    limits: LaneLimits { messages: 32, bytes: 16 << 20 },
+    limits: LaneLimits { messages: 64, bytes: 16 << 20 },
     weight: 1,
 };
 
@@ -190,7 +192,20 @@ impl Destination {
         let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
         let (secret, deadline, permanent_statuses) = (None, DEFAULT_DEADLINE, Vec::new());
         let access = AccessPolicy::default();
-        Self { name, url, secret, access, deadline, retry, uncertain, permanent_statuses, ordering, limits, weight }
+        Self {
+            name,
+            url,
+            secret,
+            access,
+            deadline,
+            retry,
+            uncertain,
+            permanent_statuses,
+            ordering,
+            limits,
+            weight,
+            partitions: 1,
+        }
     }
 
     /// Returns the delivery policy.

@@ -91,6 +91,10 @@ section! {
         /// Number of lanes per namespace when `ordering` is `hashed`.
         #[schemars(range(min = 1, max = 4_096))]
         ordering_domains: u16 = 64,
+        /// Number of shards that each namespace's messages are spread over, so that several hosts can send them. Each
+        /// partition has its own in-flight limits and circuit. Requires `ordering = "none"`.
+        #[schemars(range(min = 1, max = 64))]
+        partitions: u16 = 1,
         /// Scheduling weight relative to other destinations.
         #[schemars(range(min = 1, max = 1_000))]
         weight: u32 = DEFAULT_DELIVERY_POLICY.weight,
@@ -123,6 +127,10 @@ impl RawDestination {
                 Err(())
             }
         };
+        if self.partitions > 1 && self.ordering != RawOrdering::None {
+            report
+                .reject(&path("partitions"), "must be 1 unless `ordering` is `none`: order holds only within a shard");
+        }
         if self.retry_initial > self.retry_max {
             report.reject(&path("retry_initial_ms"), "must not exceed `retry_max_ms`");
         }
@@ -161,6 +169,7 @@ impl RawDestination {
             },
             limits: LaneLimits { messages: self.in_flight_messages, bytes: self.in_flight_bytes as u64 },
             weight: self.weight,
+            partitions: self.partitions,
         })
     }
 }

@@ -27,7 +27,7 @@ impl Harness {
         let dir = fixture.directory.path().join("secrets");
         std::fs::create_dir_all(dir.join("acme")).unwrap();
         std::fs::write(dir.join("acme/half"), WHSEC).unwrap();
-        let in_flight_max = InFlightMax { messages: 100, bytes: 64 << 20 };
+        let in_flight_max = InFlightMax { messages: 200, bytes: 64 << 20 };
         let fixed =
             parse_destination(&"fixed".parse().unwrap(), r#"{"url":"https://fixed.example/"}"#, in_flight_max).unwrap();
         let secrets = Secrets::open(&dir, fixture.env.clone()).unwrap();
@@ -74,7 +74,7 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
     harness.set("fixed", r#"{"url":"https://other.example/"}"#).await;
-    harness.set("greedy", r#"{"url":"https://greedy.example/","in_flight_messages":60}"#).await;
+    harness.set("greedy", r#"{"url":"https://greedy.example/","in_flight_messages":120}"#).await;
     harness.set("strange", r#"{"url":"https://strange.example/","future_option":1}"#).await;
     assert!(!changes.has_changed().unwrap(), "overridden and invalid destinations change nothing");
     assert_eq!(harness.names(), ["crm", "fixed"]);
@@ -129,7 +129,7 @@ async fn invalid_destination_keeps_its_ordering() {
     assert_eq!(order(), Ordering::Exact);
     let mut changes = harness.registry.subscribe();
     // This limit is valid only on a host with a higher `publish.in_flight_max`.
-    harness.set("log", r#"{"url":"https://log.example/","ordering":"exact","in_flight_messages":60}"#).await;
+    harness.set("log", r#"{"url":"https://log.example/","ordering":"exact","in_flight_messages":120}"#).await;
     assert_eq!((harness.names(), order()), (vec!["fixed".to_owned()], Ordering::Exact));
     assert!(changes.has_changed().unwrap(), "the destination should become inactive");
     changes.mark_unchanged();

@@ -4,7 +4,7 @@
 //! or after a timeout, without consuming an attempt.
 //!
 //! At most two admission calls run at once: one committing and one waiting behind it. Claims that arrive in the
-//! meantime are batched into the next call.
+//! meantime are batched into the next call, which covers all shards.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 
-/// Maximum number of messages per admission call.
+/// Maximum number of messages per shard in one admission call.
 const ADMISSIONS_PER_CALL_MAX: usize = 256;
 /// Total message size at which a batch is closed, in bytes.
 const BYTES_PER_CALL_MAX: u64 = 16 << 20;
@@ -42,12 +42,8 @@ pub(super) struct AdmissionQueue {
     calls: Semaphore,
 }
 
-/// One non-empty queue per shard and epoch, served round robin.
-#[derive(Default)]
-struct LeaseQueues {
-    queues: HashMap<(ShardId, u64), VecDeque<QueuedClaim>>,
-    turns: VecDeque<(ShardId, u64)>,
-}
+/// One queue per shard and epoch.
+type LeaseQueues = HashMap<(ShardId, u64), VecDeque<QueuedClaim>>;
 
 struct QueuedClaim {
     lease: ShardLease,
@@ -69,24 +65,18 @@ impl AdmissionQueue {
 
     /// Enqueues claims made under `lease`.
     pub(super) fn push(&self, lease: ShardLease, latest: TimeUpperBound, claims: Vec<Claim>) {
-        let key = (lease.shard, lease.epoch);
         let mut queues = self.queues();
-        let LeaseQueues { queues, turns } = &mut *queues;
-        if claims.is_empty() {
-            return;
-        }
-        let queue = queues.entry(key).or_default();
-        if queue.is_empty() {
-            turns.push_back(key);
-        }
+        let queue = queues.entry((lease.shard, lease.epoch)).or_default();
         queue.extend(claims.into_iter().map(|claim| QueuedClaim { lease, latest, claim }));
     }
 
-    /// Waits for a call permit and returns it with the next batch, or `None` if the queue is empty.
-    pub(super) async fn next_batch(&self) -> Option<(AdmissionBatch, SemaphorePermit<'_>)> {
+    /// Waits for a call permit and returns it with the next batch of every lease, or `None` if the queue is empty.
+    pub(super) async fn next_batches(&self) -> Option<(Vec<AdmissionBatch>, SemaphorePermit<'_>)> {
         let call_permit = self.calls.acquire().await.expect("semaphore is never closed");
-        let batch = self.queues().pop_batch()?;
-        Some((batch, call_permit))
+        let mut queues = self.queues();
+        let batches: Vec<_> = queues.values_mut().filter_map(pop_batch).collect();
+        queues.retain(|_, queue| !queue.is_empty());
+        (!batches.is_empty()).then_some((batches, call_permit))
     }
 
     /// Settles the queued claims of `lease` that match `predicate` as [`ClaimResult::Recalled`].
@@ -94,7 +84,6 @@ impl AdmissionQueue {
         let mut recalled = Vec::new();
         {
             let mut queues = self.queues();
-            let LeaseQueues { queues, turns } = &mut *queues;
             let key = (lease.shard, lease.epoch);
             let Some(queue) = queues.get_mut(&key) else { return };
             for entry in std::mem::take(queue) {
@@ -103,10 +92,6 @@ impl AdmissionQueue {
                 } else {
                     queue.push_back(entry);
                 }
-            }
-            if queue.is_empty() {
-                queues.remove(&key);
-                turns.retain(|turn| *turn != key);
             }
         }
         recalled.into_iter().for_each(|claim| claim.settle(ClaimResult::Recalled));
@@ -117,25 +102,16 @@ impl AdmissionQueue {
     }
 }
 
-impl LeaseQueues {
-    /// Removes a batch from the next lease's queue.
-    fn pop_batch(&mut self) -> Option<AdmissionBatch> {
-        let key = self.turns.pop_front()?;
-        let queue = self.queues.get_mut(&key).expect("scheduled lease should have a queue");
-        let (mut claims, mut bytes) = (Vec::new(), 0);
-        let (lease, mut latest) =
-            queue.front().map(|first| (first.lease, first.latest)).expect("queues are never empty");
-        while claims.len() < ADMISSIONS_PER_CALL_MAX && (claims.is_empty() || bytes < BYTES_PER_CALL_MAX) {
-            let Some(next) = queue.pop_front() else { break };
-            bytes += u64::from(next.claim.message.bytes);
-            latest = next.latest;
-            claims.push(next.claim);
-        }
-        if queue.is_empty() {
-            self.queues.remove(&key);
-        } else {
-            self.turns.push_back(key);
-        }
-        Some(AdmissionBatch { lease, latest, claims })
+fn pop_batch(queue: &mut VecDeque<QueuedClaim>) -> Option<AdmissionBatch> {
+    let QueuedClaim { lease, mut latest, .. } = *queue.front()?;
+    let (mut claims, mut bytes) = (Vec::new(), 0);
+    while claims.len() < ADMISSIONS_PER_CALL_MAX
+        && bytes < BYTES_PER_CALL_MAX
+        && let Some(next) = queue.pop_front()
+    {
+        bytes += u64::from(next.claim.message.bytes);
+        latest = next.latest;
+        claims.push(next.claim);
     }
+    Some(AdmissionBatch { lease, latest, claims })
 }

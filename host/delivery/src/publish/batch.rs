@@ -1,4 +1,4 @@
-//! Publishes a batch of claims: Publish Admission, payload loading, then one attempt per message.
+//! Publishes a batch of claims: Publish Admission while the payloads load, then one attempt per message.
 //!
 //! ```text
 //!  claimed ──> queued ──admit──> admitted ──payload──> attempt ──> outcome queue ──> settled
@@ -29,6 +29,7 @@ use forebay_store::{
     Admission, AdmissionRequest, AttemptTrace, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store,
     StoreError,
 };
+use futures_util::future::{join, join_all};
 use metrics::Histogram;
 
 use super::admission::{AdmissionBatch, AdmissionQueue};
@@ -58,20 +59,26 @@ struct AdmittedClaim {
 impl Engine {
     /// Drains the admission queue for all shards. Returns once it is empty and the attempts have been spawned.
     pub(super) async fn publish(self: Arc<Self>) {
-        while let Some((AdmissionBatch { lease, latest, claims }, call_permit)) =
-            self.admission_queue.next_batch().await
-        {
-            let claims = self.refresh_routes(claims);
-            let admitted = self.admit(lease, self.retain_unexpired(claims, latest), latest).await;
-            drop(call_permit);
-            if admitted.is_empty() {
-                continue;
+        while let Some((mut batches, call_permit)) = self.admission_queue.next_batches().await {
+            for AdmissionBatch { latest, claims, .. } in &mut batches {
+                *claims = self.retain_unexpired(self.refresh_routes(std::mem::take(claims)), *latest);
             }
-            let mut payloads = self.payloads(lease, &admitted).await;
-            for AdmittedClaim { claim, attempt } in admitted {
-                let payload = payloads.remove(&claim.message.id);
-                let attempt = Arc::clone(&self).attempt(lease, claim, attempt, payload, latest);
-                env::spawn("publish attempt", attempt);
+            let claims = batches.iter().flat_map(|batch| &batch.claims);
+            let ids =
+                claims.filter(|claim| claim.route.adapter.needs_payload()).map(|claim| claim.message.id).collect();
+            let payloads = self.payloads(batches[0].lease, ids);
+            let engine = &*self;
+            let admissions = join_all(batches.into_iter().map(|AdmissionBatch { lease, latest, claims }| async move {
+                (lease, latest, engine.admit(lease, claims, latest).await)
+            }));
+            let (admissions, mut payloads) = join(admissions, payloads).await;
+            drop(call_permit);
+            for (lease, latest, admitted) in admissions {
+                for AdmittedClaim { claim, attempt } in admitted {
+                    let payload = payloads.remove(&claim.message.id);
+                    let attempt = Arc::clone(&self).attempt(lease, claim, attempt, payload, latest);
+                    env::spawn("publish attempt", attempt);
+                }
             }
         }
     }
@@ -203,10 +210,8 @@ impl Engine {
         Ok(admissions)
     }
 
-    /// Loads the payloads that the adapters need. Returns an empty map if the store keeps failing.
-    async fn payloads(&self, lease: ShardLease, admitted: &[AdmittedClaim]) -> HashMap<MessageId, Payload> {
-        let with_payload = admitted.iter().filter(|admitted| admitted.claim.route.adapter.needs_payload());
-        let ids: Vec<MessageId> = with_payload.map(|admitted| admitted.claim.message.id).collect();
+    /// Loads payloads. Returns an empty map if the store keeps failing.
+    async fn payloads(&self, lease: ShardLease, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
         if ids.is_empty() {
             return HashMap::new();
         }
@@ -216,7 +221,7 @@ impl Engine {
                 Ok(payloads) => return payloads.into_iter().map(|payload| (payload.id, payload)).collect(),
                 Err(error) => {
                     if !retry.wait(&error).await {
-                        tracing::warn!(messages = ids.len(), %error, "failed to load payloads of admitted messages");
+                        tracing::warn!(messages = ids.len(), %error, "failed to load payloads");
                         return HashMap::new();
                     }
                 }

@@ -166,6 +166,7 @@ impl Publisher {
         env: Env,
     ) -> Self {
         let routes = Routes::new(destinations, adapter);
+        set_partitions(&store, destinations);
         let outcomes = OutcomeRecorder::new(store.clone());
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
         let (admission_queue, admission_wait) = (AdmissionQueue::new(), metrics::admission_wait());
@@ -183,6 +184,7 @@ impl Publisher {
 
     /// Replaces the set of destinations. Attempts in progress keep their old settings.
     pub fn set_destinations(&self, destinations: &Destinations) {
+        set_partitions(&self.engine.store, destinations);
         self.engine.routes.set_destinations(destinations);
     }
 
@@ -255,6 +257,10 @@ impl Publisher {
         self.unsettled.close();
         self.unsettled.wait().await;
     }
+}
+
+fn set_partitions(store: &Store, destinations: &Destinations) {
+    store.set_partitions(destinations.values().map(|destination| (destination.name.clone(), destination.partitions)));
 }
 
 /// Returns the maximum number of outbound connections: one per in-flight message, plus each destination's idle pool.

@@ -1,8 +1,8 @@
 //! Records Publish Outcomes in batches and settles their claims.
 //!
-//! Each shard has a queue and a flush lock. A finished attempt enqueues its outcome, takes the lock and writes
-//! everything that is queued. Outcomes that arrive during a write form the next batch. This needs no timer or
-//! background task, and the in-flight limit bounds the queue.
+//! Each shard has a queue and a flush lock. A finished attempt enqueues its outcome. If it is the first in the queue,
+//! it takes the lock and writes everything that is queued by then. This needs no timer or background task, and the
+//! in-flight limit bounds the queue.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -46,17 +46,19 @@ struct Queue {
 }
 
 impl Queue {
-    fn push(&self, finished: FinishedAttempt) {
-        self.pending.lock().push_back(finished);
-    }
-
-    /// Removes the next batch. All of its outcomes share one epoch, because a call is fenced by a single lease.
-    fn pop_batch(&self) -> Vec<FinishedAttempt> {
+    /// Returns `true` if the queue was empty. Otherwise another caller is already bound to flush it.
+    fn push(&self, finished: FinishedAttempt) -> bool {
         let mut pending = self.pending.lock();
-        let Some(epoch) = pending.front().map(|first| first.lease.epoch) else { return Vec::new() };
-        let count = pending.iter().take(OUTCOMES_PER_CALL_MAX).take_while(|next| next.lease.epoch == epoch).count();
-        pending.drain(..count).collect()
+        pending.push_back(finished);
+        pending.len() == 1
     }
+}
+
+/// Removes the next batch. All of its outcomes share one epoch, because a call is fenced by a single lease.
+fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAttempt>> {
+    let epoch = pending.front()?.lease.epoch;
+    let count = pending.iter().take(OUTCOMES_PER_CALL_MAX).take_while(|next| next.lease.epoch == epoch).count();
+    Some(pending.drain(..count).collect())
 }
 
 impl OutcomeRecorder {
@@ -72,16 +74,15 @@ impl OutcomeRecorder {
         queues.values().map(pending).sum()
     }
 
-    /// Records an outcome, possibly batched with others, and returns once its claim has settled.
+    /// Records an outcome, or leaves it to a concurrent call that batches it with its own.
     pub(super) async fn record(&self, finished: FinishedAttempt) {
         let queue = self.queue(finished.lease.shard);
-        queue.push(finished);
+        if !queue.push(finished) {
+            return;
+        }
         let _guard = queue.flush_lock.lock().await;
-        loop {
-            let batch = queue.pop_batch();
-            if batch.is_empty() {
-                return;
-            }
+        let mut pending = std::mem::take(&mut *queue.pending.lock());
+        while let Some(batch) = pop_batch(&mut pending) {
             self.record_batch(batch).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Monitors node-wide resources: disk space, file descriptors and outbound connections.
+//! Monitors node-wide resources: disk space, file descriptors, outbound connections and unstored service evidence.
 //!
 //! The resulting pressure levels limit how much shards may claim. Each shard adds two levels of its own, for its index
 //! write backlog and its unresolved attempts.
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::database::MemoryBudget;
+use super::evidence::ServiceEvidence;
 use crate::publish::{PublishLoad, Publisher};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,6 +60,7 @@ pub(super) struct ResourceMonitor {
     pub floors: ResourceFloors,
     pub publisher: Publisher,
     pub memory: Arc<MemoryBudget>,
+    pub evidence: Arc<ServiceEvidence>,
 }
 
 impl ResourceMonitor {
@@ -86,6 +88,7 @@ impl ResourceMonitor {
             .with(Resource::Disk, disk.unwrap_or_default())
             .with(Resource::Descriptors, descriptor_level.unwrap_or_default())
             .with(Resource::Channels, channels)
+            .with(Resource::ServiceEvidence, self.evidence.pressure())
     }
 
     /// Publishes a sample every [`SAMPLE_INTERVAL`] until `stop` is cancelled.

@@ -216,7 +216,9 @@ impl Claims {
         if let Some(existing) = batch.entry(row.id)? {
             let key = existing.claim_key();
             let claim = self.claims.get_mut(&key);
-            if existing.seq > row.seq || (existing.seq == row.seq && claim.is_some()) {
+            // A command can reach the feed after the admission that followed it. That attempt's outcome is newer.
+            let is_own_attempt = row.state == MessageState::Publishing && row.generation == existing.generation;
+            if existing.seq > row.seq || (claim.is_some() && (existing.seq == row.seq || is_own_attempt)) {
                 return Ok(());
             }
             match claim {

@@ -19,6 +19,8 @@ use super::capacity::{ResourceFloors, ResourceMonitor};
 use super::checkpoint::{CheckpointOptions, Checkpoints};
 use super::clock::{self, TimeSource};
 use super::database::MemoryBudget;
+use super::evidence::ServiceEvidence;
+use super::feed;
 use super::gates::{self, Gates};
 use super::placement::{NodeHeartbeat, Placement};
 use super::watchers::spawn_watcher;
@@ -62,6 +64,7 @@ pub(super) struct ShardContext {
     pub time: TimeSource,
     pub memory: Arc<MemoryBudget>,
     pub checkpoints: Arc<Checkpoints>,
+    pub evidence: Arc<ServiceEvidence>,
     pub placement: Placement,
     /// Per-shard work class budgets.
     pub work: WorkPlan,
@@ -77,14 +80,18 @@ pub(super) struct Subscriptions {
     pub gates: watch::Receiver<Option<Arc<Gates>>>,
     /// Node-wide resource pressure.
     pub pressure: watch::Receiver<ResourcePressure>,
+    /// Open while the feeds are being polled.
+    pub feed_poller: watch::Receiver<()>,
     /// Notified when the feed or the clock may have advanced.
     pub wake: watch::Receiver<u64>,
 }
 
 impl Subscriptions {
-    /// Returns `true` while the gate and resource watchers are running. Their values must not be used afterwards.
+    /// Returns `true` while all watchers are running. Their values must not be used afterwards.
     pub(super) fn is_live(&self) -> bool {
-        self.gates.has_changed().is_ok() && self.pressure.has_changed().is_ok()
+        self.gates.has_changed().is_ok()
+            && self.pressure.has_changed().is_ok()
+            && self.feed_poller.has_changed().is_ok()
     }
 
     /// Returns `true` if there are unseen gate or destination changes.
@@ -113,6 +120,21 @@ pub(super) fn placement(heartbeat: NodeHeartbeat, stop: &CancellationToken) -> P
     }
 }
 
+/// Spawns the feed poller. The returned channel closes if it exits.
+pub(super) fn poll_feeds(
+    store: &Store,
+    interval: Duration,
+    wake: watch::Receiver<u64>,
+    stop: &CancellationToken,
+) -> watch::Receiver<()> {
+    let (running, receiver) = watch::channel(());
+    let (store, task_stop) = (store.clone(), stop.clone());
+    spawn_watcher("feed poller", running, stop.clone(), move |_| {
+        feed::poll(store.clone(), interval, wake.clone(), task_stop.clone())
+    });
+    receiver
+}
+
 /// Spawns the gate watcher.
 pub(super) fn watch_gates(store: &Store, stop: &CancellationToken) -> watch::Receiver<Option<Arc<Gates>>> {
     let (gates, receiver) = watch::channel(None);
@@ -128,10 +150,17 @@ pub(super) fn watch_resources(
     options: &TimelineOptions,
     publisher: &Publisher,
     memory: &Arc<MemoryBudget>,
+    evidence: &Arc<ServiceEvidence>,
     stop: &CancellationToken,
 ) -> watch::Receiver<ResourcePressure> {
     let (dir, floors) = (options.directory.clone(), options.floors);
-    let monitor = ResourceMonitor { dir, floors, publisher: publisher.clone(), memory: Arc::clone(memory) };
+    let monitor = ResourceMonitor {
+        dir,
+        floors,
+        publisher: publisher.clone(),
+        memory: Arc::clone(memory),
+        evidence: Arc::clone(evidence),
+    };
     let (pressure, receiver) = watch::channel(monitor.measure());
     let task_stop = stop.clone();
     spawn_watcher("timeline capacity", pressure, stop.clone(), move |pressure| {

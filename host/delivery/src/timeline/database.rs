@@ -39,6 +39,10 @@ const DELETIONS_TRIGGER: usize = 2_048;
 const DELETIONS_WINDOW: usize = 4_096;
 /// Maximum open files per shard.
 pub(super) const OPEN_FILES_MAX: i32 = 256;
+/// Open files of a shard with a small backlog: logs, manifest, directories and one table per column family.
+pub(super) const OPEN_FILES_MIN: usize = 16;
+/// Allocation unit of memtables. The default of up to 1 MiB would spend the budget on nearly idle shards.
+const ARENA_BLOCK_BYTES: usize = 64 << 10;
 /// Concurrent flushes and compactions across all shards.
 const BACKGROUND_JOBS: i32 = 2;
 /// Bloom filter bits per key in the `id` family, for a false positive rate of about 1%.
@@ -114,6 +118,7 @@ impl Database {
         options.set_max_background_jobs(BACKGROUND_JOBS);
         options.set_keep_log_file_num(INFO_LOGS_MAX);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
+        options.set_max_file_opening_threads(1);
         options.set_stats_dump_period_sec(0);
         let families = ColumnFamily::ALL
             .map(|family| ColumnFamilyDescriptor::new(family.as_str(), Self::family_options(family, memory)));
@@ -143,7 +148,7 @@ impl Database {
         match family {
             ColumnFamily::Id => {
                 blocks.set_bloom_filter(BLOOM_BITS, false);
-                options.set_memtable_prefix_bloom_ratio(0.1);
+                options.set_memtable_prefix_bloom_ratio(0.02);
                 options.set_memtable_whole_key_filtering(true);
             }
             ColumnFamily::Timeline | ColumnFamily::InFlight | ColumnFamily::Meta => {
@@ -154,6 +159,7 @@ impl Database {
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_level_compaction_dynamic_level_bytes(true);
         let share = memory.buffer_bytes / ColumnFamily::ALL.len();
+        options.set_arena_block_size(ARENA_BLOCK_BYTES);
         options.set_max_write_buffer_number(MEMTABLES_MAX);
         options.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN);
         options.set_level_zero_stop_writes_trigger(LEVEL0_STOP);

@@ -1,13 +1,18 @@
-//! Reads a shard's feed in pages, on notification and by polling.
+//! Reads a shard's feed in pages.
+//!
+//! A reader touches the database only when the store reports something that it has not seen. One task per host polls
+//! for all shards, so the cost of being idle does not depend on their number.
 //!
 //! Read-ahead is limited to one page. If the shard falls behind, the backlog stays in SQL.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::message::MessageEntry;
 use forebay_platform::env;
-use forebay_store::{FeedPage, ShardId, Store, StoreError};
-use tokio::sync::{mpsc, watch};
+use forebay_store::{FeedPage, FeedUpdate, ShardId, Store, StoreError};
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 pub(super) const PAGE_ROWS_MAX: u32 = 512;
 /// Typical in-memory size of a row.
@@ -17,6 +22,8 @@ pub(super) const PAGE_BYTES_MAX: usize = PAGE_ROWS_MAX as usize * ROW_BYTES;
 /// Capacity of the page channel.
 pub(super) const PAGES_MAX: usize = 1;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Poll interval while other hosts emit messages. It doubles after each poll that finds none.
+const BUSY_POLL: Duration = Duration::from_millis(20);
 
 /// Consecutive rows of the feed.
 #[derive(Debug)]
@@ -39,8 +46,6 @@ pub(super) struct FeedReader {
     /// During a rebuild, only live messages are read up to this sequence number. Later rows are all read, because they
     /// may terminate messages that were already loaded.
     pub rebuild_through: u64,
-    /// Poll interval in the absence of notifications.
-    pub poll: Duration,
 }
 
 impl Page {
@@ -54,44 +59,61 @@ impl FeedReader {
     /// Sends pages until the receiver is dropped.
     ///
     /// An empty page is sent only if it has a gap or is the first to reach the end of the feed.
-    pub(super) async fn run(mut self, pages: mpsc::Sender<Page>, mut wake: watch::Receiver<u64>) {
-        let mut feed = self.store.subscribe_feed();
-        let mut has_reached_end = false;
+    pub(super) async fn run(mut self, pages: mpsc::Sender<Page>) {
+        let mut updates = self.store.subscribe_feed(self.shard);
+        let (mut has_reached_end, mut appended) = (false, None);
         while !pages.is_closed() {
-            feed.mark_unchanged();
-            wake.mark_unchanged();
-            let delay = match self.read().await {
-                Ok(page) => {
-                    let is_end = page.lag == 0;
-                    let should_send = !page.rows.is_empty() || page.has_gap || (is_end && !has_reached_end);
-                    if should_send && pages.send(page).await.is_err() {
-                        return;
-                    }
-                    if !is_end {
-                        continue;
-                    }
-                    has_reached_end = true;
-                    self.poll
-                }
+            let page = match self.next_page(appended.take(), &mut updates).await {
+                Ok(page) => page,
                 Err(error) => {
                     tracing::warn!(shard = self.shard.0, %error, "failed to read shard feed");
                     env::sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
-            tokio::select! {
-                Ok(()) = feed.changed() => {}
-                Ok(()) = wake.changed() => {}
-                () = env::sleep(delay) => {}
-                () = pages.closed() => return,
+            let is_end = page.lag == 0;
+            let should_send = !page.rows.is_empty() || page.has_gap || (is_end && !has_reached_end);
+            if should_send && pages.send(page).await.is_err() {
+                return;
+            }
+            if is_end {
+                has_reached_end = true;
+                appended = tokio::select! {
+                    appended = self.wait_for_growth(&mut updates) => appended,
+                    () = pages.closed() => return,
+                };
             }
         }
     }
 
-    async fn read(&mut self) -> Result<Page, StoreError> {
+    /// Waits until the feed extends past the cursor. Returns the new entries, unless they have to be read.
+    async fn wait_for_growth(&self, updates: &mut broadcast::Receiver<FeedUpdate>) -> Option<FeedPage> {
+        loop {
+            let Ok(FeedUpdate::Appended(segment)) = updates.recv().await else { return None };
+            if segment.end > self.cursor {
+                let segment = Arc::unwrap_or_clone(segment);
+                let page = FeedPage { entries: segment.entries, end: segment.end, has_gap: false };
+                return (segment.after == self.cursor).then_some(page);
+            }
+        }
+    }
+
+    /// Advances the cursor by one page, taken from `appended` if possible.
+    async fn next_page(
+        &mut self,
+        appended: Option<FeedPage>,
+        updates: &mut broadcast::Receiver<FeedUpdate>,
+    ) -> Result<Page, StoreError> {
         let rebuilding = self.cursor < self.rebuild_through;
-        let FeedPage { entries: mut rows, end, has_gap } =
-            self.store.feed(self.shard, self.cursor, rebuilding, PAGE_ROWS_MAX).await?;
+        let FeedPage { entries: mut rows, end, has_gap } = match appended {
+            Some(page) => page,
+            None => {
+                // The read covers all updates so far.
+                *updates = updates.resubscribe();
+                self.store.feed(self.shard, self.cursor, rebuilding, PAGE_ROWS_MAX).await?
+            }
+        };
+        rows.truncate(PAGE_ROWS_MAX as usize);
         let row_count = rows_within(&rows, PAGE_BYTES_MAX);
         let is_full = rows.len() as u64 >= u64::from(PAGE_ROWS_MAX) || row_count < rows.len();
         rows.truncate(row_count);
@@ -101,6 +123,26 @@ impl FeedReader {
         self.cursor = through;
         // A rebuild starts from an empty index, so deleted rows cannot leave stale entries.
         Ok(Page { rows, through, lag: end.saturating_sub(through), has_gap: has_gap && !rebuilding })
+    }
+}
+
+/// Polls the feeds of all shards until `stop` is cancelled: at least every `interval`, and whenever `wake` changes.
+pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Receiver<u64>, stop: CancellationToken) {
+    let mut delay = interval;
+    loop {
+        tokio::select! {
+            () = env::sleep(delay) => {}
+            Ok(()) = wake.changed() => {}
+            () = stop.cancelled() => return,
+        }
+        delay = interval.min(match store.poll_feeds().await {
+            Ok(true) => BUSY_POLL,
+            Ok(false) => delay * 2,
+            Err(error) => {
+                tracing::warn!(%error, "failed to poll shard feeds");
+                interval
+            }
+        });
     }
 }
 

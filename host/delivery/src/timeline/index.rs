@@ -45,7 +45,7 @@ use self::lanes::Lanes;
 use self::queue::LaneQueue;
 use super::database::{Database, IndexError, MemoryBudget, Scan};
 use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
-use super::values::{Entry, ShardState, StoredLane, decode_lane, decode_order};
+use super::values::{Backlog, Entry, ShardState, StoredLane, decode_lane, decode_order};
 
 /// Lanes are recycled only if the shard has more than this many.
 pub(super) const VACATE_THRESHOLD: usize = 1_024;
@@ -195,7 +195,7 @@ impl Index {
                 index.lanes.numbers.insert(name.clone(), number);
             }
             let queue = index.load_queue(number, pending)?;
-            index.lanes.lanes.push(Lane { queue, persisted_len: Some(pending), is_vacant, ..Lane::new(name) });
+            index.lanes.lanes.push(Lane { queue, persisted: Some(pending), is_vacant, ..Lane::new(name) });
             scan.advance();
         }
         drop(scan);
@@ -211,9 +211,9 @@ impl Index {
     }
 
     /// Loads the head of a queue that is expected to hold `pending` messages.
-    fn load_queue(&self, number: LaneNumber, pending: u64) -> Result<LaneQueue, IndexError> {
+    fn load_queue(&self, number: LaneNumber, pending: Backlog) -> Result<LaneQueue, IndexError> {
         let mut first = self.entries_after(number, None, 1)?;
-        match (first.pop(), pending) {
+        match (first.pop(), pending.messages) {
             (None, 1..) => Err(IndexError::Corrupt { family: ColumnFamily::Timeline }),
             (first, _) => Ok(LaneQueue::new(pending, first)),
         }

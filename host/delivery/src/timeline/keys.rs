@@ -24,7 +24,7 @@ use super::frame::{FieldReader, encode_time};
 use super::index_vec::Idx;
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;

@@ -87,6 +87,9 @@ impl LeaseManager {
             let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
             let now = self.ctx.env.clock.monotonic();
             let renew_at = deadline.saturating_sub(self.fraction(VALID_FRACTION - RENEW_FRACTION));
+            // Round down to a common grid, so that the renewals of all shards share transactions.
+            let period = self.fraction(RENEW_FRACTION).as_millis().max(1);
+            let renew_at = Duration::from_millis((renew_at.as_millis() / period * period) as u64);
             let delay = renew_at.saturating_sub(now).max(self.fraction(RETRY_FRACTION));
             tokio::select! {
                 () = env::sleep(delay) => {}

@@ -33,6 +33,8 @@ const CLOCK_GATED: &str = "forebay_timeline_clock_gated";
 const AT_CAPACITY: &str = "forebay_timeline_at_capacity";
 const PENDING: &str = "forebay_timeline_lane_pending";
 const IN_FLIGHT: &str = "forebay_timeline_lane_in_flight";
+const PENDING_BYTES: &str = "forebay_timeline_lane_pending_bytes";
+const IN_FLIGHT_BYTES: &str = "forebay_timeline_lane_in_flight_bytes";
 const UNRESOLVED: &str = "forebay_timeline_unresolved";
 const REBUILDS: &str = "forebay_timeline_rebuilds_total";
 const RESTORES: &str = "forebay_timeline_restores_total";
@@ -72,6 +74,8 @@ pub fn describe() {
     describe_gauge!(AT_CAPACITY, "1 while the shard is at its claim limit or admissions are failing");
     describe_gauge!(PENDING, "Messages queued in a lane, due or not");
     describe_gauge!(IN_FLIGHT, "Claimed messages in a lane that have no outcome yet");
+    describe_gauge!(PENDING_BYTES, Unit::Bytes, "Size of the messages queued in a lane");
+    describe_gauge!(IN_FLIGHT_BYTES, Unit::Bytes, "Size of the claimed messages in a lane that have no outcome yet");
     describe_gauge!(UNRESOLVED, "Admitted messages whose outcome could not be recorded yet");
     describe_counter!(REBUILDS, "Local indexes that could not be reused, by reason");
     describe_counter!(RESTORES, "Indexes restored from a checkpoint or rebuilt from the store");
@@ -288,13 +292,15 @@ impl ShardMetrics {
         self.unresolved.set(unresolved as f64);
     }
 
-    fn set_endpoint(&self, namespace: &str, destination: &str, MessageCounts { pending, in_flight }: MessageCounts) {
+    fn set_endpoint(&self, namespace: &str, destination: &str, counts: MessageCounts) {
         let labels = [
             ("shard", self.shard.clone()),
             ("namespace", namespace.to_owned()),
             ("destination", destination.to_owned()),
         ];
-        gauge!(PENDING, &labels).set(pending as f64);
-        gauge!(IN_FLIGHT, &labels).set(f64::from(in_flight));
+        gauge!(PENDING, &labels).set(counts.pending as f64);
+        gauge!(IN_FLIGHT, &labels).set(f64::from(counts.in_flight));
+        gauge!(PENDING_BYTES, &labels).set(counts.pending_bytes as f64);
+        gauge!(IN_FLIGHT_BYTES, &labels).set(counts.in_flight_bytes as f64);
     }
 }

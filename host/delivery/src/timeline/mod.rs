@@ -28,6 +28,7 @@ mod claims;
 mod clock;
 mod context;
 mod database;
+mod evidence;
 #[cfg(test)]
 mod failpoint;
 mod feed;
@@ -73,7 +74,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::checkpoint::Checkpoints;
 use self::context::{ShardContext, Subscriptions};
-use self::database::{MemoryBudget, OPEN_FILES_MAX};
+use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
+use self::evidence::ServiceEvidence;
 use self::placement::NodeHeartbeat;
 use self::request::ShardRequest;
 use self::shard::Shard;
@@ -92,6 +94,7 @@ pub struct Timeline {
     shards: Arc<[ShardHandle]>,
     destinations: watch::Receiver<Arc<Destinations>>,
     wake: watch::Sender<u64>,
+    evidence: Arc<ServiceEvidence>,
 }
 
 /// Error returned when the timeline fails to start.
@@ -145,10 +148,13 @@ impl Timeline {
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
         let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);
         let (wake, wake_rx) = watch::channel(0);
+        let evidence = Arc::new(ServiceEvidence::new(store.clone()));
+        env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
         let subscriptions = Subscriptions {
             destinations: destinations.clone(),
             gates: context::watch_gates(&store, &stop),
-            pressure: context::watch_resources(&options, &publisher, &memory, &stop),
+            pressure: context::watch_resources(&options, &publisher, &memory, &evidence, &stop),
+            feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
         let heartbeat =
@@ -163,6 +169,7 @@ impl Timeline {
             env,
             memory,
             checkpoints,
+            evidence: Arc::clone(&evidence),
             work,
             stop,
         });
@@ -173,7 +180,7 @@ impl Timeline {
             let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
             shards.push(ShardHandle { status, done });
         }
-        Ok(Self { shards: shards.into(), destinations, wake })
+        Ok(Self { shards: shards.into(), destinations, wake, evidence })
     }
 
     /// Wakes all shards to recheck the feed and the clock.
@@ -246,6 +253,7 @@ impl Timeline {
             let mut done = shard.done.clone();
             while done.changed().await.is_ok() {}
         }
+        self.evidence.flush().await;
     }
 }
 
@@ -268,9 +276,11 @@ fn work_plan(options: &TimelineOptions, shards: u16) -> Result<WorkPlan, Timelin
     })
 }
 
-/// Returns the maximum number of file descriptors used by `shards` shards, including object store connections.
+/// Returns the number of file descriptors to set aside for `shards` shards, including object store connections.
+///
+/// Table files grow with the backlog and not with the number of shards. Beyond this budget, backpressure applies.
 pub fn descriptors_max(shards: u16) -> usize {
-    usize::from(shards) * OPEN_FILES_MAX.unsigned_abs() as usize + checkpoint::CONNECTIONS_MAX
+    (usize::from(shards) * OPEN_FILES_MIN).max(OPEN_FILES_MAX.unsigned_abs() as usize) + checkpoint::CONNECTIONS_MAX
 }
 
 #[cfg(test)]

@@ -86,6 +86,8 @@ pub struct LaneView {
     pub throttled_until: Option<Timestamp>,
     /// Number of queued messages, whether or not they are due.
     pub pending: u64,
+    /// Total size of the queued messages.
+    pub pending_bytes: u64,
     /// Number of claimed messages without an outcome.
     pub in_flight_messages: u32,
     /// Total size of the in-flight messages.

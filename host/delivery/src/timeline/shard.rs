@@ -242,8 +242,7 @@ impl Shard {
             Err(end) => return end,
         };
         let tasks = &self.resources.tasks;
-        let reader_task =
-            env::spawn("shard feed", tasks.track_future(reader.run(pages, self.subscriptions.wake.clone())));
+        let reader_task = env::spawn("shard feed", tasks.track_future(reader.run(pages)));
         let end = session.run(stop).await;
         self.status.set_request_sender(None);
         let _ = reader_task.await;
@@ -296,7 +295,7 @@ impl Shard {
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         }
         let rebuild_through = if restored_from == RestoredFrom::Store { feed_end } else { 0 };
-        let reader = FeedReader { store: store.clone(), shard: self.id, cursor, rebuild_through, poll: options.poll };
+        let reader = FeedReader { store: store.clone(), shard: self.id, cursor, rebuild_through };
         Ok((session, reader, pages))
     }
 

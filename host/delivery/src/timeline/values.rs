@@ -168,26 +168,32 @@ const HASH: u8 = 1;
 const KEY: u8 = 2;
 const VACANT: u8 = 3;
 
+/// The number and total size of a lane's queued messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Backlog {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
 /// A decoded LANE value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StoredLane {
     pub name: LaneName,
-    /// Number of queued messages.
-    pub pending: u64,
+    pub pending: Backlog,
     /// Whether the lane number is reusable. If so, `name` has an empty ordering key.
     pub is_vacant: bool,
 }
 
 /// Encodes the LANE value of a vacant lane.
 pub(super) fn encode_vacant_lane(name: &LaneName) -> Vec<u8> {
-    let mut value = encode_lane(&LaneName { ordering: OrderingDomain::Unordered, ..name.clone() }, 0);
+    let mut value = encode_lane(&LaneName { ordering: OrderingDomain::Unordered, ..name.clone() }, Backlog::default());
     *value.last_mut().expect("lane value ends with the ordering tag") = VACANT;
     value
 }
 
 /// Encodes a LANE value.
-pub(super) fn encode_lane(name: &LaneName, pending: u64) -> Vec<u8> {
-    let mut value = pending.to_be_bytes().to_vec();
+pub(super) fn encode_lane(name: &LaneName, pending: Backlog) -> Vec<u8> {
+    let mut value = [pending.messages, pending.bytes].map(u64::to_be_bytes).concat();
     for component in [name.namespace.as_str(), name.destination.as_str()] {
         value.push(u8::try_from(component.len()).expect("names are at most 63 bytes"));
         value.extend_from_slice(component.as_bytes());
@@ -209,7 +215,7 @@ pub(super) fn encode_lane(name: &LaneName, pending: u64) -> Vec<u8> {
 /// Decodes a LANE value. Returns `None` if it is malformed.
 pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let mut fields = FieldReader::new(value);
-    let pending = fields.u64()?;
+    let pending = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
     let namespace = Namespace::from_str(fields.string()?).ok()?;
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;

@@ -28,7 +28,9 @@ pub(super) async fn diagnose(
 ) -> Result<Json<wire::MessageDiagnosis>, ApiError> {
     let detail = find(&deps, id).await?;
     let entry = &detail.summary.entry;
-    let shard = deps.store.shard_of(&entry.namespace, &entry.destination);
+    let shard = deps.store.message_shard(id).await?;
+    // Retention may just have deleted the message.
+    let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.namespace, &entry.destination));
     let mut diagnosis = match entry.state {
         MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(&deps, shard, &detail).await?,
         state => diagnose_state(&detail, state),

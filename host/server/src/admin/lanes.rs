@@ -1,5 +1,7 @@
 //! Handlers for listing Destination Lanes and setting their gates.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -16,6 +18,9 @@ use super::{AdminDeps, Stage, wire};
 
 /// Circuit state of a healthy lane.
 const CIRCUIT_CLOSED: &str = "closed";
+
+const GAPS_LISTED_MAX: u32 = 100;
+pub(super) const GAPS_DEFAULT_HOURS: u16 = 24;
 
 pub(super) async fn list(
     State(deps): State<AdminDeps>,
@@ -48,6 +53,17 @@ pub(super) async fn list(
     });
     let gates = gates.map(wire::GateStatus::from).collect();
     Ok(Json(wire::Lanes { items, has_more, gates, remote_shards }))
+}
+
+pub(super) async fn gaps(
+    State(deps): State<AdminDeps>,
+    mut parameters: Parameters,
+) -> Result<Json<wire::ServiceGaps>, ApiError> {
+    let hours: u16 = parameters.take("hours")?.unwrap_or(GAPS_DEFAULT_HOURS);
+    parameters.finish()?;
+    let since = deps.env.now() - Duration::from_secs(u64::from(hours) * 3_600);
+    let windows = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
+    Ok(Json(wire::ServiceGaps { items: windows.into_iter().map(wire::ServiceGap::from).collect() }))
 }
 
 /// Returns `true` if the lane's gate is not open, its circuit is not closed, or it is throttled.

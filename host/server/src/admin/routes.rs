@@ -308,6 +308,15 @@ fn lane_routes() -> Vec<Operation> {
             )
             .response::<wire::Lanes>("The lanes and gates.")
             .errors(codes::STORE_ERRORS),
+        get("/api/v1/lanes/gaps", "list_service_gaps", lanes::gaps)
+            .summary("Lists the longest waits of ready lanes for service, as recorded by all hosts")
+            .query_param(
+                "hours",
+                "How far to look back. Records are kept for seven days.",
+                json!({"type": "integer", "minimum": 0, "maximum": u16::MAX, "default": lanes::GAPS_DEFAULT_HOURS}),
+            )
+            .response::<wire::ServiceGaps>("The longest gaps.")
+            .errors(codes::STORE_ERRORS),
         mutation::<wire::SetGate>(post("/api/v1/lanes/gate", "set_gate", lanes::set_gate), "The updated gate.")
             .summary("Opens, pauses or closes a destination, for all namespaces or for one")
             .json_body::<wire::SetGate>()

@@ -120,7 +120,7 @@ fn required(config: &Config, connections: usize) -> usize {
 /// Returns the descriptors needed apart from provider and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
     forebay_store::descriptors_max(config.store.writers, config.store.readers)
-        + timeline::descriptors_max(config.store.shards)
+        + timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
         + OVERHEAD
 }
 

@@ -173,12 +173,15 @@ fn check_schema(pending: &MigrationReport) -> Finding {
     Finding::warning("schema", detail, "take a backup, then run `forebay migrate` or start the host")
 }
 
-fn check_shards(configured: u16, actual: u64) -> Finding {
-    if actual == 0 || actual == u64::from(configured) {
-        return Finding::ok("shards", configured);
+fn check_shards(configured: Option<u16>, actual: u64) -> Finding {
+    if actual == 0 {
+        return Finding::ok("shards", "created at the first start");
     }
+    let Some(configured) = configured.filter(|configured| u64::from(*configured) != actual) else {
+        return Finding::ok("shards", actual);
+    };
     let detail = format!("the store has {actual} shards, but store.shards = {configured}");
-    Finding::failure("shards", detail, format_args!("set store.shards to {actual}; the count cannot be changed"))
+    Finding::failure("shards", detail, format_args!("remove the setting, or run `forebay shard resize {configured}`"))
 }
 
 fn check_server(config: &Config, server: &DatabaseServerInfo) -> Vec<Finding> {
@@ -404,8 +407,8 @@ mod tests {
         assert_eq!(check_clock(-1_001).health, Health::Warning);
         assert_eq!(check_clock(-1_001).detail, "1001 ms behind the local clock");
         assert_eq!(check_clock(900).health, Health::Ok);
-        assert_eq!(check_shards(4, 0).health, Health::Ok);
-        assert_eq!(check_shards(4, 8).health, Health::Failure);
+        assert_eq!(check_shards(Some(4), 0).health, Health::Ok);
+        assert_eq!(check_shards(Some(4), 8).health, Health::Failure);
     }
 
     // STA-1

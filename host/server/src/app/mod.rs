@@ -188,11 +188,12 @@ impl App {
             options::check_packet(&config, packet)?;
         }
         let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
+        let shards = store.shard_count();
         let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
         running.serve_admin(admin.listener, token);
         match start_services(&mut running, &config, &directories, packs, intake.listener).await {
             Ok(()) => {
-                options::log_startup(&config, &running);
+                options::log_startup(&config, &running, shards);
                 Ok(running)
             }
             Err(error) => {

@@ -234,7 +234,7 @@ fn drain_timeout(timeout: Duration) -> Duration {
 }
 
 /// Logs the effective settings and warns about risky ones.
-pub(super) fn log_startup(config: &Config, running: &RunningApp) {
+pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
     let workers_per_pack = config.inbound.workers_per_pack;
     let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
     // OBS-2
@@ -249,7 +249,7 @@ pub(super) fn log_startup(config: &Config, running: &RunningApp) {
         store_queue_requests_max = config.store.queue_requests_max,
         guest_instances_max = config.guest.instances_max,
         publish_in_flight_max = config.publish.in_flight_max,
-        shards = config.store.shards,
+        shards,
         destinations = config.destinations.len(),
         namespaces = config.namespaces.len(),
         "server started"

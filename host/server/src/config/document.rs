@@ -203,7 +203,7 @@ fn check(mut raw: RawConfig, mut report: Report, warnings: Vec<String>) -> Resul
         "listed in `namespaces`",
         &mut report,
     );
-    let shards: Vec<u16> = (0..raw.store.shards).collect();
+    let shards: Vec<u16> = (0..raw.store.shards.unwrap_or(forebay_store::SHARDS_MAX)).collect();
     let shard_weights = check_weights(
         "timeline.shard_weights",
         "shard",

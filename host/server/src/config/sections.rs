@@ -115,9 +115,10 @@ section! {
 section! {
     /// Shard count, writer queue and read pool.
     pub struct StoreConfig {
-        /// Number of Delay Shards. Cannot be changed after the first start.
+        /// Number of Delay Shards, which limits how many hosts can send messages. If unset, a new store gets 16 on a
+        /// database server and 1 on SQLite. Change an existing store with `forebay shard resize`.
         #[schemars(range(min = 1, max = 64))]
-        pub shards: u16 = 1,
+        pub shards: Option<u16> = None,
         /// Maximum requests queued for the database writer. Excess requests get a `503`.
         #[schemars(range(min = 1, max = 1_000_000))]
         pub queue_requests_max: usize = 8_192,

@@ -300,7 +300,7 @@ fn destination_limits_cannot_exceed_half_of_host_limits() {
         expect![[r#"
             invalid configuration:
               forebay.toml line 7: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 62
-              forebay.toml line 8: `destinations.default.in_flight_messages` is 32, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 64"#]],
+              forebay.toml line 8: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 128"#]],
     );
     let low_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "1024"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "63")];
     assert!(load(file, &low_limits).is_err(), "the smaller limit should apply");
@@ -513,7 +513,7 @@ fn api_destinations_follow_file_rules() {
         parse_destination(&name, &document.to_string(), InFlightMax { messages: 100, bytes: 64 << 20 })
             .map_err(|problems| problems.join("\n"))
     };
-    let file = "[publish]\nin_flight_max = 100\n[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm'\n\
+    let file = "[publish]\nin_flight_max = 200\n[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm'\n\
                 ordering = 'hashed'\nordering_domains = 4\nweight = 3\npermanent_statuses = ['404']\nattempts_max = 2\n";
     let document = serde_json::json!({
         "url": "https://crm.example/hooks?a=b", "secret": "crm", "ordering": "hashed", "ordering_domains": 4, "weight": 3,
@@ -523,11 +523,11 @@ fn api_destinations_follow_file_rules() {
     assert_eq!(parse("crm", document).unwrap(), *config.destinations.get(&"crm".parse().unwrap()).unwrap());
     let invalid = serde_json::json!({
         "url": "https://me:hunter2@a/", "secret": "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "weight": 0, "deadline": 5,
-        "permanent_statuses": [404], "uncertain": "maybe", "in_flight_messages": 51, "attempts_max": 1.5, "ordering": null,
+        "permanent_statuses": [404], "uncertain": "maybe", "in_flight_messages": 101, "attempts_max": 1.5, "ordering": null,
         "a.b": {"c": [[]]}, "retry_initial_ms": 18_446_744_073_709_551_615_u64,
     });
     expect![[r#"
-        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, in_flight_messages, in_flight_mib, ordering, ordering_domains, permanent_statuses, rate_limit, retry_initial_ms, retry_max_ms, secret, total_rate_limit, uncertain, url, weight
+        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, in_flight_messages, in_flight_mib, ordering, ordering_domains, partitions, permanent_statuses, rate_limit, retry_initial_ms, retry_max_ms, secret, total_rate_limit, uncertain, url, weight
         `destinations.crm.attempts_max` must be an integer from 1 to 1000000000
         `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
         `destinations.crm.ordering` must be one of none, exact, hashed
@@ -537,7 +537,7 @@ fn api_destinations_follow_file_rules() {
         `destinations.crm.weight` must be an integer from 1 to 1000
         `destinations.crm.url` must not contain a user or a password: sign with `secret` instead
         `destinations.crm.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
-        `destinations.crm.in_flight_messages` is 51, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 50, or raise both to at least 102"#]].assert_eq(&parse("crm", invalid).unwrap_err());
+        `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 100, or raise both to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
     for name in ["", "a.b", "Big", "flow:github", "a/b", &"x".repeat(64)] {
         let problem = parse(name, serde_json::json!({"url": "https://a/"})).unwrap_err();
         assert!(problem.contains("is not a valid destination name"), "{name}: {problem}");

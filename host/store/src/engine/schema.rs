@@ -125,10 +125,10 @@ impl DataDir {
 }
 
 /// Opens or creates the database for the writer, migrates it and initializes `shards` shards.
-pub(crate) async fn open(dir: &DataDir, shards: u16) -> Result<SqliteConnection, StoreError> {
+pub(crate) async fn open(dir: &DataDir) -> Result<SqliteConnection, StoreError> {
     let mut connection = dir.connect_or_create().await?;
     run_migrations(&mut connection, &dir.database_path()).await?;
-    init_shards(&mut connection, shards).await?;
+    release_leases(&mut connection).await?;
     Ok(connection)
 }
 
@@ -253,43 +253,14 @@ async fn quick_check(connection: &mut SqliteConnection, path: &Path) -> Result<(
     if result == "ok" { Ok(()) } else { Err(corruption_error(path, &result)) }
 }
 
-async fn init_shards(connection: &mut SqliteConnection, shards: u16) -> Result<(), StoreError> {
-    if shards == 0 {
-        return Err(StoreError::InvalidState("a store needs at least one shard".to_owned()));
-    }
-    let existing = count_shards(connection).await?;
-    if existing == 0 {
-        let mut tx = connection.begin().await?;
-        for shard in 0..shards {
-            sqlx::query("INSERT INTO shard (id, last_seq, epoch, lease_until) VALUES (?, 0, 0, 0)")
-                .bind(shard)
-                .execute(&mut *tx)
-                .await?;
-        }
-        tx.commit().await?;
-        return Ok(());
-    }
-    if existing == i64::from(shards) {
-        // We hold the directory lock, so the previous owner has exited. Release its shards immediately.
-        sqlx::query("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL").execute(&mut *connection).await?;
-        // Expire its WorkItem leases too (`turn` is the expiry). The next claim takes them over with a new epoch.
-        sqlx::query(sql!("UPDATE work_item SET turn = 0 WHERE state = {processing} AND state IN ({claimable})"))
-            .execute(&mut *connection)
-            .await?;
-        return Ok(());
-    }
-    check_shards(existing, shards)
-}
-
-/// Fails if the configured shard count differs from the one that the store was created with.
-pub(crate) fn check_shards(existing: i64, shards: u16) -> Result<(), StoreError> {
-    if existing == i64::from(shards) {
-        return Ok(());
-    }
-    Err(StoreError::InvalidState(format!(
-        "the store was created with {existing} shards, but {shards} are configured: the shard count cannot be changed, \
-         set it to {existing}"
-    )))
+async fn release_leases(connection: &mut SqliteConnection) -> Result<(), StoreError> {
+    // We hold the directory lock, so the previous owner has exited. Release its shards immediately.
+    sqlx::query("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL").execute(&mut *connection).await?;
+    // Expire its WorkItem leases too (`turn` is the expiry). The next claim takes them over with a new epoch.
+    sqlx::query(sql!("UPDATE work_item SET turn = 0 WHERE state = {processing} AND state IN ({claimable})"))
+        .execute(&mut *connection)
+        .await?;
+    Ok(())
 }
 
 /// SQLite result codes that point to the environment and not to corruption: PERM, BUSY, LOCKED, NOMEM, READONLY,

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 use super::dialect::Engine;
+use super::row::FromColumns as _;
+use super::statement::ReadBatch;
 use super::values::values;
 
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
@@ -179,12 +181,12 @@ impl Sequences {
 /// Advances the sequences at `indexes` by `block` and returns their new values.
 async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block: i64) -> Result<Vec<i64>, sqlx::Error> {
     connection.begin().await?;
-    let mut ends = Vec::new();
+    let (mut reads, mut ends) = (ReadBatch::new(connection.engine()), Vec::new());
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.
-        connection.write("UPDATE sequence SET last = last + ? WHERE name = ?", values![block, name]).await?;
-        ends.push(connection.read_one("SELECT last FROM sequence WHERE name = ?", values![name]).await?);
+        reads.push_sql("UPDATE sequence SET last = last + ? WHERE name = ?", values![block, name]);
+        ends.push(reads.push_sql("SELECT last FROM sequence WHERE name = ?", values![name]));
     }
-    connection.commit().await?;
-    Ok(ends)
+    let results = reads.commit(connection).await?;
+    ends.into_iter().map(|end| results.decode(end, i64::read)?.pop().ok_or(sqlx::Error::RowNotFound)).collect()
 }

@@ -7,12 +7,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connection::Connection;
-use super::dialect::{Conflict, Engine};
+use super::dialect::Engine;
 use super::migrations::{self, MIGRATIONS, MigrationReport};
 use super::probe;
 use super::session::{Session, SessionOptions};
-use super::statement::Statement;
 use super::timeouts::TransactionTimeouts;
 use super::url::DatabaseUrl;
 use super::values::values;
@@ -54,8 +52,6 @@ const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
     idle: None,
 };
 
-static CREATE_SHARDS: Statement = Statement::insert("shard (id, last_seq, epoch, lease_until)", Conflict::Ignore("id"));
-
 /// Transaction isolation level on the MySQL family. PostgreSQL always uses `READ COMMITTED`, because its locking reads
 /// cannot see past a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +75,6 @@ impl Server {
     /// Connects, applies pending migrations and probes the server.
     pub(crate) async fn open(
         url: &DatabaseUrl,
-        shards: u16,
         packet_bytes_min: u64,
         timeouts: TransactionTimeouts,
     ) -> Result<Self, StoreError> {
@@ -94,9 +89,6 @@ impl Server {
                 "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {packet_bytes_min}"
             )));
         }
-        let mut session = server.connect(Isolation::ReadCommitted).await?;
-        init_shards(&mut session.connection(), shards).await?;
-        session.close().await;
         Ok(server)
     }
 
@@ -212,21 +204,4 @@ pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
         _ => "",
     };
     StoreError::Unavailable(format!("the database server cannot be reached: {message}{advice}"))
-}
-
-async fn init_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), StoreError> {
-    let existing = count_shards(connection).await?;
-    if existing == 0 {
-        // Nodes may start concurrently, so rows that already exist are ignored.
-        let ids: Vec<u16> = (0..shards).collect();
-        let bind = |values: &mut super::values::Values, id: u16| {
-            values.push(id).push(0_u32).push(0_u32).push(0_u32);
-        };
-        CREATE_SHARDS.execute(connection, ids, bind).await?;
-    }
-    super::schema::check_shards(count_shards(connection).await?, shards)
-}
-
-async fn count_shards(connection: &mut Connection<'_>) -> Result<i64, sqlx::Error> {
-    connection.read_one("SELECT count(*) FROM shard", values![]).await
 }

@@ -6,4 +6,5 @@ pub(super) mod counters;
 pub(super) mod coverage;
 pub(super) mod doctor;
 pub(super) mod readiness;
+pub(super) mod resize;
 pub(super) mod transaction;

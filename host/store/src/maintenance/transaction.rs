@@ -19,8 +19,8 @@ pub(crate) const ATTEMPTS_MAX: u32 = 10;
 /// Delay after the first conflict. Doubles with each further one.
 const CONFLICT_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Repairs do not touch shards and can use any counter stripe.
-const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, database_now: None };
+/// Repairs emit no messages and can use any counter stripe.
+const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, database_clock: false };
 
 /// Runs `body` in a transaction, retrying on conflicts.
 pub(crate) async fn in_transaction<T>(

@@ -1,11 +1,10 @@
 //! Message operations: the shard feed, Publish Admission, Publish Outcome and operator commands.
-//!
-//! A message's `seq` is allocated from its shard's row in the transaction that writes it, so sequence order equals
-//! commit order. Cancelling or rescheduling allocates a new `seq`, so the message appears in the feed again.
 
 pub(super) mod actions;
 pub(super) mod attempts;
+pub(super) mod feed;
 pub(super) mod outbox;
+pub(super) mod sequencer;
 pub(super) mod transitions;
 
 use bytes::Bytes;
@@ -17,22 +16,10 @@ use forebay_core::model::time::Timestamp;
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
 use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::{ShardId, Store, StoreError};
-
-/// A page of a shard's feed.
-#[derive(Debug)]
-pub struct FeedPage {
-    /// Entries, in sequence order.
-    pub entries: Vec<MessageEntry>,
-    /// The shard's last sequence number at the time of the read. The page contains nothing newer.
-    pub end: u64,
-    /// Whether retention deleted entries after the cursor. If so, the consumer may have missed a terminal state.
-    pub has_gap: bool,
-}
 
 /// A request for Publish Admission, decided by compare-and-swap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,43 +140,6 @@ pub enum RescheduleOutcome {
 }
 
 impl Store {
-    /// Returns the page of a shard's feed that follows sequence number `after`. An index rebuild starts at 0 with
-    /// `nonterminal_only`.
-    ///
-    /// The end of the feed is read first and bounds the page. A server's snapshot can include a transaction but miss an
-    /// earlier one that it waited for, and a consumer that advanced past the later entry would skip the earlier one for
-    /// good. All transactions up to an observed end have committed, so a later snapshot includes them.
-    pub async fn feed(
-        &self,
-        shard: ShardId,
-        after: u64,
-        nonterminal_only: bool,
-        rows_max: u32,
-    ) -> Result<FeedPage, StoreError> {
-        self.read_durable(async |connection| {
-            let end = last_seq(connection, shard).await?;
-            let engine = connection.engine();
-            let open = engine.unless_mysql(FEED_OPEN_SQLITE, FEED_OPEN_MYSQL);
-            let query = if nonterminal_only { open } else { FEED };
-            let entries = connection.read_all(query, values![shard, after, end, rows_max]).await?;
-            // Read the trim watermark last, so that it covers every deletion that affected the page.
-            let has_gap = after < end && after < trim_watermark(connection, shard).await?;
-            Ok(FeedPage { entries, end, has_gap })
-        })
-        .await
-    }
-
-    /// Returns the last sequence number allocated in a shard.
-    pub async fn feed_end(&self, shard: ShardId) -> Result<u64, StoreError> {
-        self.read_durable(async |connection| last_seq(connection, shard).await).await
-    }
-
-    /// Returns the highest sequence number deleted from a shard's feed, or 0 if there is none. An index that is behind
-    /// it may still contain terminal messages.
-    pub async fn feed_trimmed(&self, shard: ShardId) -> Result<u64, StoreError> {
-        self.read_with_timeout(async |connection| trim_watermark(connection, shard).await).await
-    }
-
     /// Returns the current entries for `ids`. Missing messages are omitted.
     pub async fn message_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
         self.read_durable(async |connection| {
@@ -232,23 +182,6 @@ macro_rules! entry_columns {
 }
 pub(super) use entry_columns;
 
-const FEED: &str =
-    concat!("SELECT ", entry_columns!(), " FROM message WHERE shard = ? AND seq > ? AND seq <= ? ORDER BY seq {limit}");
-
-/// `state < {message_published}` is the predicate of the index `message_open`.
-const FEED_OPEN_SQLITE: &str = sql!(concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND seq > ? AND seq <= ? AND state < {message_published} ORDER BY seq {limit}"
-));
-
-/// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
-const FEED_OPEN_MYSQL: &str = concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND open_seq > ? AND open_seq <= ? ORDER BY open_seq {limit}"
-);
-
 const PUBLISHING: &str = sql!(concat!(
     "SELECT ",
     entry_columns!(),
@@ -268,21 +201,16 @@ static PAYLOADS: Statement = Statement::select(
      {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
 
-async fn last_seq(connection: &mut Connection<'_>, shard: ShardId) -> Result<u64, StoreError> {
-    let last = connection.read_optional("SELECT last_seq FROM shard WHERE id = ?", values![shard]).await?;
-    last.ok_or_else(|| StoreError::Rejected(format!("shard {} not found", shard.0)))
-}
-
-async fn trim_watermark(connection: &mut Connection<'_>, shard: ShardId) -> Result<u64, StoreError> {
-    let seq = connection.read_optional("SELECT seq FROM shard_trim WHERE shard = ?", values![shard]).await?;
-    Ok(seq.unwrap_or(0))
+/// Decodes a sequence number. A negative one is the placeholder of a message in the outbox.
+fn feed_position(stored: i64) -> u64 {
+    u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }
 
 impl FromColumns for MessageEntry {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self {
             id: columns.next()?,
-            seq: columns.next()?,
+            seq: feed_position(columns.next()?),
             event_id: columns.next()?,
             work_item_id: columns.next()?,
             namespace: columns.next()?,
@@ -295,7 +223,7 @@ impl FromColumns for MessageEntry {
             expire_at: columns.next()?,
             bytes: columns.next()?,
             ordering_key: columns.next()?,
-            position: columns.next()?,
+            position: feed_position(columns.next()?),
         })
     }
 }

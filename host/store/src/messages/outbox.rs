@@ -1,19 +1,19 @@
 //! The transactional outbox: stores emitted messages in the transaction that finishes their WorkItem.
 //!
-//! Sequence numbers come from the shard's row in the same transaction, so sequence order equals commit order. Message
-//! ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
+//! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 
 use crate::work::finalize::EmittedMessage;
 use std::collections::HashSet;
 
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageEntry, MessageState};
 
+use super::sequencer::{self, Pending};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
-use crate::shards::{LockedShards, ShardId};
+use crate::shards::{ShardId, ShardSet};
 use crate::transaction::Transaction;
 
 /// A message with its ordinal and feed position assigned.
@@ -39,39 +39,67 @@ static INSERT_PAYLOADS: Statement =
 /// Inserts messages, skipping ids that already exist.
 pub(crate) async fn emit(
     tx: &mut Transaction<'_>,
-    shards: &mut LockedShards,
+    shards: &mut ShardSet,
     emitted: Vec<EmittedMessage>,
 ) -> Result<(), sqlx::Error> {
     if emitted.is_empty() {
         return Ok(());
     }
-    let ids = emitted.iter().map(|emitted| emitted.message.id).collect();
-    let mut existing_ids: HashSet<MessageId> = SELECT_EXISTING
-        .fetch(&mut tx.connection, ids, Values::bind_one, FromColumns::read)
-        .await?
-        .into_iter()
-        .collect();
+    let is_deferred = tx.connection.engine().is_server();
+    let mut existing_ids = HashSet::new();
+    // Duplicates are rare. On a server they fail the first attempt, which saves all other finishes a round trip.
+    if !is_deferred || tx.attempt > 0 {
+        let ids = emitted.iter().map(|emitted| emitted.message.id).collect();
+        let (results, ids) = shards.load_with(tx, |reads| reads.push(&SELECT_EXISTING, ids, Values::bind_one)).await?;
+        existing_ids.extend(results.decode(ids, MessageId::read)?);
+    }
+    let mut pending = Vec::new();
     let new_messages: Vec<EmittedMessage> =
         emitted.into_iter().filter(|emitted| existing_ids.insert(emitted.message.id)).collect();
     let mut sequenced = Vec::with_capacity(new_messages.len());
     for emitted in new_messages {
-        let shard = emitted.shard(tx.context.shard_count);
+        let shard_count = tx.context.shard_count;
+        let shard = tx.partitions.spread(emitted.shard(shard_count), &emitted.message, shard_count);
         tx.count_message(None, MessageState::Scheduled);
-        tx.feed_changed = true;
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
         let mut emitted = emitted;
         if let Some(delay) = emitted.message.due_after {
             emitted.message.due_at = tx.time(emitted.now) + delay;
         }
-        sequenced.push(SequencedMessage {
-            ordinal: tx.sequences.message(),
-            shard,
-            seq: shards.next_seq(shard),
-            emitted,
-        });
+        let ordinal = tx.sequences.message();
+        let seq = if is_deferred {
+            pending.push(Pending { shard, ordinal, generation: 1 });
+            sequencer::placeholder(ordinal)
+        } else {
+            shards.next_seq(shard).cast_signed()
+        };
+        sequenced.push(SequencedMessage { ordinal, shard, seq, emitted });
     }
-    insert(tx, sequenced).await
+    insert(tx, sequenced).await?;
+    sequencer::defer(tx, pending).await
+}
+
+/// Returns what the feed would return for a new message.
+fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
+    let message = &emitted.message;
+    MessageEntry {
+        id: message.id,
+        seq,
+        event_id: emitted.event_id,
+        work_item_id: emitted.work_item_id,
+        namespace: emitted.namespace.clone(),
+        destination: message.destination.clone(),
+        state: MessageState::Scheduled,
+        generation: 1,
+        attempt: 0,
+        due_at: message.due_at,
+        eligible_at: message.due_at,
+        expire_at: message.expire_at,
+        bytes,
+        ordering_key: message.ordering_key.clone(),
+        position: seq,
+    }
 }
 
 async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> Result<(), sqlx::Error> {
@@ -91,6 +119,9 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         let header_bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let bytes = u32::try_from(body.len() + header_bytes).unwrap_or(u32::MAX);
         payloads.push((sequenced.ordinal, key, content_type, headers, body));
+        if let Ok(seq) = u64::try_from(sequenced.seq) {
+            tx.feeds.append(sequenced.shard, feed_entry(&sequenced.emitted, seq, bytes));
+        }
         rows.push((sequenced, bytes));
     }
     INSERT

@@ -23,16 +23,17 @@ use forebay_core::model::time::Timestamp;
 
 use super::actions::{self, ActionHandoff};
 use super::attempts::{self, AttemptTrace, LoggedAttempt};
+use super::sequencer::{self, Pending};
 use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
 use crate::engine::dialect::{Engine, Lock};
-use crate::engine::row::{Columns, FromColumns};
+use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
-use crate::shards::{LockedShards, ShardId, ShardLease};
-use crate::transaction::{Transaction, check_row_count};
+use crate::shards::{ShardId, ShardLease, ShardSet};
+use crate::transaction::Transaction;
 use crate::work::drain::{ActionDrain, DrainTarget, DrainedRows};
 
 /// A batch of message operations, fenced by a shard lease.
@@ -91,9 +92,6 @@ static LOAD: Statement = Statement::lock(
     Lock::Update,
 );
 
-static SHARDS: Statement =
-    Statement::select("(id)", "SELECT message.shard FROM requested {join} message ON message.id = requested.id");
-
 /// SQL fragments shared by [`UPDATE`] and [`RESEQUENCE`].
 macro_rules! update_fragment {
     (set) => {
@@ -124,7 +122,7 @@ static RESEQUENCE: Statement = Statement::update(
     "message",
     concat!(
         update_fragment!(set),
-        ", seq = updated.seq, generation = updated.generation, due_at = updated.due_at, lane_seq = updated.lane_seq"
+        ", seq = coalesce(updated.seq, message.seq), generation = updated.generation, due_at = updated.due_at, lane_seq = updated.lane_seq"
     ),
     concat!("updated (", update_fragment!(columns), ", seq, generation, due_at, lane_seq)"),
     update_fragment!(on),
@@ -149,7 +147,7 @@ struct Entry {
     failed_attempts: u32,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
-    /// Position in an ordered lane.
+    /// Position in an ordered lane. Negative until the generation is sequenced.
     lane_seq: i64,
     /// For an action, the pack generation as loaded.
     action_generation: Option<GenerationNumber>,
@@ -202,17 +200,12 @@ impl Entry {
     }
 }
 
-/// Returns the shards of the given messages. Needs no lock, because a message never changes shards.
-pub(crate) async fn load_shard_ids(tx: &mut Transaction<'_>, ids: Vec<MessageId>) -> Result<Vec<ShardId>, sqlx::Error> {
-    SHARDS.fetch(&mut tx.connection, ids, Values::bind_one, FromColumns::read).await
-}
-
 /// Working set of a transaction: the locked messages and their shards.
 pub(crate) struct MessageSet<'s> {
     entries: HashMap<MessageId, Entry>,
     /// Unsuccessful attempts to log, by message ordinal.
     failures: Vec<(i64, LoggedAttempt)>,
-    shards: &'s mut LockedShards,
+    shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_now: Option<Timestamp>,
     /// Whether other nodes may own shards.
@@ -222,14 +215,18 @@ pub(crate) struct MessageSet<'s> {
 impl<'s> MessageSet<'s> {
     pub(crate) async fn load(
         tx: &mut Transaction<'_>,
-        shards: &'s mut LockedShards,
+        shards: &'s mut ShardSet,
         mut ids: Vec<MessageId>,
     ) -> Result<Self, sqlx::Error> {
         ids.sort_unstable();
         ids.dedup();
         let is_shared = tx.connection.engine() != Engine::Sqlite;
-        let entries = LOAD.fetch(&mut tx.connection, ids, Values::bind_one, decode_entry).await?.into_iter().collect();
-        Ok(Self { entries, failures: Vec::new(), shards, database_now: tx.context.database_now, is_shared })
+        let mut entries = HashMap::new();
+        if !ids.is_empty() {
+            let (results, rows) = shards.load_with(tx, |reads| reads.push(&LOAD, ids, Values::bind_one)).await?;
+            entries.extend(results.decode(rows, decode_entry)?);
+        }
+        Ok(Self { entries, failures: Vec::new(), shards, database_now: tx.connection.time(), is_shared })
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
@@ -239,15 +236,14 @@ impl<'s> MessageSet<'s> {
 
     /// Returns the message if it belongs to the lease's shard and the lease has not been lost.
     fn get_owned(&mut self, id: MessageId, lease: &ShardLease) -> Option<&mut Entry> {
-        self.shards.ownership(lease.shard).filter(|ownership| ownership.is_held_by(lease))?;
+        self.shards.fence(lease)?;
         self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard)
     }
 
     pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Result<Vec<Admission>, StoreError> {
         let OwnerRequest { lease, items, now } = request;
         let shared_now = self.is_shared.then(|| self.time(now));
-        let can_admit =
-            self.shards.ownership(lease.shard).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
+        let can_admit = self.shards.fence(&lease).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
         let admit = |item: AdmissionRequest| {
             if !can_admit {
                 return Admission::Fenced;
@@ -441,28 +437,35 @@ fn bind_update(values: &mut Values, entry: &mut Entry) {
 }
 
 async fn write_updated(tx: &mut Transaction<'_>, entries: Vec<Entry>) -> Result<(), sqlx::Error> {
-    let expected = entries.len();
-    let written =
-        UPDATE.execute(&mut tx.connection, entries, |values, mut entry| bind_update(values, &mut entry)).await?;
-    check_row_count(written, expected)
+    UPDATE.write_exact(&mut tx.connection, entries, |values, mut entry| bind_update(values, &mut entry)).await
 }
 
 async fn write_resequenced(
     tx: &mut Transaction<'_>,
-    shards: &mut LockedShards,
+    shards: &mut ShardSet,
     mut entries: Vec<Entry>,
 ) -> Result<(), sqlx::Error> {
     // Messages that move to the end of a lane together keep their relative order.
-    entries.sort_unstable_by_key(|entry| entry.lane_seq);
-    tx.feed_changed |= !entries.is_empty();
-    let expected = entries.len();
-    let rows = entries.into_iter().map(|entry| (shards.next_seq(entry.shard), entry)).collect();
-    let written = RESEQUENCE
-        .execute(&mut tx.connection, rows, |values, (seq, mut entry)| {
+    entries.sort_unstable_by_key(|entry| (entry.lane_seq < 0, entry.lane_seq.abs()));
+    let (mut rows, mut pending) = (Vec::with_capacity(entries.len()), Vec::new());
+    for entry in entries {
+        let Entry { shard, ordinal, .. } = entry;
+        let is_new_generation = entry.lifecycle.generation != entry.original.generation;
+        tx.feeds.mark_changed(shard);
+        let seq = if tx.connection.engine().is_server() {
+            pending.push(Pending { shard, ordinal, generation: entry.lifecycle.generation });
+            // A message that keeps its lane position must stay in the feed, or a rebuild would let others overtake it.
+            is_new_generation.then(|| sequencer::placeholder(ordinal))
+        } else {
+            Some(shards.next_seq(shard).cast_signed())
+        };
+        rows.push((seq, if is_new_generation { seq } else { Some(entry.lane_seq) }, entry));
+    }
+    RESEQUENCE
+        .write_exact(&mut tx.connection, rows, |values, (seq, lane_seq, mut entry)| {
             bind_update(values, &mut entry);
-            values.push(seq).push(entry.lifecycle.generation).push(entry.lifecycle.due_at);
-            values.push(if entry.change == Change::NewGeneration { seq } else { entry.lane_seq });
+            values.push(seq).push(entry.lifecycle.generation).push(entry.lifecycle.due_at).push(lane_seq);
         })
         .await?;
-    check_row_count(written, expected)
+    sequencer::defer(tx, pending).await
 }

@@ -12,10 +12,11 @@ use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 use super::items::{self, Item, decode_item, item_columns};
 use super::{DeletedRows, ReadMode, sorted_unique};
 use crate::engine::connection::Connection;
-use crate::engine::dialect::{Conflict, Lock};
+use crate::engine::dialect::Lock;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
 
 /// Maximum length of the replay chain that is followed. Actions with longer chains are retained.
@@ -45,7 +46,6 @@ const NEWEST: &str = "SELECT max(ordinal) FROM message";
 static DELETE: Statement = Statement::delete("message", "ordinal");
 static DELETE_PAYLOADS: Statement = Statement::delete("message_payload", "ordinal");
 static DELETE_ATTEMPTS: Statement = Statement::delete("message_attempt", "ordinal");
-static TRIM: Statement = Statement::insert("shard_trim (shard, seq)", Conflict::Max("shard", "seq"));
 
 /// Ordinals of deletion candidates.
 #[derive(Debug, Clone, Default)]

@@ -5,7 +5,7 @@
 
 use forebay_core::model::time::Timestamp;
 
-use super::{LockedShards, ShardId, ShardLease};
+use super::{ShardId, ShardLease, ShardSet};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
@@ -86,15 +86,15 @@ static INSERT: Statement = Statement::insert(
 
 const DELETE: &str = "DELETE FROM shard_checkpoint WHERE shard = ? AND epoch = ? AND number = ?";
 
-/// Applies requests in order. The shard rows are locked, so ownership cannot change concurrently.
+/// Applies requests in order.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
-    shards: &LockedShards,
+    shards: &mut ShardSet,
     requests: impl Iterator<Item = CheckpointRequest>,
 ) -> Result<Results<Option<Vec<CheckpointRow>>>, sqlx::Error> {
     let mut results = Vec::new();
     for CheckpointRequest { lease, change } in requests {
-        let is_owner = shards.ownership(lease.shard).is_some_and(|ownership| ownership.is_held_by(&lease));
+        let is_owner = shards.fence(&lease).is_some();
         results.push(Ok(if is_owner { Some(apply_one(tx, lease.shard, change).await?) } else { None }));
     }
     Ok(results)

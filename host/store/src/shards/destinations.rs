@@ -81,7 +81,8 @@ impl Store {
         let mut pending = PendingCount { messages: 0, truncated: false };
         let mut scanned = 0;
         for shard in (0..self.shard_count()).map(ShardId) {
-            let mut after = 0;
+            // Messages in the outbox have negative numbers.
+            let mut after = i64::MIN;
             loop {
                 let page = self.scan_open(shard, after).await?;
                 scanned += page.len() as u64;

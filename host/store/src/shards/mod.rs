@@ -7,27 +7,36 @@ pub(super) mod checkpoints;
 pub(super) mod database_time;
 pub(super) mod destinations;
 pub(super) mod gates;
+pub(super) mod layout;
 pub(super) mod nodes;
+pub(super) mod service_windows;
 pub(super) mod withdrawals;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::hash::fnv1a;
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::{MessageId, NodeId};
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Lock;
 use crate::engine::row::{Column, Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Value, Values, values};
+use crate::engine::statement::{ReadBatch, ReadResults};
+use crate::engine::values::{Value, values};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Zero-based Delay Shard number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
+
+impl ShardId {
+    pub(crate) fn not_found(self) -> StoreError {
+        StoreError::Rejected(format!("shard {} not found", self.0))
+    }
+}
 
 impl Column for ShardId {
     type Stored<'r> = i64;
@@ -82,21 +91,35 @@ pub struct ShardLease {
 }
 
 impl Store {
-    /// Returns the number of shards, which is fixed when the store is created.
+    /// Returns the number of shards, which is fixed while any host is running.
     pub fn shard_count(&self) -> u16 {
         self.shards
     }
 
-    /// Returns the shard for messages from `namespace` to `destination`.
+    /// Returns the shard for messages from `namespace` to `destination`, or the first one if it is partitioned.
     pub fn shard_of(&self, namespace: &Namespace, destination: &DestinationName) -> ShardId {
         ShardId(shard_of(namespace, destination, self.shards))
+    }
+
+    /// Returns the shard that a stored message belongs to.
+    pub async fn message_shard(&self, id: MessageId) -> Result<Option<ShardId>, StoreError> {
+        Ok(self
+            .reader()
+            .await?
+            .connection()
+            .read_optional("SELECT shard FROM message WHERE id = ?", values![id])
+            .await?)
+    }
+
+    /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
+    pub fn set_partitions(&self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
+        self.writer.partitions.send_replace(Partitions(Arc::new(partitions.filter(|(_, count)| *count > 1).collect())));
     }
 
     /// Returns all shards, ordered by id.
     pub async fn shards(&self) -> Result<Vec<ShardRow>, StoreError> {
         let mut reader = self.reader().await?;
-        let sql = "SELECT id, owner, epoch, lease_until, last_seq FROM shard ORDER BY id";
-        Ok(reader.connection().read_all(sql, values![]).await?)
+        Ok(reader.connection().read_all(LOAD, values![]).await?)
     }
 }
 
@@ -105,6 +128,19 @@ impl Store {
 pub(super) fn shard_of(namespace: &Namespace, destination: &DestinationName, shards: u16) -> u16 {
     let name = namespace.as_str().bytes().chain([0]).chain(destination.as_str().bytes());
     u16::try_from(fnv1a(name) % u64::from(shards)).expect("a remainder is smaller than its divisor")
+}
+
+/// The destinations whose messages are spread over several consecutive shards. They must not be ordered.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Partitions(Arc<BTreeMap<DestinationName, u16>>);
+
+impl Partitions {
+    /// Returns the shard of a new message, given the `first` shard of its namespace and destination.
+    pub(crate) fn spread(&self, first: ShardId, message: &NewMessage, shards: u16) -> ShardId {
+        let Some(partitions) = self.0.get(&message.destination) else { return first };
+        let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(*partitions));
+        ShardId((first.0 + u16::try_from(offset).expect("a remainder is smaller than its divisor")) % shards)
+    }
 }
 
 /// A shard lease operation.
@@ -116,7 +152,7 @@ pub(super) enum ShardRequest {
 }
 
 /// Current owner and lease of a shard.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ownership {
     owner: Option<NodeId>,
     epoch: u64,
@@ -180,53 +216,73 @@ impl Ownership {
     }
 }
 
-static LOAD: Statement = Statement::lock(
-    "(id)",
-    "SELECT shard.id, shard.owner, shard.epoch, shard.lease_until, shard.last_seq \
-     FROM requested {join} shard ON shard.id = requested.id",
-    Lock::Update,
-);
+const LOAD: &str = "SELECT id, owner, epoch, lease_until, last_seq FROM shard ORDER BY id";
 
-static SAVE: Statement = Statement::update(
-    "shard",
-    "owner = changed.owner, epoch = changed.epoch, lease_until = changed.lease_until, last_seq = changed.last_seq",
-    "changed (id, owner, epoch, lease_until, last_seq)",
-    "shard.id = changed.id",
-);
+const SET_OWNER: &str =
+    "UPDATE shard SET owner = ?, epoch = ?, lease_until = ? WHERE id = ? AND epoch = ? AND lease_until = ?";
 
-/// A locked shard row.
+const ADVANCE: &str = "UPDATE shard SET last_seq = ? WHERE id = ? AND last_seq = ?";
+
+/// Changes nothing, but orders the commit before any later acquisition.
+const FENCE: &str = "UPDATE shard SET epoch = epoch WHERE id = ? AND epoch = ? AND owner IS NOT NULL";
+
+/// A shard's row and its pending changes.
 struct StoredShard {
+    loaded: ShardRow,
     ownership: Ownership,
-    last_seq: i64,
-    dirty: bool,
+    last_seq: u64,
+    /// Whether a decision relied on the lease.
+    needs_fence: bool,
 }
 
-/// The shards locked by a transaction. To avoid deadlocks, they are locked together, in id order and before any
-/// message.
-pub(super) struct LockedShards(BTreeMap<ShardId, StoredShard>);
+impl ShardRow {
+    fn ownership(&self) -> Ownership {
+        Ownership { owner: self.owner, epoch: self.epoch, until: self.lease_until }
+    }
+}
 
-impl LockedShards {
-    /// Loads the given shards and locks them until the transaction ends.
-    pub(super) async fn load(tx: &mut Transaction<'_>, ids: BTreeSet<ShardId>) -> Result<Self, sqlx::Error> {
-        let rows = LOAD
-            .fetch(&mut tx.connection, ids.into_iter().collect(), Values::bind_one, |columns| {
-                let (id, owner, epoch, until) = columns.next()?;
-                let ownership = Ownership { owner, epoch, until };
-                Ok((id, StoredShard { ownership, last_seq: columns.next()?, dirty: false }))
-            })
-            .await?;
-        Ok(Self(rows.into_iter().collect()))
+/// A transaction's view of the shards.
+///
+/// The rows are read without locks. Whatever the transaction relied on is verified by a compare-and-swap that is sent
+/// together with the commit, so a host that stalls never holds a shard's row.
+#[derive(Default)]
+pub(super) struct ShardSet(BTreeMap<ShardId, StoredShard>);
+
+impl ShardSet {
+    /// Loads the shards, unless they are loaded, and then runs the queries that `push` adds. Takes one round trip.
+    pub(super) async fn load_with<H>(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        push: impl FnOnce(&mut ReadBatch) -> H,
+    ) -> Result<(ReadResults, H), sqlx::Error> {
+        let mut reads = ReadBatch::new(tx.connection.engine());
+        let rows = self.0.is_empty().then(|| reads.push_sql(LOAD, values![]));
+        let handle = push(&mut reads);
+        let results = reads.fetch(&mut tx.connection).await?;
+        if let Some(rows) = rows {
+            for loaded in results.decode(rows, ShardRow::read)? {
+                let (ownership, last_seq) = (loaded.ownership(), loaded.last_seq);
+                self.0.insert(loaded.shard, StoredShard { loaded, ownership, last_seq, needs_fence: false });
+            }
+        }
+        Ok((results, handle))
     }
 
-    /// Returns a shard's ownership, or `None` if the shard does not exist.
-    pub(super) fn ownership(&self, shard: ShardId) -> Option<&Ownership> {
-        self.0.get(&shard).map(|row| &row.ownership)
+    /// Returns the ownership if `lease` is current. The transaction then commits only if it still is.
+    pub(super) fn fence(&mut self, lease: &ShardLease) -> Option<&Ownership> {
+        let row = self.0.get_mut(&lease.shard).filter(|row| row.ownership.is_held_by(lease))?;
+        row.needs_fence = true;
+        Some(&row.ownership)
+    }
+
+    /// Returns the last sequence number of a shard, or `None` if the shard does not exist.
+    pub(super) fn last_seq(&self, shard: ShardId) -> Option<u64> {
+        self.0.get(&shard).map(|row| row.last_seq)
     }
 
     /// Allocates the next sequence number of a shard. Panics if the shard was not loaded.
-    pub(super) fn next_seq(&mut self, shard: ShardId) -> i64 {
+    pub(super) fn next_seq(&mut self, shard: ShardId) -> u64 {
         let row = self.0.get_mut(&shard).expect("shard must be loaded before its messages are written");
-        row.dirty = true;
         row.last_seq += 1;
         row.last_seq
     }
@@ -238,21 +294,25 @@ impl LockedShards {
         request: ShardRequest,
     ) -> Result<Option<ShardLease>, StoreError> {
         let shard = request.shard();
-        let Some(row) = self.0.get_mut(&shard) else {
-            return Err(StoreError::Rejected(format!("shard {} not found", shard.0)));
-        };
-        row.dirty = true;
+        let row = self.0.get_mut(&shard).ok_or_else(|| shard.not_found())?;
         Ok(row.ownership.apply(request, tx))
     }
 
-    /// Writes the changed rows.
+    /// Buffers the changes and fences, in id order to avoid deadlocks.
     pub(super) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
-        let changed = self.0.into_iter().filter(|(_, row)| row.dirty).collect();
-        SAVE.write(&mut tx.connection, changed, |values, (shard, row)| {
-            let Ownership { owner, epoch, until } = row.ownership;
-            values.push(shard).push(owner).push(epoch).push(until).push(row.last_seq);
-        })
-        .await?;
+        let connection = &mut tx.connection;
+        for (shard, StoredShard { loaded, ownership, last_seq, needs_fence }) in self.0 {
+            if ownership != loaded.ownership() {
+                let Ownership { owner, epoch, until } = ownership;
+                let values = values![owner, epoch, until, shard, loaded.epoch, loaded.lease_until];
+                connection.write_expecting(SET_OWNER, values, 1).await?;
+            } else if needs_fence && connection.engine().is_server() {
+                connection.write_expecting(FENCE, values![shard, loaded.epoch], 1).await?;
+            }
+            if last_seq != loaded.last_seq {
+                connection.write_expecting(ADVANCE, values![last_seq, shard, loaded.last_seq], 1).await?;
+            }
+        }
         Ok(())
     }
 }

@@ -51,7 +51,9 @@ pub(crate) async fn apply(
 ) -> Result<Results<Membership>, sqlx::Error> {
     let mut results = Vec::with_capacity(heartbeats.len());
     for heartbeat in heartbeats {
+        let nodes: Vec<(NodeId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![NODES_MAX]).await?;
         let now = tx.time(heartbeat.now);
+        let withdrawn = withdrawals::current(tx, now).await?;
         let id = heartbeat.node;
         let live_until = now + heartbeat.duration;
         UPSERT
@@ -59,16 +61,16 @@ pub(crate) async fn apply(
                 values.push(id).push(live_until);
             })
             .await?;
-        let nodes: Vec<(NodeId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![NODES_MAX]).await?;
-        let mut live = Vec::with_capacity(nodes.len());
-        for (id, until) in nodes {
+        let mut live = Vec::with_capacity(nodes.len() + 1);
+        for (node, until) in nodes.into_iter().filter(|(node, _)| *node != id).chain([(id, live_until)]) {
             if until > now {
-                live.push(id);
-            } else if until + heartbeat.duration * PRUNE_AFTER_PERIODS < now && id != heartbeat.node {
-                tx.connection.execute(DELETE, values![id]).await?;
+                live.push(node);
+            } else if until + heartbeat.duration * PRUNE_AFTER_PERIODS < now {
+                tx.connection.write(DELETE, values![node]).await?;
             }
         }
-        results.push(Ok(Membership { live, withdrawn: withdrawals::current(tx, now).await? }));
+        live.sort_unstable();
+        results.push(Ok(Membership { live, withdrawn }));
     }
     Ok(results)
 }

@@ -81,7 +81,7 @@ pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<
 }
 
 async fn delete(tx: &mut Transaction<'_>, shard: ShardId, node: NodeId) -> Result<(), sqlx::Error> {
-    tx.connection.execute(DELETE, values![shard, node]).await.map(drop)
+    tx.connection.write(DELETE, values![shard, node]).await
 }
 
 impl FromColumns for Withdrawal {

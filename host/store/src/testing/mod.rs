@@ -75,7 +75,7 @@ pub fn options(directory: &TempDir) -> StoreOptions {
         data: directory.path().join("data"),
         database_url: None,
         lease_clock: LeaseClock::Node,
-        shards: 2,
+        shards: Some(2),
         queue_requests_max: 4_096,
         queue_bytes_max: 64 * 1024 * 1024,
         writers: 1,
@@ -131,13 +131,13 @@ impl Fixture {
     /// Creates a single-shard fixture whose clock starts at `now`.
     pub async fn starting_at(now: Timestamp) -> Self {
         let clock = Arc::new(ManualClock::at(now));
-        Self::in_env(env(&clock), clock, |options| options.shards = 1).await
+        Self::in_env(env(&clock), clock, |options| options.shards = Some(1)).await
     }
 
     /// Creates a single-shard fixture that uses the system clock.
     pub async fn with_system_clock() -> Self {
         let clock = Arc::new(ManualClock::at(START));
-        Self::in_env(Env::system(), clock, |options| options.shards = 1).await
+        Self::in_env(Env::system(), clock, |options| options.shards = Some(1)).await
     }
 
     /// Creates a fixture on a database server, which other nodes can share.
@@ -342,11 +342,19 @@ impl Fixture {
         self.deliver(&format!("emit-{}", self.ids.load(Ordering::Relaxed)), None).await;
         let item = self.claim(1).await.pop().unwrap();
         assert_eq!(self.finish(&item, done(messages)).await, FinishOutcome::Applied);
+        self.store.sequence_all().await;
         ids
     }
 }
 
 impl Store {
+    /// Empties the outbox into the feeds, as the shards' owners would.
+    pub async fn sequence_all(&self) {
+        for shard in (0..self.shard_count()).map(crate::ShardId).filter(|_| self.is_shared()) {
+            self.sequence(shard, u32::MAX).await.unwrap();
+        }
+    }
+
     /// Asserts that every counter matches the row count for its scope and state.
     pub async fn assert_counters_match(&self) {
         assert_eq!(self.counter_mismatches().await.unwrap(), []);

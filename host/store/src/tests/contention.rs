@@ -179,7 +179,7 @@ async fn tail_feed(node: &Fixture, shard: ShardId, writers_done: &CancellationTo
         seen.extend(page.entries.iter().map(|entry| entry.id));
         node.store.stats().await.unwrap();
         node.store.list_generations(None).await.unwrap();
-        if is_done && after == page.end {
+        if is_done && page.entries.is_empty() {
             return seen;
         }
     }
@@ -201,7 +201,7 @@ async fn contending_writers_never_fail() {
     let first = Arc::new(start_node(LeaseClock::Node).await);
     let mut nodes = vec![Arc::clone(&first)];
     for n in 1..WRITERS {
-        nodes.push(Arc::new(first.peer(i64::from(n) * 1_000).await));
+        nodes.push(Arc::new(first.peer_with(i64::from(n) * 1_000, |options| options.writers = 2).await));
     }
     let stop_after = match std::env::var("FOREBAY_CONTENTION_SECONDS") {
         Err(_) => StopAfter::Rounds(ROUNDS),

@@ -29,7 +29,7 @@ async fn open_error(directory: &TempDir) -> String {
 async fn sqlite_opens_with_wal_and_full_sync() {
     let directory = TempDir::new().unwrap();
     let data = DataDir::lock(&directory.path().join("data")).unwrap();
-    let mut connection = schema::open(&data, 1).await.unwrap();
+    let mut connection = schema::open(&data).await.unwrap();
     let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut connection).await.unwrap();
     let journal: String = sqlx::query_scalar("PRAGMA journal_mode").fetch_one(&mut connection).await.unwrap();
     assert_eq!((synchronous, journal.as_str()), (2, "wal"));
@@ -40,7 +40,7 @@ async fn sqlite_opens_with_wal_and_full_sync() {
 async fn sqlite_transactions_are_serializable() {
     let directory = TempDir::new().unwrap();
     let data = DataDir::lock(&directory.path().join("data")).unwrap();
-    let mut connection = schema::open(&data, 1).await.unwrap();
+    let mut connection = schema::open(&data).await.unwrap();
     let uncommitted: i64 = sqlx::query_scalar("PRAGMA read_uncommitted").fetch_one(&mut connection).await.unwrap();
     assert_eq!(uncommitted, 0, "SQLite's transactions are serializable unless this is set");
 }
@@ -166,7 +166,7 @@ async fn newer_schema_is_rejected() {
 async fn shard_count_mismatch_is_rejected() {
     let directory = TempDir::new().unwrap();
     open(&directory).await.unwrap().close().await;
-    let resharded = StoreOptions { shards: 3, ..options(&directory) };
+    let resharded = StoreOptions { shards: Some(3), ..options(&directory) };
     let result = Store::open(resharded, env(&Arc::new(ManualClock::at(START)))).await;
     assert!(matches!(result, Err(StoreError::InvalidState(message)) if message.contains("2 shards")));
 }

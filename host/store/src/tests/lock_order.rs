@@ -41,7 +41,7 @@ async fn finish_locks_delivery_lanes_before_source_lanes() {
     finisher.execute("SET SESSION innodb_lock_wait_timeout = 1").await;
     let mut connection = finisher.connection();
     connection.begin().await.unwrap();
-    let context = TxContext { shard_count: 2, stripe: 0, database_now: None };
+    let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
     let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();
     // The statement times out, but the transaction keeps the locks it acquired earlier.

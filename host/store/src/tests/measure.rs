@@ -223,7 +223,7 @@ impl Fixture {
         }
         let mut connection = raw.connection();
         connection.begin().await.unwrap();
-        let context = TxContext { shard_count: 1, stripe: 0, database_now: None };
+        let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
         let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
         let mut meter = Meter::start(&mut tx, &steps).await;
         let sample = operations(&mut tx, &mut meter).await;

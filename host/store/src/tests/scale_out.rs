@@ -15,7 +15,7 @@ async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
     let (mut connection, sequences) = (raw.connection(), Sequences::default());
     sequences.reserve(&mut connection, 100).await.unwrap();
     connection.begin().await.unwrap();
-    Transaction::new(connection, sequences, TxContext { shard_count: 2, stripe: 3, database_now: None }, 0)
+    Transaction::new(connection, sequences, TxContext { shard_count: 2, stripe: 3, database_clock: false }, 0)
 }
 
 async fn commit(mut tx: Transaction<'_>) {

@@ -61,7 +61,7 @@ async fn server_aborts_idle_transaction() {
     fixture.deliver("d-1", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let url = fixture.options.database_url.clone().unwrap();
-    let server = Server::open(&url, fixture.store.shard_count(), 0, fixture.options.timeouts).await.unwrap();
+    let server = Server::open(&url, 0, fixture.options.timeouts).await.unwrap();
     let mut idle_connection = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut session = idle_connection.connection();
     session.begin().await.unwrap();

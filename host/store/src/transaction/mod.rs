@@ -19,6 +19,8 @@ use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
+use crate::messages::feed::FeedUpdates;
+use crate::shards::Partitions;
 
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Debug, Clone)]
@@ -27,8 +29,8 @@ pub(crate) struct TxContext {
     pub(crate) shard_count: u16,
     /// Counter stripe that this writer updates, to avoid contending with other writers.
     pub(crate) stripe: i64,
-    /// The database's time, or `None` if leases use the host's clock.
-    pub(crate) database_now: Option<Timestamp>,
+    /// Whether leases use the database's time, which has then been requested on the connection.
+    pub(crate) database_clock: bool,
 }
 
 /// One result per request, in request order.
@@ -73,10 +75,11 @@ pub(crate) struct Transaction<'c> {
     /// Number of earlier attempts that failed with a conflict.
     pub(crate) attempt: u32,
     pub(crate) context: TxContext,
+    pub(crate) partitions: Partitions,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
-    /// Whether a shard's feed grew.
-    pub(crate) feed_changed: bool,
+    /// What the shards' feeds gained.
+    pub(crate) feeds: FeedUpdates,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a destination changed.
@@ -101,8 +104,9 @@ impl<'c> Transaction<'c> {
             authority: Authority::default(),
             attempt,
             context,
+            partitions: Partitions::default(),
             work_changed: false,
-            feed_changed: false,
+            feeds: FeedUpdates::default(),
             gates_changed: false,
             resources_changed: false,
             work_items: BTreeMap::new(),
@@ -112,8 +116,20 @@ impl<'c> Transaction<'c> {
 
     /// Returns the time for leases and turns. Prefers the database's clock over the caller's `now`, so that a host with
     /// a skewed clock cannot steal a lease.
+    ///
+    /// # Panics
+    ///
+    /// The database's time arrives with the first query. Panics before that, unless [`Self::load_time`] was called.
     pub(crate) fn time(&self, now: Timestamp) -> Timestamp {
-        self.context.database_now.unwrap_or(now)
+        if self.context.database_clock { self.connection.time().expect("the database's time is loaded") } else { now }
+    }
+
+    /// Makes [`Self::time`] available. Costs a round trip only if the transaction has not made one yet.
+    pub(crate) async fn load_time(&mut self) -> Result<(), sqlx::Error> {
+        if self.context.database_clock && self.connection.time().is_none() {
+            self.connection.flush().await?;
+        }
+        Ok(())
     }
 
     /// Records that `rows` WorkItems moved from state `from` (`None` if new) to `to`.

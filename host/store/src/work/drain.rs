@@ -206,8 +206,8 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, drains: Vec<Drain>) -> Resul
 
 /// Locks the batch and returns the rows that are still drainable.
 async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem>, sqlx::Error> {
-    let now = tx.time(drain.now).as_millis();
     let mut rows = LOAD.fetch(&mut tx.connection, drain.rows.clone(), Values::bind_one, DrainedItem::read).await?;
+    let now = tx.time(drain.now).as_millis();
     rows.retain(|row| {
         row.scope.pack == drain.pack && row.scope.generation == drain.from && is_drainable(row.state, row.turn, now)
     });

@@ -399,6 +399,7 @@ pub(crate) async fn renew(
 ) -> Result<Results<Vec<WorkItemId>>, sqlx::Error> {
     let mut leases = Vec::new();
     for renewal in &renewals {
+        tx.load_time().await?;
         let until = tx.time(renewal.now) + renewal.lease_duration;
         leases.extend(renewal.rows.iter().map(|row| (*row, until)));
     }

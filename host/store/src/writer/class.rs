@@ -53,6 +53,7 @@ impl Control {
                 WriteClass::Lease
             }
             Self::Record(..) | Self::Expire(..) => WriteClass::Outcome,
+            Self::Sequence(..) => WriteClass::Feed,
             Self::Admit(..) | Self::ReserveRates(..) => WriteClass::Admission,
             Self::Finish(..) => WriteClass::Finish,
             Self::Claim(..) => WriteClass::Claim,

@@ -22,6 +22,7 @@ use super::faults::CommitFault;
 use super::group::Group;
 use super::requests::RetryMode;
 use super::task::{Task, TaskDeps};
+use crate::LeaseClock;
 use crate::engine::connection::{CommitError, Connection};
 use crate::engine::errors::{is_conflict, is_request_error};
 use crate::error::StoreError;
@@ -197,7 +198,7 @@ impl Task {
         committing: &AtomicBool,
     ) -> Result<Changes, AttemptError> {
         let TaskDeps { shard_count, lease_clock, .. } = self.deps;
-        let stripe = self.stripe;
+        let (stripe, partitions) = (self.stripe, self.deps.partitions.borrow().clone());
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
         if let Some(durability) = &self.durability {
@@ -205,18 +206,22 @@ impl Task {
         }
         let conn = self.connect().await?;
         let _ordinals = conn.reserve_ordinals(pending.group.rows()).await?;
-        let database_now = crate::engine::connection::database_now(&mut conn.connection(), lease_clock).await?;
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
         connection.begin().await?;
-        let context = TxContext { shard_count, stripe, database_now };
+        let database_clock = connection.engine().is_server() && lease_clock == LeaseClock::Database;
+        if database_clock {
+            connection.request_time();
+        }
+        let context = TxContext { shard_count, stripe, database_clock };
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
+        tx.partitions = partitions;
         let result = pending.group.apply(&mut tx, retry).await;
         let changes = Changes {
             work: tx.work_changed,
-            feed: tx.feed_changed,
+            feeds: std::mem::take(&mut tx.feeds),
             gates: tx.gates_changed,
             resources: tx.resources_changed,
         };

@@ -18,24 +18,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_platform::env::spawn_thread;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::group::Group;
+use crate::ShardId;
 use crate::engine::file_identity::FileIdentity;
 use crate::error::StoreError;
+use crate::messages::feed::{FeedUpdate, FeedUpdates};
 
 /// Maximum number of transactions queued for a sync before the writer blocks.
 const UNSYNCED_MAX: usize = 4;
+
+/// Number of feed updates that a subscriber may fall behind before it has to read the database.
+const FEED_UPDATES_MAX: usize = 16;
 
 /// Best-effort change notifications, sent after a commit.
 #[derive(Clone)]
 pub(crate) struct Notifiers {
     /// Signalled when work may have become claimable.
     pub(crate) work: watch::Sender<u64>,
-    /// Signalled when a shard's feed has grown.
-    pub(crate) feed: watch::Sender<u64>,
+    /// Updates of each shard's feed.
+    pub(crate) feeds: Arc<[broadcast::Sender<FeedUpdate>]>,
     /// Signalled when a gate has changed.
     pub(crate) gates: watch::Sender<u64>,
     /// Signalled when a destination has changed.
@@ -43,18 +48,22 @@ pub(crate) struct Notifiers {
 }
 
 impl Notifiers {
-    pub(crate) fn new() -> Self {
-        let [work, feed, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
-        Self { work, feed, gates, resources }
+    pub(crate) fn new(shards: u16) -> Self {
+        let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
+        let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
+        Self { work, feeds, gates, resources }
     }
 
-    fn notify(&self, changes: Changes) {
-        let senders = [
-            (changes.work, &self.work),
-            (changes.feed, &self.feed),
-            (changes.gates, &self.gates),
-            (changes.resources, &self.resources),
-        ];
+    /// Returns `true` if the shard's feed has a subscriber.
+    pub(crate) fn notify_feed(&self, shard: ShardId, update: FeedUpdate) -> bool {
+        self.feeds.get(usize::from(shard.0)).is_some_and(|feed| feed.send(update).is_ok())
+    }
+
+    fn notify(&self, changes: &Changes) {
+        for (shard, update) in changes.feeds.iter() {
+            self.notify_feed(*shard, update.clone());
+        }
+        let senders = [(changes.work, &self.work), (changes.gates, &self.gates), (changes.resources, &self.resources)];
         for (_, sender) in senders.into_iter().filter(|(changed, _)| *changed) {
             sender.send_modify(|changes| *changes += 1);
         }
@@ -62,10 +71,10 @@ impl Notifiers {
 }
 
 /// The [`Notifiers`] to signal when a transaction commits.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct Changes {
     pub(crate) work: bool,
-    pub(crate) feed: bool,
+    pub(crate) feeds: FeedUpdates,
     pub(crate) gates: bool,
     pub(crate) resources: bool,
 }
@@ -82,7 +91,7 @@ impl Completion {
     pub(crate) fn reply(self, notifiers: &Notifiers) {
         if let Ok(changes) = &self.outcome {
             // Notify first, so that the notification is visible to a caller when it wakes up.
-            notifiers.notify(*changes);
+            notifiers.notify(changes);
         }
         self.group.reply(&self.outcome.map(|_| ()));
     }

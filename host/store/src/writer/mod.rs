@@ -43,6 +43,7 @@ use crate::engine::sequences::Sequences;
 use crate::engine::server::Server;
 use crate::error::StoreError;
 use crate::gauges::Level;
+use crate::shards::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
 use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
@@ -60,6 +61,7 @@ pub(super) struct Writer {
     bytes: Arc<Semaphore>,
     bytes_max: u32,
     pub(super) notifiers: Notifiers,
+    pub(super) partitions: watch::Sender<Partitions>,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
     #[cfg(any(test, feature = "test-util"))]
@@ -69,6 +71,7 @@ pub(super) struct Writer {
 /// Dependencies of a [`Writer`].
 pub(super) struct WriterDeps {
     pub(super) dir: DataDir,
+    pub(super) shards: u16,
     pub(super) readers: Arc<ReaderPool>,
     pub(super) env: Env,
 }
@@ -80,7 +83,7 @@ impl Writer {
         connection: WriterConnection,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let mut writer = Self::new(options);
+        let mut writer = Self::new(deps.shards, options);
         let inbox = writer.add_queues(WriteClass::VARIANTS, options);
         let durability = Durability::start(
             writer.notifiers.clone(),
@@ -100,7 +103,7 @@ impl Writer {
         server: &Arc<Server>,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let mut writer = Self::new(options);
+        let mut writer = Self::new(deps.shards, options);
         let sequences = Sequences::default();
         let connector = |class| Connector::Server(Arc::clone(server), class, sequences.clone());
         let deps = writer.task_deps(deps, connector(WriteClass::Lease), options);
@@ -130,7 +133,7 @@ impl Writer {
         Arc::new(Mutex::new(inbox))
     }
 
-    fn new(options: &StoreOptions) -> Self {
+    fn new(shards: u16, options: &StoreOptions) -> Self {
         let bytes_max = u32::try_from(options.queue_bytes_max).unwrap_or(u32::MAX);
         let bytes = Arc::new(Semaphore::new(usize::try_from(bytes_max).unwrap_or(usize::MAX)));
         Self {
@@ -139,7 +142,8 @@ impl Writer {
             queued_bytes: Level::queue_bytes(),
             bytes,
             bytes_max,
-            notifiers: Notifiers::new(),
+            notifiers: Notifiers::new(shards),
+            partitions: watch::Sender::default(),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
             faults: FaultInjector::default(),
@@ -152,7 +156,8 @@ impl Writer {
             connector,
             lease_clock: options.lease_clock,
             timeouts: options.timeouts,
-            shard_count: options.shards,
+            shard_count: deps.shards,
+            partitions: self.partitions.subscribe(),
             readers: deps.readers,
             notifiers: self.notifiers.clone(),
             env: deps.env,

@@ -33,6 +33,7 @@ pub(super) async fn apply(
 ) -> Result<Results<Output>, sqlx::Error> {
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
+        tx.load_time().await?;
         results.push(Ok(operation(tx).await?));
     }
     Ok(results)

@@ -1,6 +1,5 @@
 //! The writer's request types, and the order in which a transaction applies them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -12,8 +11,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::operation::{self, Operation};
 use crate::error::StoreError;
 use crate::maintenance::readiness;
+use crate::messages::feed::FeedSegment;
 use crate::messages::outbox;
-use crate::messages::transitions::{self, Cancel, MessageSet, OwnerRequest, Redrive, Reschedule, Resolve};
+use crate::messages::sequencer::{self, Sequence};
+use crate::messages::transitions::{Cancel, MessageSet, OwnerRequest, Redrive, Reschedule, Resolve};
 use crate::messages::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
@@ -25,7 +26,7 @@ use crate::retention::{self, DeletedRows, PurgeRequest};
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::shards::gates::{self, GateChange};
 use crate::shards::nodes::{self, Heartbeat, Membership};
-use crate::shards::{LockedShards, ShardId, ShardLease, ShardRequest};
+use crate::shards::{ShardLease, ShardRequest, ShardSet, layout};
 use crate::transaction::Transaction;
 use crate::work::claim::{ClaimRequest, Renewal};
 use crate::work::contention::{Attempt, Attempted};
@@ -216,6 +217,8 @@ requests! {
     replays: Replay(Vec<Replay>) => Vec<ReplayOutcome>, rows |batch| batch.len();
     sweeps: Sweep(Vec<Suspect>) => u64, rows |suspects| suspects.len();
     outcomes: Record(OwnerRequest<OutcomeRecord>) => Vec<bool>, rows |request| request.items.len();
+    // A page is rarely full, and all shards should fit in one group.
+    sequencings: Sequence(Sequence) => Option<FeedSegment>, rows |request| request.rows_max as usize / 8;
     cancels: Cancel(Cancel) => CancelOutcome;
     reschedules: Reschedule(Reschedule) => RescheduleOutcome;
     redrives: Redrive(Redrive) => Vec<RedriveOutcome>, rows |request| request.ids.len();
@@ -261,23 +264,24 @@ impl Batches {
         tx.write_counters().await
     }
 
-    /// Locks the affected shards and applies the shard and message requests.
+    /// Applies the shard and message requests.
     async fn apply_to_shards(
         &mut self,
         tx: &mut Transaction<'_>,
         emitted: Vec<EmittedMessage>,
         retry: RetryMode,
     ) -> Result<(), sqlx::Error> {
-        let ids = self.message_ids();
-        let shard_ids = self.shard_ids(tx, &emitted).await?;
-        if shard_ids.is_empty() && ids.is_empty() && self.shards.requests.is_empty() && !self.has_owner_requests() {
-            return Ok(());
+        let mut shards = ShardSet::default();
+        outbox::emit(tx, &mut shards, emitted).await?;
+        self.sequencings.results = sequencer::apply(tx, &mut shards, self.sequencings.requests(retry)).await?;
+        if !self.shards.requests.is_empty() || !self.checkpoints.requests.is_empty() {
+            shards.load_with(tx, |_| ()).await?;
+            layout::verify(tx).await?;
         }
-        let mut shards = LockedShards::load(tx, shard_ids).await?;
         self.shards.decide(retry, |request| shards.apply(tx, request));
         let checkpoint_requests = self.checkpoints.requests(retry).into_iter().map(|request| *request);
-        self.checkpoints.results = checkpoints::apply(tx, &shards, checkpoint_requests).await?;
-        outbox::emit(tx, &mut shards, emitted).await?;
+        self.checkpoints.results = checkpoints::apply(tx, &mut shards, checkpoint_requests).await?;
+        let ids = self.message_ids();
         let mut messages = MessageSet::load(tx, &mut shards, ids).await?;
         // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
         // cancel wins over an admission in the same group.
@@ -291,28 +295,6 @@ impl Batches {
         self.admissions.decide(retry, |request| messages.admit(request));
         messages.save(tx).await?;
         shards.save(tx).await
-    }
-
-    /// Returns every shard that the requests touch.
-    async fn shard_ids(
-        &mut self,
-        tx: &mut Transaction<'_>,
-        emitted: &[EmittedMessage],
-    ) -> Result<BTreeSet<ShardId>, sqlx::Error> {
-        let owner_shards =
-            self.expiries.requests.iter().chain(&self.admissions.requests).map(|request| request.lease.shard);
-        let outcome_shards = self.outcomes.requests.iter().map(|request| request.lease.shard);
-        let lease_shards = self.shards.requests.iter().map(ShardRequest::shard);
-        let checkpoint_shards = self.checkpoints.requests.iter().map(|request| request.lease.shard);
-        let outbox_shards = emitted.iter().map(|emitted| emitted.shard(tx.context.shard_count));
-        let mut shards: BTreeSet<ShardId> = owner_shards
-            .chain(outcome_shards)
-            .chain(lease_shards)
-            .chain(checkpoint_shards)
-            .chain(outbox_shards)
-            .collect();
-        shards.extend(transitions::load_shard_ids(tx, self.command_message_ids().collect()).await?);
-        Ok(shards)
     }
 
     fn message_ids(&self) -> Vec<MessageId> {
@@ -329,10 +311,5 @@ impl Batches {
         let resolutions = self.resolutions.requests.iter().map(|resolve| resolve.id);
         let action_ids = self.action_drains.requests.iter().flat_map(|drain| drain.ids.iter().copied());
         cancels.chain(reschedules).chain(redrives).chain(resolutions).chain(action_ids)
-    }
-
-    /// Returns `true` if there is any request from a shard owner, even one with no messages.
-    fn has_owner_requests(&self) -> bool {
-        !self.outcomes.requests.is_empty() || !self.expiries.requests.is_empty() || !self.admissions.requests.is_empty()
     }
 }

@@ -32,6 +32,7 @@ use crate::engine::schema::DataDir;
 use crate::engine::timeouts::TransactionTimeouts;
 use crate::error::StoreError;
 use crate::gauges::Level;
+use crate::shards::Partitions;
 
 /// Time after which a commit lets another task of its class start the next group. Until then that group grows, so a
 /// fast database gets few large transactions and a distant one gets overlapping ones.
@@ -49,6 +50,7 @@ pub(crate) struct TaskDeps {
     pub(crate) lease_clock: LeaseClock,
     pub(crate) timeouts: TransactionTimeouts,
     pub(crate) shard_count: u16,
+    pub(crate) partitions: watch::Receiver<Partitions>,
     pub(crate) readers: Arc<ReaderPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) env: Env,

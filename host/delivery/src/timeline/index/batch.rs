@@ -10,7 +10,7 @@ use super::lanes::{Lane, Lanes, OVERFLOW_DOMAINS};
 use super::queue::CACHED_MAX;
 use crate::timeline::database::{Database, IndexError, Scan};
 use crate::timeline::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
-use crate::timeline::values::{Entry, EntryState, ShardState, encode_lane, encode_order, encode_vacant_lane};
+use crate::timeline::values::{Backlog, Entry, EntryState, ShardState, encode_lane, encode_order, encode_vacant_lane};
 
 /// A set of index changes that commit atomically.
 ///
@@ -90,7 +90,8 @@ impl<'a> IndexBatch<'a> {
     /// Unmaps a lane's name and makes its number available for reuse.
     pub(super) fn vacate(&mut self, number: LaneNumber) {
         let name = self.lanes.get_mut(number).name.clone();
-        *self.lanes.get_mut(number) = Lane { persisted_len: Some(0), is_vacant: true, ..Lane::new(name.clone()) };
+        *self.lanes.get_mut(number) =
+            Lane { persisted: Some(Backlog::default()), is_vacant: true, ..Lane::new(name.clone()) };
         self.lanes.numbers.remove(&name);
         let endpoint = (name.namespace.clone(), name.destination.clone());
         self.lanes.vacant.entry(endpoint).or_default().push(number);
@@ -254,9 +255,9 @@ impl<'a> IndexBatch<'a> {
         for number in std::mem::take(&mut self.dirty_lanes) {
             let lane = self.lanes.get_mut(number);
             lane.is_dirty = false;
-            if lane.persisted_len != Some(lane.pending()) {
-                lane.persisted_len = Some(lane.pending());
-                let value = encode_lane(&lane.name, lane.pending());
+            if lane.persisted != Some(lane.queue.backlog()) {
+                lane.persisted = Some(lane.queue.backlog());
+                let value = encode_lane(&lane.name, lane.queue.backlog());
                 self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::lane(number), &value);
             }
         }

@@ -9,7 +9,7 @@ use forebay_core::model::time::Timestamp;
 use super::queue::LaneQueue;
 use crate::timeline::index_vec::IndexVec;
 use crate::timeline::keys::LaneNumber;
-use crate::timeline::values::Entry;
+use crate::timeline::values::{Backlog, Entry};
 
 /// Lane count at which new ordering keys are hashed into [`OVERFLOW_DOMAINS`] shared lanes.
 const EXACT_LANES_MAX: usize = 16_384;
@@ -23,8 +23,8 @@ pub(in crate::timeline) struct Lane {
     pub(super) queue: LaneQueue,
     /// The lane's key in the ready set.
     pub(super) ready_at: Option<Timestamp>,
-    /// Queue length stored in the LANE key. `None` if that key is missing or still has a previous name.
-    pub(super) persisted_len: Option<u64>,
+    /// Backlog stored in the LANE key. `None` if that key is missing or still has a previous name.
+    pub(super) persisted: Option<Backlog>,
     pub(super) is_dirty: bool,
     /// Whether the lane number can be reused for another ordering key.
     pub is_vacant: bool,
@@ -32,19 +32,17 @@ pub(in crate::timeline) struct Lane {
 
 impl Lane {
     pub(super) fn new(name: LaneName) -> Self {
-        Self {
-            name,
-            queue: LaneQueue::default(),
-            ready_at: None,
-            persisted_len: None,
-            is_dirty: false,
-            is_vacant: false,
-        }
+        Self { name, queue: LaneQueue::default(), ready_at: None, persisted: None, is_dirty: false, is_vacant: false }
     }
 
     /// Returns the number of queued messages.
     pub(in crate::timeline) fn pending(&self) -> u64 {
-        self.queue.len()
+        self.queue.backlog().messages
+    }
+
+    /// Returns the total size of the queued messages.
+    pub(in crate::timeline) fn pending_bytes(&self) -> u64 {
+        self.queue.backlog().bytes
     }
 
     /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue.

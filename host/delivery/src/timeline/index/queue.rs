@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use forebay_core::model::time::Timestamp;
 
 use crate::timeline::keys::Position;
-use crate::timeline::values::Entry;
+use crate::timeline::values::{Backlog, Entry};
 
 /// Maximum number of cached entries per queue.
 pub(super) const CACHED_MAX: usize = 8;
@@ -19,6 +19,7 @@ pub(super) const CACHED_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct LaneQueue {
     len: u64,
+    bytes: u64,
     /// `None` until the queue has had an entry.
     start: Option<ScanStart>,
     cache: VecDeque<Entry>,
@@ -47,12 +48,12 @@ impl ScanStart {
 
 impl LaneQueue {
     /// Creates a queue of `len` entries that starts with `head`.
-    pub(super) fn new(len: u64, head: Option<Entry>) -> Self {
-        Self { len, start: head.as_ref().map(ScanStart::inclusive), cache: head.into_iter().collect() }
+    pub(super) fn new(Backlog { messages: len, bytes }: Backlog, head: Option<Entry>) -> Self {
+        Self { len, bytes, start: head.as_ref().map(ScanStart::inclusive), cache: head.into_iter().collect() }
     }
 
-    pub(super) fn len(&self) -> u64 {
-        self.len
+    pub(super) fn backlog(&self) -> Backlog {
+        Backlog { messages: self.len, bytes: self.bytes }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -100,6 +101,7 @@ impl LaneQueue {
             self.cache.truncate(CACHED_MAX);
         }
         self.len += 1;
+        self.bytes += u64::from(entry.bytes);
     }
 
     /// Records a removal. Returns `false` if the queue was already empty.
@@ -107,6 +109,7 @@ impl LaneQueue {
     pub(super) fn remove(&mut self, entry: &Entry) -> bool {
         let Some(len) = self.len.checked_sub(1) else { return false };
         self.len = len;
+        self.bytes = self.bytes.saturating_sub(u64::from(entry.bytes));
         let position = entry.position();
         if let Ok(index) = self.cache.binary_search_by_key(&position, Entry::position) {
             self.cache.remove(index);

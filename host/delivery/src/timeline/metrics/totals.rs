@@ -31,11 +31,13 @@ pub(super) struct BlockedCounts {
     pub messages: u64,
 }
 
-/// Queued and in-flight message counts.
+/// Queued and in-flight message counts and sizes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct MessageCounts {
     pub pending: u64,
+    pub pending_bytes: u64,
     pub in_flight: u32,
+    pub in_flight_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -85,6 +87,8 @@ impl LaneTotals {
         }
         let counts = self.counts_mut(schedule.lane_endpoint(number), lane);
         counts.pending += lane.pending();
+        counts.pending_bytes += lane.pending_bytes();
+        counts.in_flight_bytes += schedule.lane(number).in_flight_bytes();
         counts.in_flight += schedule.lane(number).in_flight_messages();
     }
 

@@ -107,6 +107,7 @@ impl<'s> Claimer<'s> {
         let claimed = Amount { records: pending.len(), bytes };
         if claimed.records > 0 {
             pending.iter().for_each(|pending| metrics.record_claim(pending, now.earliest));
+            ctx.evidence.record(lease.shard, &pending, now.earliest);
             let messages = queues.activate_claims(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
             ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());

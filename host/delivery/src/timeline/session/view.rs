@@ -162,6 +162,7 @@ fn lane_view(
         },
         throttled_until: schedule.throttled_until(number, now),
         pending: lane.pending(),
+        pending_bytes: lane.pending_bytes(),
         in_flight_messages: state.in_flight_messages(),
         in_flight_bytes: state.in_flight_bytes(),
         eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),

@@ -20,6 +20,7 @@ mod permits;
 mod placement;
 mod receiver;
 mod recovery;
+mod resizing;
 mod trimming;
 mod work;
 

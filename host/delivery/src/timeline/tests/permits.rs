@@ -12,7 +12,7 @@ impl Harness {
 }
 
 impl TestNode {
-    async fn wait_for_lanes(&self, destination: &str, predicate: impl Fn(&LaneView) -> bool) {
+    pub(super) async fn wait_for_lanes(&self, destination: &str, predicate: impl Fn(&LaneView) -> bool) {
         wait_until(async || {
             let views = self.timeline.inspect().await;
             let lanes = views.iter().flat_map(|(_, lanes)| lanes);

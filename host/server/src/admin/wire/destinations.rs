@@ -89,6 +89,8 @@ pub struct DestinationSettings {
     pub ordering_domains: Option<u16>,
     /// Scheduling weight relative to the namespace's other destinations.
     pub weight: u32,
+    /// Number of shards that each namespace's messages are spread over.
+    pub partitions: u16,
 }
 
 /// Request body for `PUT` and `PATCH`. Keys and validation match `[destinations.NAME]` in the configuration file.
@@ -128,6 +130,8 @@ pub struct DestinationUpdate {
     pub ordering_domains: Option<u16>,
     /// Scheduling weight relative to the namespace's other destinations.
     pub weight: Option<u32>,
+    /// Number of shards that each namespace's messages are spread over.
+    pub partitions: Option<u16>,
 }
 
 /// A secret that is unavailable on this host.
@@ -235,6 +239,7 @@ impl From<&Destination> for DestinationSettings {
             ordering: ordering.to_owned(),
             ordering_domains,
             weight: destination.weight,
+            partitions: destination.partitions,
         }
     }
 }

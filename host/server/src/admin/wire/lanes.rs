@@ -2,7 +2,7 @@
 
 use forebay_core::model::destination_lane::{Gate, OrderingDomain};
 use forebay_delivery::timeline::LaneView;
-use forebay_store::GateRow;
+use forebay_store::{GateRow, ServiceWindow};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::Object;
@@ -51,6 +51,8 @@ pub struct Lane {
     pub throttled_until: Option<String>,
     /// Number of pending messages, including those not yet due.
     pub pending: u64,
+    /// Total size of the pending messages, in bytes.
+    pub pending_bytes: u64,
     /// Number of claimed messages without a recorded outcome.
     pub in_flight_messages: u32,
     /// Total size of the in-flight messages, in bytes.
@@ -61,6 +63,46 @@ pub struct Lane {
     /// Reason why the lane's head is due but not being sent, or null if the lane is not blocked.
     #[schema(required = true)]
     pub blocked_by: Option<String>,
+}
+
+/// Response to `GET /api/v1/lanes/gaps`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ServiceGaps {
+    /// Up to 100 periods from all hosts, longest gap first.
+    pub items: Vec<ServiceGap>,
+}
+
+/// The longest time that a ready lane waited for service, during about a minute on one shard.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ServiceGap {
+    /// Shard number.
+    pub shard: u16,
+    /// Time of the period's first claim.
+    pub started_at: String,
+    /// Time of the period's last claim.
+    pub ended_at: String,
+    /// Number of messages that the shard claimed in the period.
+    pub claims: u64,
+    /// Duration of the wait, in milliseconds.
+    pub gap_ms: u64,
+    /// Namespace of the lane.
+    pub namespace: String,
+    /// Destination of the lane.
+    pub destination: String,
+}
+
+impl From<ServiceWindow> for ServiceGap {
+    fn from(window: ServiceWindow) -> Self {
+        Self {
+            shard: window.shard.0,
+            started_at: rfc3339(window.started_at),
+            ended_at: rfc3339(window.ended_at),
+            claims: window.claims,
+            gap_ms: window.gap_max_ms,
+            namespace: window.namespace.to_string(),
+            destination: window.destination.to_string(),
+        }
+    }
 }
 
 /// A paused or closed gate.
@@ -114,6 +156,7 @@ impl From<LaneView> for Lane {
             circuit_until: lane.circuit_until.map(rfc3339),
             throttled_until: lane.throttled_until.map(rfc3339),
             pending: lane.pending,
+            pending_bytes: lane.pending_bytes,
             in_flight_messages: lane.in_flight_messages,
             in_flight_bytes: lane.in_flight_bytes,
             eligible_from: lane.eligible_from.map(rfc3339),

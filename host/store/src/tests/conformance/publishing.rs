@@ -441,15 +441,14 @@ async fn message_expires_at_deadline() {
 #[tokio::test]
 async fn feed_growth_notifies_subscribers() {
     let fixture = start().await;
-    let mut feed = fixture.store.subscribe_feed();
+    let mut feed = fixture.store.subscribe_feed(ShardId(shard(&fixture)));
     let (id, lease) = schedule_message(&fixture).await;
-    assert!(feed.has_changed().unwrap());
-    feed.mark_unchanged();
+    assert!(feed.try_recv().is_ok());
     admit(&fixture, lease, id, 1).await;
-    assert!(!feed.has_changed().unwrap(), "admission does not extend the feed");
+    assert!(feed.is_empty(), "admission does not extend the feed");
     record(&fixture, lease, id, 1, AfterAttempt::RetryAt(NOW)).await;
     fixture.store.cancel(id, NOW).await.unwrap();
-    assert!(feed.has_changed().unwrap());
+    assert!(feed.try_recv().is_ok());
 }
 
 #[apply(all_engines)]

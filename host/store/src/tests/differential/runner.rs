@@ -379,6 +379,7 @@ impl Runner {
     /// Returns labeled query results. Only the most common queries run unless `full` is set.
     pub(super) async fn snapshot(&self, full: bool) -> Vec<(&'static str, String)> {
         let (store, now) = (&self.fixture.store, self.fixture.now());
+        store.sequence_all().await;
         let peek = PeekRequest { rows_max: PEEK_ROWS_MAX, ..self.fixture.peek_request() };
         let first_page = |limit| PageRequest { after: None, limit };
         let newest_messages =

@@ -1,0 +1,189 @@
+//! Changes the number of shards while no host is running.
+//!
+//! The first transaction marks the layout as resizing, which keeps hosts out until the last one clears the mark. Every
+//! step in between is idempotent, so an interrupted run can be repeated, even with another count.
+//!
+//! A moved message keeps its position in its lane. All feeds are first advanced past every existing position, so later
+//! messages still sort after it.
+
+use std::path::Path;
+
+use forebay_core::model::names::{DestinationName, Namespace};
+use sqlx::Connection as _;
+
+use super::transaction::in_transaction;
+use crate::engine::codes::sql;
+use crate::engine::connection::Connection;
+use crate::engine::schema::DataDir;
+use crate::engine::sequences::Sequences;
+use crate::engine::server::{Isolation, Server};
+use crate::engine::statement::Statement;
+use crate::engine::values::values;
+use crate::messages::sequencer::{self, Sequence};
+use crate::shards::{ShardSet, layout, shard_of};
+use crate::transaction::Transaction;
+use crate::{DatabaseUrl, ShardId, StoreError};
+
+const PAGE_ROWS: u32 = 1_024;
+
+const LIVE_HOSTS: &str = "SELECT count(*) FROM (SELECT id FROM node WHERE live_until > {now} \
+     UNION SELECT owner FROM shard WHERE owner IS NOT NULL AND lease_until > {now}) AS live";
+
+/// The messages that can still be sent. The shard of any other no longer matters.
+const PAGE: &str = sql!(
+    "SELECT ordinal, seq, coalesce(lane_seq, seq), namespace, destination FROM message WHERE shard = ? AND seq > ? \
+     AND (state < {message_published} OR state IN ({message_needs_attention})) ORDER BY seq {limit}"
+);
+
+static MOVE: Statement = Statement::update(
+    "message",
+    "shard = moved.shard, seq = moved.seq, lane_seq = moved.lane_seq",
+    "moved (ordinal, shard, seq, lane_seq)",
+    "message.ordinal = moved.ordinal",
+);
+
+/// Puts every existing index behind its feed's trim mark, so that the next owner rebuilds it.
+const FINISH: [&str; 6] = [
+    "UPDATE shard SET last_seq = last_seq + 1",
+    "DELETE FROM shard_trim",
+    "INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard",
+    "DELETE FROM shard_checkpoint",
+    "DELETE FROM shard_withdrawal",
+    "UPDATE shard_layout SET resizing = 0",
+];
+
+/// Changes the number of shards of the database at `url`, or of the SQLite database in `data` if `url` is `None`.
+///
+/// Calls `progress` after each transaction with the number of messages moved so far, and returns the total.
+///
+/// # Errors
+///
+/// Fails without changing the shards if a host is running. After any later error, call it again.
+pub async fn resize_shards(
+    data: &Path,
+    url: Option<&DatabaseUrl>,
+    shards: u16,
+    progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<u64, StoreError> {
+    layout::check_range(shards)?;
+    crate::migrate(data, url).await?;
+    if let Some(url) = url {
+        let mut session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await?;
+        let moved = resize(&mut session.connection(), shards, progress).await;
+        session.close().await;
+        return moved;
+    }
+    let dir = DataDir::lock(data)?;
+    let mut connection = dir.connect_or_create().await?;
+    let moved = resize(&mut Connection::sqlite(&mut connection), shards, progress).await;
+    connection.close().await?;
+    moved
+}
+
+async fn resize(
+    connection: &mut Connection<'_>,
+    shards: u16,
+    progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<u64, StoreError> {
+    if layout::load_or_create(connection, shards).await? == (shards, false) {
+        return Ok(0);
+    }
+    if connection.engine().is_server()
+        && let hosts @ 1.. = connection.read_one::<u64>(LIVE_HOSTS, values![]).await?
+    {
+        return Err(StoreError::InvalidState(format!(
+            "the database is in use (live hosts: {hosts}): stop every host, and allow timeline.lease_seconds for any \
+             that was killed"
+        )));
+    }
+    connection.execute("UPDATE shard_layout SET shards = ?, resizing = 1", values![shards]).await?;
+    progress(0);
+    while step(connection, shards, drain_outbox).await? {}
+    let sources = step(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
+    let mut moved = 0;
+    for source in sources {
+        let mut after = 0;
+        progress(moved);
+        while let Some((last, count)) =
+            step(connection, shards, async |tx| move_page(tx, source, after, shards).await).await?
+        {
+            (after, moved) = (last, moved + count);
+            progress(moved);
+        }
+    }
+    step(connection, shards, async |tx| finish(tx, shards).await).await?;
+    Ok(moved)
+}
+
+/// Runs `body` in a transaction, unless another run has since finished or chosen another count.
+async fn step<T>(
+    connection: &mut Connection<'_>,
+    shards: u16,
+    body: impl AsyncFn(&mut Transaction<'_>) -> Result<T, sqlx::Error>,
+) -> Result<T, StoreError> {
+    let guarded = async |tx: &mut Transaction<'_>| {
+        let guard = "UPDATE shard_layout SET resizing = 1 WHERE shards = ? AND resizing = 1";
+        if tx.connection.execute(guard, values![shards]).await? == 0 {
+            return Ok(None);
+        }
+        body(tx).await.map(Some)
+    };
+    let result = in_transaction(connection, &mut Sequences::default(), guarded).await?;
+    result.ok_or_else(|| StoreError::InvalidState("another `forebay shard resize` has taken over".to_owned()))
+}
+
+/// Sequences one page of the outbox. Returns `false` if it was empty.
+async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
+    let Some(shard) = tx.connection.read_optional("SELECT shard FROM message_outbox LIMIT 1", values![]).await? else {
+        return Ok(false);
+    };
+    let mut set = ShardSet::default();
+    let results = sequencer::apply(tx, &mut set, vec![Sequence { shard, rows_max: PAGE_ROWS }]).await?;
+    set.save(tx).await?;
+    Ok(results.iter().all(Result::is_ok))
+}
+
+/// Creates the new shards, fences all former owners and aligns the feeds. Returns all shards, old and new.
+async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<ShardId>, sqlx::Error> {
+    let connection = &mut tx.connection;
+    layout::create_shards(connection, shards).await?;
+    let (seq, epoch): (u64, u64) =
+        connection.read_one("SELECT max(last_seq), max(epoch) FROM shard", values![]).await?;
+    connection.write("UPDATE shard SET last_seq = ?, epoch = ?, owner = NULL", values![seq, epoch + 1]).await?;
+    connection.read_all("SELECT id FROM shard ORDER BY id", values![]).await
+}
+
+/// Moves the misplaced messages of one page. Returns its last `seq` and their number, or `None` at the end of the feed.
+async fn move_page(
+    tx: &mut Transaction<'_>,
+    source: ShardId,
+    after: u64,
+    shards: u16,
+) -> Result<Option<(u64, u64)>, sqlx::Error> {
+    let mut set = ShardSet::default();
+    let (results, page) = set.load_with(tx, |reads| reads.push_sql(PAGE, values![source, after, PAGE_ROWS])).await?;
+    let page: Vec<((i64, u64, u64), Namespace, DestinationName)> = results.decode(page, |columns| columns.next())?;
+    let (mut last, mut moves) = (None, Vec::new());
+    for ((ordinal, seq, position), namespace, destination) in page {
+        last = Some(seq);
+        let target = ShardId(shard_of(&namespace, &destination, shards));
+        if target != source {
+            moves.push((ordinal, target, set.next_seq(target), position));
+        }
+    }
+    let count = moves.len() as u64;
+    MOVE.write_exact(&mut tx.connection, moves, |values, (ordinal, shard, seq, position)| {
+        values.push(ordinal).push(shard).push(seq).push(position);
+    })
+    .await?;
+    set.save(tx).await?;
+    Ok(last.map(|last| (last, count)))
+}
+
+async fn finish(tx: &mut Transaction<'_>, shards: u16) -> Result<(), sqlx::Error> {
+    tx.connection.write("DELETE FROM shard WHERE id >= ?", values![shards]).await?;
+    for statement in FINISH {
+        tx.connection.write(statement, values![]).await?;
+    }
+    Ok(())
+}

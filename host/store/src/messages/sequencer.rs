@@ -1,0 +1,164 @@
+//! Gives messages their place in a shard's feed.
+//!
+//! Sequence order must equal commit order, so transactions that allocate from one shard run one at a time. That costs
+//! SQLite's single writer nothing, and it numbers messages as it stores them. On a server, it would serialize all
+//! hosts. They instead add a row to `message_outbox`, which the shard's owner turns into a sequence number when it
+//! reads the feed.
+//!
+//! Invariants:
+//! - If one transaction commits before another starts, its messages come first. The server generates the outbox ids, so
+//!   this needs no clock.
+//! - Each outbox row consumes one sequence number, so all engines number a feed alike.
+//! - Sequencing needs no lease. The compare-and-swap on the shard's `last_seq` lets only one of two sequencers commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forebay_core::model::message::MessageEntry;
+
+use super::entry_columns;
+use super::feed::FeedSegment;
+use crate::engine::dialect::Conflict;
+use crate::engine::row::{Columns, FromColumns};
+use crate::engine::statement::Statement;
+use crate::engine::values::{Values, values};
+use crate::shards::{ShardId, ShardSet, layout};
+use crate::transaction::{Results, Transaction};
+
+/// The `seq` and `position` of a message that is not in the feed yet. It will follow all that are.
+pub(super) const UNSEQUENCED: u64 = u64::MAX;
+
+/// A request to sequence the oldest outbox rows of a shard.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sequence {
+    pub(crate) shard: ShardId,
+    pub(crate) rows_max: u32,
+}
+
+/// A generation of a message that is to appear in the feed.
+pub(super) struct Pending {
+    pub(super) shard: ShardId,
+    pub(super) ordinal: i64,
+    pub(super) generation: u32,
+}
+
+static INSERT: Statement = Statement::insert("message_outbox (shard, ordinal, generation)", Conflict::Fail);
+
+const OLDEST: &str = concat!(
+    "SELECT pending.id, pending.generation, message.ordinal, ",
+    entry_columns!(),
+    " FROM (SELECT id, ordinal, generation FROM message_outbox WHERE shard = ? ORDER BY id {limit}) AS pending \
+     LEFT JOIN message ON message.ordinal = pending.ordinal"
+);
+
+static ASSIGN: Statement = Statement::update(
+    "message",
+    "seq = assigned.seq, lane_seq = assigned.lane_seq",
+    "assigned (ordinal, generation, seq, lane_seq)",
+    "message.ordinal = assigned.ordinal AND message.generation = assigned.generation",
+);
+
+static DELETE: Statement = Statement::delete("message_outbox", "id");
+
+/// Raises a shard's trim mark. An index behind the mark may have missed a terminal state.
+pub(crate) static TRIM: Statement = Statement::insert("shard_trim (shard, seq)", Conflict::Max("shard", "seq"));
+
+struct OutboxRow {
+    id: i64,
+    generation: u32,
+    /// The ordinal and entry, unless retention has deleted the message.
+    message: Option<(i64, MessageEntry)>,
+}
+
+/// Returns the value to store in `seq` until a message is sequenced. It is unique and outside the feed.
+pub(super) fn placeholder(ordinal: i64) -> i64 {
+    -ordinal
+}
+
+/// Adds rows to the outbox, in order.
+pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Result<(), sqlx::Error> {
+    if !pending.is_empty() {
+        layout::verify(tx).await?;
+    }
+    pending.iter().for_each(|pending| tx.feeds.mark_changed(pending.shard));
+    INSERT
+        .write(&mut tx.connection, pending, |values, pending| {
+            values.push(pending.shard).push(pending.ordinal).push(pending.generation);
+        })
+        .await
+}
+
+/// Sequences the outboxes of any number of shards with one read. Returns what was appended, unless it has a gap.
+pub(crate) async fn apply(
+    tx: &mut Transaction<'_>,
+    shards: &mut ShardSet,
+    requests: Vec<Sequence>,
+) -> Result<Results<Option<FeedSegment>>, sqlx::Error> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (fetched, handles) = shards
+        .load_with(tx, |reads| {
+            let mut seen = BTreeSet::new();
+            let read = |&Sequence { shard, rows_max }: &Sequence| {
+                // A second request for a shard would read the same rows.
+                reads.push_sql(OLDEST, values![shard, if seen.insert(shard) { rows_max } else { 0 }])
+            };
+            requests.iter().map(read).collect::<Vec<_>>()
+        })
+        .await?;
+    let (mut results, mut assigned, mut consumed, mut trimmed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (Sequence { shard, rows_max }, handle) in requests.into_iter().zip(handles) {
+        let Some(after) = shards.last_seq(shard) else {
+            results.push(Err(shard.not_found()));
+            continue;
+        };
+        let rows = fetched.decode(handle, OutboxRow::read)?;
+        if rows.len() >= rows_max as usize {
+            tx.feeds.mark_changed(shard);
+        }
+        let end = after + rows.len() as u64;
+        let has_gap = rows.iter().any(|row| row.message.is_none());
+        trimmed.extend(has_gap.then_some((shard, end)));
+        consumed.extend(rows.iter().map(|row| row.id));
+        let numbered = number(rows, || shards.next_seq(shard));
+        assigned
+            .extend(numbered.iter().map(|(ordinal, entry)| (*ordinal, entry.generation, entry.seq, entry.position)));
+        let mut entries: Vec<MessageEntry> = numbered.into_values().collect();
+        entries.sort_unstable_by_key(|entry| entry.seq);
+        results.push(Ok((!has_gap).then_some(FeedSegment { after, end, entries })));
+    }
+    ASSIGN
+        .write_exact(&mut tx.connection, assigned, |values, (ordinal, generation, seq, position)| {
+            values.push(ordinal).push(generation).push(seq).push(position);
+        })
+        .await?;
+    TRIM.write(&mut tx.connection, trimmed, |values, (shard, seq)| {
+        values.push(shard).push(seq);
+    })
+    .await?;
+    DELETE.write_exact(&mut tx.connection, consumed, Values::bind_one).await?;
+    Ok(results)
+}
+
+/// Numbers the entries and returns them by ordinal. A message's first row sets its lane position and its last its `seq`.
+fn number(mut rows: Vec<OutboxRow>, mut next_seq: impl FnMut() -> u64) -> BTreeMap<i64, MessageEntry> {
+    rows.sort_unstable_by_key(|row| row.id);
+    let mut entries = BTreeMap::new();
+    for row in rows {
+        let seq = next_seq();
+        // A newer generation has a row of its own.
+        if let Some((ordinal, entry)) = row.message.filter(|(_, entry)| entry.generation == row.generation) {
+            let entry = entries.entry(ordinal).or_insert(entry);
+            (entry.seq, entry.position) = (seq, entry.position.min(seq));
+        }
+    }
+    entries
+}
+
+impl FromColumns for OutboxRow {
+    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
+        let (id, generation, ordinal): (i64, u32, Option<i64>) = columns.next()?;
+        let message = ordinal.map(|ordinal| columns.next().map(|entry| (ordinal, entry))).transpose()?;
+        Ok(Self { id, generation, message })
+    }
+}

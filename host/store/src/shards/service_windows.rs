@@ -1,0 +1,74 @@
+//! Durable evidence of how long ready lanes waited for service (DRR-3).
+
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::time::Timestamp;
+
+use super::ShardId;
+use crate::engine::dialect::Conflict;
+use crate::engine::row::{Columns, FromColumns};
+use crate::engine::statement::Statement;
+use crate::engine::values::values;
+use crate::transaction::Transaction;
+use crate::{Store, StoreError};
+
+/// Age, relative to a shard's newest window, at which a window is deleted.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// Summary of the claims that one shard made during a period.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceWindow {
+    /// The shard.
+    pub shard: ShardId,
+    /// Time of the first claim.
+    pub started_at: Timestamp,
+    /// Time of the last claim.
+    pub ended_at: Timestamp,
+    /// Number of claims.
+    pub claims: u64,
+    /// Longest time that a ready lane waited for one of them, in milliseconds.
+    pub gap_max_ms: u64,
+    /// Namespace of that lane.
+    pub namespace: Namespace,
+    /// Destination of that lane.
+    pub destination: DestinationName,
+}
+
+/// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
+static INSERT: Statement = Statement::insert(
+    "service_window (shard, started_at, ended_at, claims, gap_max_ms, namespace, destination)",
+    Conflict::Ignore("shard, started_at"),
+);
+
+const PRUNE: &str = "DELETE FROM service_window WHERE shard = ? AND started_at < ?";
+
+const WORST: &str = "SELECT shard, started_at, ended_at, claims, gap_max_ms, namespace, destination FROM service_window \
+     WHERE ended_at >= ? ORDER BY gap_max_ms DESC, started_at DESC, shard {limit}";
+
+impl Store {
+    /// Returns the windows that ended at or after `since`, longest service gap first.
+    pub async fn service_windows(&self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
+        Ok(self.reader().await?.connection().read_all(WORST, values![since, rows_max]).await?)
+    }
+}
+
+pub(crate) async fn apply(tx: &mut Transaction<'_>, windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
+    for window in &windows {
+        tx.connection.write(PRUNE, values![window.shard, window.started_at - RETENTION]).await?;
+    }
+    INSERT
+        .write(&mut tx.connection, windows, |values, window| {
+            values.push(window.shard).push(window.started_at).push(window.ended_at).push(window.claims);
+            values.push(window.gap_max_ms).push(&window.namespace).push(&window.destination);
+        })
+        .await
+}
+
+impl FromColumns for ServiceWindow {
+    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
+        let (shard, started_at, ended_at, claims) = columns.next()?;
+        let (gap_max_ms, namespace, destination) = columns.next()?;
+        Ok(Self { shard, started_at, ended_at, claims, gap_max_ms, namespace, destination })
+    }
+}
