@@ -15,6 +15,7 @@ mod body;
 mod engine;
 mod error;
 mod gauges;
+mod health;
 
 mod messages;
 mod packs;
@@ -56,6 +57,7 @@ pub use maintenance::doctor::{
 pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
 pub use maintenance::resize::resize_shards;
 pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
+pub use maintenance::settings::{SettingProblem, SettingRisk};
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
@@ -153,14 +155,21 @@ pub const PACKET_BYTES_ADVISED: u64 = 64 * 1024 * 1024;
 /// Packet space reserved for everything in a row except its largest value.
 pub const PACKET_MARGIN_BYTES: u64 = 1024 * 1024;
 
+/// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
+/// [`StoreOptions::readers`].
+pub fn connections_max(writers: u32, readers: u32) -> u32 {
+    readers + engine::readers::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
+}
+
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
 /// [`StoreOptions::readers`].
 pub fn descriptors_max(writers: u32, readers: u32) -> usize {
+    let server = connections_max(writers, readers);
     let readers = readers + engine::readers::RESERVED_CONNECTIONS;
     // The readers, the writer and the checkpointer each open the database and the WAL. The shared-memory file and the
     // descriptor for syncing exist once.
     let sqlite = 2 * (readers + 2) + 2;
-    sqlite.max(readers + writer::class::connections_max(writers)) as usize
+    sqlite.max(server) as usize
 }
 
 /// A cloneable handle to the store. Dropping the last clone finishes queued writes and closes the store.
@@ -208,6 +217,7 @@ impl Store {
         options: &StoreOptions,
         env: Env,
     ) -> Result<Self, StoreError> {
+        maintenance::settings::log_problems(url).await?;
         let server = Server::open(url, PACKET_BYTES_MIN, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
@@ -272,6 +282,11 @@ impl Store {
         reader.connection().fetch_optional("SELECT 1 FROM shard LIMIT 1", values![]).await?;
         drop(reader);
         self.writer.control(|reply| Control::Probe((), reply)).await
+    }
+
+    /// Describes each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-4).
+    pub fn failing_operations(&self) -> Vec<String> {
+        self.writer.health.failing()
     }
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.

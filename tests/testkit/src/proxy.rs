@@ -29,11 +29,14 @@ struct Shared {
     thawed: Condvar,
 }
 
+/// Decides whether a request freezes its connection.
+type Trigger = Box<dyn FnMut(&[u8]) -> bool + Send>;
+
 struct State {
     target: SocketAddr,
     latency: Duration,
     frozen: bool,
-    trigger: Option<Vec<u8>>,
+    trigger: Option<Trigger>,
     stopped: bool,
     round_trips: u64,
     links: BTreeMap<usize, Arc<Link>>,
@@ -115,7 +118,29 @@ impl Proxy {
 
     /// Forwards the next request that contains `pattern`, then freezes that one connection. Does not work with TLS.
     pub fn freeze_after(&self, pattern: &[u8]) {
-        self.shared.state.lock().trigger = Some(pattern.to_vec());
+        let pattern = pattern.to_vec();
+        self.shared.state.lock().trigger =
+            Some(Box::new(move |chunk| chunk.windows(pattern.len()).any(|window| window == pattern)));
+    }
+
+    /// Forwards `count` more requests, at least one, then freezes the connection of the last.
+    pub fn freeze_after_requests(&self, mut count: u32) {
+        self.shared.state.lock().trigger = Some(Box::new(move |_| {
+            count -= 1;
+            count == 0
+        }));
+    }
+
+    /// Freezes the current connections. New ones work.
+    pub fn freeze_existing(&self) {
+        self.shared.state.lock().links.values().for_each(|link| link.frozen.store(true, Ordering::Relaxed));
+    }
+
+    /// Waits until a request has frozen its connection.
+    pub async fn wait_until_frozen(&self) {
+        while self.frozen_connections() == 0 {
+            forebay_platform::env::sleep(Duration::from_millis(2)).await;
+        }
     }
 
     /// Returns the number of connections frozen by [`Proxy::freeze_after`].
@@ -200,8 +225,7 @@ impl State {
         let is_request = direction == Direction::Request;
         let was_request = link.awaits_response.swap(is_request, Ordering::Relaxed);
         self.round_trips += u64::from(was_request && !is_request);
-        let matches = |pattern: &mut Vec<u8>| chunk.windows(pattern.len()).any(|window| window == pattern.as_slice());
-        if is_request && self.trigger.take_if(matches).is_some() {
+        if is_request && self.trigger.take_if(|trigger| trigger(chunk)).is_some() {
             link.frozen.store(true, Ordering::Relaxed);
         }
     }

@@ -14,6 +14,7 @@ mod examples;
 mod full_disk;
 mod gitea;
 mod https;
+mod outages;
 mod overload;
 mod pipeline;
 mod queue;

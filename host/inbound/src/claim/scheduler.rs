@@ -219,7 +219,9 @@ impl CentralClaimScheduler {
         // A claim alone is not progress, since rows can be claimed and released forever. While rows are in flight, only
         // recorded outcomes count.
         if tick == (Tick::Drained { rows: 0 }) && pressure.local_rows == 0 {
-            self.executors.progress().record_progress(times.completed);
+            self.executors.progress().record_idle(times.completed, self.executors.lease_duration());
+        } else if !claimed.is_empty() {
+            self.executors.progress().record_busy();
         }
         self.executors.dispatch(claimed, slots, times);
         tick

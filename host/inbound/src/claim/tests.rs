@@ -327,6 +327,34 @@ async fn released_rows_do_not_count_as_progress() {
     assert_eq!((executors.progress().last_progress_at(), executors.progress().finishes()), (Duration::ZERO, 0));
 }
 
+// RDY-4
+#[tokio::test]
+async fn waiting_for_abandoned_rows_does_not_count_as_progress() {
+    let harness = Harness::new().await;
+    harness.load(|_, _| succeed());
+    harness.enqueue(["a"]).await;
+    let mut raw = forebay_store::testing::RawConnection::open_dir(&harness.directory().join("data")).await;
+    raw.execute(
+        "CREATE TRIGGER stuck BEFORE UPDATE ON work_item WHEN NEW.state <> 3 BEGIN SELECT RAISE(ABORT, ''); END",
+    )
+    .await;
+    let executors = harness.executors(2);
+    let mut scheduler = scheduler(&harness, &executors, no_poll_options());
+    for _ in 0..3 {
+        assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
+        executors.idle().await;
+        assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 0 });
+        harness.clock.advance(executors.lease_duration() + Duration::from_secs(1));
+    }
+    assert_eq!(executors.progress().last_progress_at(), Duration::ZERO);
+
+    // The row does not come back, as if another host had finished it.
+    raw.execute("DELETE FROM work_item").await;
+    harness.clock.advance(executors.lease_duration());
+    scheduler.tick(harness.now()).await;
+    assert_eq!(executors.progress().last_progress_at(), harness.env.clock.monotonic());
+}
+
 #[tokio::test]
 async fn empty_queue_counts_as_progress_only_when_idle() {
     let harness = Harness::new().await;

@@ -146,6 +146,17 @@ pub struct DrainProgress {
     last_progress_millis: AtomicU64,
     claims: AtomicU64,
     finishes: AtomicU64,
+    unfinished: parking_lot::Mutex<UnfinishedClaims>,
+}
+
+/// Claims since the last recorded outcome.
+#[derive(Debug, Default)]
+struct UnfinishedClaims {
+    /// Whether rows were claimed since the pool was last idle.
+    busy: bool,
+    /// How often the pool claimed rows and became idle again.
+    rounds: u32,
+    last_round_at: Duration,
 }
 
 impl DrainProgress {
@@ -153,6 +164,27 @@ impl DrainProgress {
     pub fn record_progress(&self, now: Duration) {
         let millis = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         self.last_progress_millis.fetch_max(millis, Ordering::Relaxed);
+    }
+
+    /// Records that a claim returned rows.
+    pub(crate) fn record_busy(&self) {
+        self.unfinished.lock().busy = true;
+    }
+
+    /// Records that the queue is empty and no rows are in flight.
+    ///
+    /// The queue also looks empty while abandoned rows wait for their `lease` to expire. If claims have repeatedly ended
+    /// without an outcome, this is therefore only progress once those rows have failed to come back.
+    pub(crate) fn record_idle(&self, now: Duration, lease: Duration) {
+        let mut unfinished = self.unfinished.lock();
+        if std::mem::take(&mut unfinished.busy) {
+            (unfinished.rounds, unfinished.last_round_at) = (unfinished.rounds + 1, now);
+        } else if now > unfinished.last_round_at + 2 * lease {
+            unfinished.rounds = 0;
+        }
+        if unfinished.rounds < 2 {
+            self.record_progress(now);
+        }
     }
 
     /// Returns the time of the most recent progress.
@@ -172,6 +204,7 @@ impl DrainProgress {
 
     /// Counts a recorded outcome. Must not be called for released rows.
     pub(super) fn record_finish(&self, now: Duration) {
+        *self.unfinished.lock() = UnfinishedClaims::default();
         self.finishes.fetch_add(1, Ordering::Relaxed);
         self.record_progress(now);
     }

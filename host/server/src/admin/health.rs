@@ -96,7 +96,10 @@ pub(super) async fn readyz(
         Stage::Serving { supervisor, timeline, destinations, .. } => {
             if authenticated.is_some() {
                 // A store failure is already reported in `reasons`.
-                notes = destinations.warnings(supervisor.declared_destinations()).await.unwrap_or_default();
+                let warnings = destinations.warnings(supervisor.declared_destinations());
+                notes =
+                    tokio::time::timeout(PROBE_TIMEOUT, warnings).await.ok().and_then(Result::ok).unwrap_or_default();
+                notes.extend(supervisor.notes());
             }
             reasons.extend(supervisor.readiness().reasons);
             reasons.extend(timeline_failures(timeline.active_faults(), timeline.all_shards_owned()));

@@ -11,7 +11,7 @@ use std::path::Path;
 use forebay_platform::env::Env;
 use forebay_store::{
     self, CounterMismatch, CoverageGap, DatabaseReport, DatabaseServerInfo, Inspection, MigrationReport,
-    PACKET_BYTES_ADVISED, PACKET_BYTES_MIN, ServerCapabilities, StoreError,
+    PACKET_BYTES_ADVISED, PACKET_BYTES_MIN, ServerCapabilities, SettingProblem, SettingRisk, StoreError,
 };
 
 use super::{LaunchOptions, descriptors, directories, options, packs, token};
@@ -30,7 +30,7 @@ pub enum Health {
     Ok,
     /// The host can start, but an operator should investigate.
     Warning,
-    /// The host cannot start, or cannot do all of its work.
+    /// The host cannot start, cannot do all of its work, or can lose events.
     Failure,
 }
 
@@ -158,6 +158,9 @@ fn check_inspection(config: &Config, inspection: &DatabaseReport) -> Vec<Finding
     findings.push(check_schema(&inspection.schema));
     findings.push(check_shards(config.store.shards, inspection.contents.shards));
     findings.extend(inspection.server.iter().flat_map(|inspection| check_server(config, inspection)));
+    findings.extend(inspection.server.iter().flat_map(|server| check_settings(&server.setting_problems)));
+    findings
+        .extend(inspection.server.iter().filter_map(|server| Some(check_connections(config, server.connections_max?))));
     findings.push(check_coverage(&inspection.contents.coverage));
     findings.push(check_counters(&inspection.contents.counter_mismatches));
     findings
@@ -205,6 +208,30 @@ fn check_packet_size(config: &Config, bytes: u64) -> Finding {
     }
 }
 
+fn check_settings(problems: &[SettingProblem]) -> Vec<Finding> {
+    const NAME: &str = "database settings";
+    let finding = |SettingProblem { name, value, risk, consequence, remedy }: &SettingProblem| {
+        let detail = format!("{name} = {value}: {consequence}");
+        match risk {
+            SettingRisk::Degraded => Finding::warning(NAME, detail, remedy),
+            SettingRisk::Unsafe | SettingRisk::Unusable => Finding::failure(NAME, detail, remedy),
+        }
+    };
+    if problems.is_empty() { vec![Finding::ok(NAME, "none is unsafe")] } else { problems.iter().map(finding).collect() }
+}
+
+fn check_connections(config: &Config, limit: u32) -> Finding {
+    const NAME: &str = "database connections";
+    let per_host = forebay_store::connections_max(config.store.writers, config.store.readers);
+    let hosts = limit / per_host;
+    let detail =
+        format!("the server allows {limit} and a host uses up to {per_host}, which is enough for {hosts} hosts");
+    match hosts {
+        0 | 1 => Finding::warning(NAME, detail, "raise max_connections, or lower store.readers and store.writers"),
+        _ => Finding::ok(NAME, detail),
+    }
+}
+
 fn check_clock(ahead_ms: i64) -> Finding {
     const NAME: &str = "database clock";
     let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
@@ -221,7 +248,7 @@ fn check_locks(server: &DatabaseServerInfo) -> Finding {
     match server.capabilities {
         Some(capabilities) if capabilities.shared_locks => Finding::ok(NAME, "verified; shared locks block writers"),
         Some(_) => Finding::ok(NAME, "verified; using exclusive locks because shared locks do not block writers"),
-        None => Finding::warning(NAME, "not tested: no schema yet", "run `forebay migrate`, then check again"),
+        None => Finding::warning(NAME, "not tested", "run `forebay migrate` on a writable server, then check again"),
     }
 }
 

@@ -184,9 +184,6 @@ impl App {
         let intake = listen("intake", config.intake.listen)?;
         let admin = listen("admin", config.admin.listen)?;
         let store = Store::open(options::store(&config, &directories)?, env.clone()).await?;
-        if let Some(packet) = store.packet_bytes() {
-            options::check_packet(&config, packet)?;
-        }
         let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
         let shards = store.shard_count();
         let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
@@ -227,6 +224,9 @@ async fn start_services(
     packs: Vec<forebay_wasm::PackFile>,
     intake: TcpListener,
 ) -> Result<(), StartError> {
+    if let Some(packet) = running.store().packet_bytes() {
+        options::check_packet(config, packet)?;
+    }
     let env = running.env().clone();
     let node_id = NodeId::new(env.now(), env.id_entropy());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;

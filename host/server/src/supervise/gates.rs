@@ -29,6 +29,8 @@ pub(super) struct Gates {
 struct State {
     claims: ClaimCheck,
     coverage: CoverageScan,
+    /// Whether the latest coverage scan returned an error.
+    scan_failed: bool,
 }
 
 /// Result of checking that the schema and privileges permit claims.
@@ -61,12 +63,16 @@ impl Gates {
             Ok(Err(error)) => tracing::debug!(%error, "claim prerequisite check failed"),
             Err(_) => tracing::debug!("claim prerequisite check timed out"),
         }
+        let was_failing = std::mem::take(&mut self.state().scan_failed);
         for _ in 0..COVERAGE_SCANS_MAX {
             let scan = self.state().coverage.clone();
             match timeout(PROBE_TIMEOUT, store.scan_coverage(&scan)).await {
                 Ok(Ok(scan)) => self.state().coverage = scan,
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "event coverage scan failed");
+                    if !was_failing {
+                        tracing::warn!(%error, "event coverage scan failed");
+                    }
+                    self.state().scan_failed = true;
                     break;
                 }
                 Err(_) => {
@@ -108,7 +114,7 @@ impl Gates {
     /// Returns `true` if the coverage scan is incomplete and can continue immediately.
     pub(super) fn has_pending_scan(&self) -> bool {
         let state = self.state();
-        matches!(state.claims, ClaimCheck::Passed) && !state.coverage.is_complete()
+        matches!(state.claims, ClaimCheck::Passed) && !state.coverage.is_complete() && !state.scan_failed
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -119,9 +125,19 @@ impl Gates {
 #[cfg(test)]
 mod tests {
     use forebay_store::ClaimBlockerKind;
-    use forebay_store::testing::{Fixture, pack};
+    use forebay_store::testing::{Fixture, RawConnection, pack};
 
     use super::*;
+
+    #[tokio::test]
+    async fn failed_scan_waits_for_next_tick() {
+        let fixture = Fixture::new().await;
+        fixture.deliver("d-1", None).await;
+        RawConnection::open(&fixture).await.execute("DROP TABLE coverage_mark").await;
+        let gates = Gates::default();
+        gates.check(&fixture.store).await;
+        assert_eq!((gates.gate_for(&pack()), gates.has_pending_scan()), (Gate::Undecided, false));
+    }
 
     // RDY-1, RDY-2: an inconclusive check neither opens nor closes a gate.
     #[tokio::test]

@@ -64,10 +64,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 pub use verify::{RunComparison, Verification, VerifiedRun, Verifier};
 
-use self::loader::{GenerationKey, Loader};
+use self::loader::Loader;
 use self::pools::Pools;
+use self::readiness::StallLog;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
+use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
 
@@ -82,6 +84,7 @@ pub fn describe() {
     describe_gauge!("forebay_stale_rows", "Processing work items with an expired lease, across all hosts");
     describe_gauge!("forebay_readiness_failed_checks", "Failed schema, privilege or coverage checks that block claims");
     describe_counter!("forebay_pools_stopped_total", "Worker pools stopped by a failed readiness check");
+    describe_gauge!("forebay_stalls", "Failing store operations, failed checks and worker pools without progress");
     retention::describe();
     describe_counter!(pool::REBUILDS, "Claim scheduler rebuilds, by reason");
 }
@@ -185,7 +188,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// Errors for startup pack files that failed to replace the active generation.
-    activation_errors: Vec<String>,
+    activation_errors: Vec<(Staged, RolloutError)>,
+    stall_log: StallLog,
     /// Error from the last store probe, if it failed.
     store_error: Option<String>,
 }
@@ -266,14 +270,27 @@ impl Supervisor {
         &self.shared.verifier
     }
 
-    /// Activates the generations that were staged at startup, in order.
-    async fn activate_staged(self, staged: Vec<GenerationKey>) {
-        for (pack, number) in staged {
-            if let Err(error) = self.rollouts().activate(&pack, number, None).await {
-                tracing::error!(generation = %generation_label(&pack, number), %error, "failed to activate pack at startup");
-                self.state()
-                    .activation_errors
-                    .push(format!("failed to activate the new version of pack `{pack}` at startup: {error}"));
+    /// Activates the generations that were staged at startup, in order. Waits out store outages, but never overrides an
+    /// activation that happened in the meantime.
+    async fn activate_staged(self, staged: Vec<Staged>) {
+        for staged in staged {
+            let generation = generation_label(&staged.pack, staged.number);
+            while let Err(error) = self.rollouts().activate(&staged.pack, staged.number, Some(staged.replaces)).await {
+                match error {
+                    RolloutError::Store(
+                        StoreError::Busy { .. } | StoreError::Unavailable(_) | StoreError::Unknown(_),
+                    ) => {
+                        tracing::warn!(generation, %error, "failed to activate pack at startup; will retry");
+                        env::sleep(self.shared.options.reconcile_interval).await;
+                        continue;
+                    }
+                    RolloutError::Conflict(_) => tracing::info!(generation, %error, "skipped activation at startup"),
+                    error => {
+                        tracing::error!(generation, %error, "failed to activate pack at startup");
+                        self.state().activation_errors.push((staged, error));
+                    }
+                }
+                break;
             }
         }
     }
@@ -293,6 +310,8 @@ impl Supervisor {
     /// and reconciles generations.
     pub async fn tick(&self) {
         self.maintain_pools().await;
+        let stalls = self.stalls();
+        self.state().stall_log.report(&stalls, self.shared.deps.env.clock.monotonic());
         // The probe already reports store outages. The current generations keep serving in the meantime.
         if let Err(error) = self.shared.reconciler.reconcile().await {
             tracing::debug!(%error, "failed to reconcile generations");
@@ -407,19 +426,34 @@ impl Supervisor {
 
     /// Returns whether this node is ready, with the reasons if it is not.
     pub fn readiness(&self) -> Readiness {
-        let state = self.state();
         let mut reasons = Vec::new();
         if self.shared.stop.is_cancelled() {
             reasons.push("the host is shutting down".to_owned());
         }
-        if let Some(error) = &state.store_error {
-            reasons.push(format!("store probe failed: {error}"));
-        }
         reasons.extend(self.shared.reconciler.unready_reasons());
-        reasons.extend(self.shared.pools.unready_reasons());
+        reasons.extend(self.stalls());
         reasons.extend(self.shared.routes.unready_reasons());
-        reasons.extend(state.activation_errors.iter().cloned());
         Readiness::from_reasons(reasons)
+    }
+
+    /// Returns the problems with the store and the pools that keep work from being processed (RDY-4).
+    fn stalls(&self) -> Vec<String> {
+        let mut reasons =
+            Vec::from_iter(self.state().store_error.as_ref().map(|error| format!("store probe failed: {error}")));
+        reasons.extend(self.shared.pools.unready_reasons());
+        reasons.extend(self.shared.deps.store.failing_operations());
+        reasons
+    }
+
+    /// Returns problems that do not affect readiness: startup pack files whose predecessor is still serving.
+    pub fn notes(&self) -> Vec<String> {
+        let routed = self.shared.routes.routed();
+        let describe = |(Staged { pack, replaces, .. }, error): &(Staged, RolloutError)| {
+            routed
+                .contains(&(pack.clone(), *replaces))
+                .then(|| format!("failed to activate the new version of pack `{pack}` at startup: {error}"))
+        };
+        self.state().activation_errors.iter().filter_map(describe).collect()
     }
 
     /// Stops claiming, waits up to the drain timeout for running executions, and releases the rest.

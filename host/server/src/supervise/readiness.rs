@@ -28,6 +28,30 @@ impl Readiness {
     }
 }
 
+/// Interval at which a lasting stall is logged again.
+const STALL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Reports stalls in the log and as a metric, for operators who do not poll the readiness endpoint.
+#[derive(Default)]
+pub(super) struct StallLog {
+    /// Monotonic time at which the current stall was last logged.
+    logged_at: Option<Duration>,
+}
+
+impl StallLog {
+    pub(super) fn report(&mut self, reasons: &[String], now: Duration) {
+        metrics::gauge!("forebay_stalls").set(reasons.len() as f64);
+        if reasons.is_empty() {
+            if self.logged_at.take().is_some() {
+                tracing::info!("processing resumed");
+            }
+        } else if self.logged_at.is_none_or(|at| now >= at + STALL_LOG_INTERVAL) {
+            tracing::warn!(reasons = reasons.join("; "), "processing is stalled");
+            self.logged_at = Some(now);
+        }
+    }
+}
+
 /// Returns the reason why a pool is not ready, or `None` if it is healthy.
 ///
 /// An idle pool records progress whenever it finds the queue empty, which happens at least once per poll interval. A

@@ -42,6 +42,8 @@ pub(super) struct Reconciler {
 
 #[derive(Default)]
 struct State {
+    /// Generations that the store says must be loaded.
+    required: BTreeSet<GenerationKey>,
     /// Generations that are being loaded.
     loading: BTreeSet<GenerationKey>,
     /// Generations that failed to load permanently, with the error.
@@ -118,7 +120,8 @@ impl Reconciler {
     pub(super) fn unready_reasons(&self) -> Vec<String> {
         let state = self.state();
         let mut reasons = Vec::new();
-        for (pack, number) in &state.loading {
+        // This includes a generation whose load hit a store error and awaits the next attempt.
+        for (pack, number) in state.required.iter().filter(|key| self.is_missing(&state, key)) {
             reasons.push(format!("generation {number} of pack `{pack}` is still being loaded"));
         }
         for ((pack, number), error) in &state.unloadable {
@@ -153,26 +156,27 @@ impl Reconciler {
     /// loading.
     fn begin_loads(&self, required: &BTreeSet<GenerationKey>) -> Vec<GenerationKey> {
         let mut state = self.state();
-        let missing = |key: &&GenerationKey| {
-            self.generations.get(&key.0, key.1).is_none() && !state.unloadable.contains_key(*key)
-        };
-        let missing: Vec<GenerationKey> = required.iter().filter(missing).cloned().collect();
+        state.required.clone_from(required);
+        let missing: Vec<GenerationKey> = required.iter().filter(|key| self.is_missing(&state, key)).cloned().collect();
         missing.into_iter().filter(|key| state.loading.insert(key.clone())).collect()
     }
 
+    fn is_missing(&self, state: &State, key: &GenerationKey) -> bool {
+        self.generations.get(&key.0, key.1).is_none() && !state.unloadable.contains_key(key)
+    }
+
     async fn load(self: Arc<Self>, key: GenerationKey) {
-        let result = self.loader.load_stored(&key).await;
-        self.state().loading.remove(&key);
-        match result {
+        match self.loader.load_stored(&key).await {
             Ok(generation) => self.register_generation(&key.0, key.1, generation),
             Err(GenerationLoadError::Permanent(reason)) => {
                 tracing::error!(generation = %generation_label(&key.0, key.1), reason, "failed to load generation");
-                self.state().unloadable.insert(key, reason);
+                self.state().unloadable.insert(key.clone(), reason);
             }
             Err(GenerationLoadError::Store(error)) => {
                 tracing::warn!(generation = %generation_label(&key.0, key.1), %error, "failed to read generation from the store; will retry");
             }
         }
+        self.state().loading.remove(&key);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -14,9 +14,15 @@ use forebay_store::{InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 
 use super::SuperviseError;
-use super::loader::GenerationKey;
 use super::rollout::{RolloutError, Rollouts};
 use super::routes::Routes;
+
+/// A generation that was installed at startup to replace the active one.
+pub(super) struct Staged {
+    pub(super) pack: PackName,
+    pub(super) number: GenerationNumber,
+    pub(super) replaces: GenerationNumber,
+}
 
 /// Installs the new files in `packs`. Returns the generations that were staged and still need to be activated.
 pub(super) async fn install_packs(
@@ -24,7 +30,7 @@ pub(super) async fn install_packs(
     routes: &Routes,
     rollouts: &Rollouts,
     packs: Vec<PackFile>,
-) -> Result<Vec<GenerationKey>, SuperviseError> {
+) -> Result<Vec<Staged>, SuperviseError> {
     let mut active = store.serving_generations().await?;
     active.retain(|generation| generation.active);
     validate_startup_packs(store, routes, &packs, &active).await?;
@@ -73,7 +79,7 @@ async fn install_if_new(
     rollouts: &Rollouts,
     file: PackFile,
     active: &[ServingGeneration],
-) -> Result<Option<(PackName, GenerationNumber)>, SuperviseError> {
+) -> Result<Option<Staged>, SuperviseError> {
     let pack = file.manifest.name.clone();
     let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
     if let Some(existing) = store.generation_by_digest(&pack, file.digest).await? {
@@ -88,5 +94,5 @@ async fn install_if_new(
         RolloutError::Store(error) => SuperviseError::Store(error),
         other => SuperviseError::Load(forebay_wasm::LoadError(other.to_string())),
     })?;
-    Ok(serving.map(|_| (pack, installation.installed.number)))
+    Ok(serving.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
 }

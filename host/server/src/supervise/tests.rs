@@ -128,6 +128,25 @@ async fn replay_reloads_generation() {
 }
 
 #[tokio::test]
+async fn generation_that_cannot_be_read_keeps_host_unready() {
+    let harness = Harness::new().await;
+    deactivate_placeholder(&harness).await;
+    let mut raw = forebay_store::testing::RawConnection::open_dir(&harness.directory().join("data")).await;
+    let supervisor = Supervisor::new(options(), deps(&harness));
+    supervisor.rollouts().stage(unloadable_pack("unread", "u"), forebay_store::InstallMode::Active).await.unwrap();
+    raw.execute("DROP TABLE component_chunk").await;
+    // Each reconciliation starts a load, unless the previous one is still running.
+    for _ in 0..20 {
+        supervisor.shared.reconciler.reconcile().await.unwrap();
+        for _ in 0..5 {
+            harness.store.probe().await.unwrap();
+            assert_eq!(supervisor.readiness().reasons, ["generation 1 of pack `unread` is still being loaded"]);
+        }
+    }
+    supervisor.drain().await;
+}
+
+#[tokio::test]
 async fn readiness_reports_store_failure_and_shutdown() {
     let harness = Harness::new().await;
     deactivate_placeholder(&harness).await;

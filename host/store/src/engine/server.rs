@@ -44,6 +44,12 @@ const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transac
 /// PostgreSQL's fixed limit for one message.
 const POSTGRES_PACKET_BYTES: u64 = 1 << 30;
 
+/// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the pool.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Seconds that the server waits for a host to take a response. No idle timeout runs while the server is sending.
+const SEND_TIMEOUT_MIN_SECONDS: u64 = 5;
+
 /// Timeouts for repairs, which may contend with running hosts.
 const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
     lock_wait: Duration::from_secs(5),
@@ -142,7 +148,11 @@ impl Server {
     }
 
     pub(super) fn reader_options(&self) -> SessionOptions {
-        SessionOptions { repeatable: true, ..self.session_options(Isolation::ReadCommitted) }
+        SessionOptions {
+            repeatable: true,
+            request_timeout: QUERY_TIMEOUT,
+            ..self.session_options(Isolation::ReadCommitted)
+        }
     }
 
     /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
@@ -150,6 +160,7 @@ impl Server {
         let mut options =
             SessionOptions { engine: self.engine, packet_bytes: self.packet_bytes(), ..SessionOptions::new(&self.url) };
         let (lock_wait, idle) = (self.timeouts.lock_wait.as_secs(), self.timeouts.idle.map(|idle| idle.as_secs()));
+        let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
             options.on_autocommit.extend(POSTGRES_SETTINGS.map(|setting| format!("SET LOCAL {setting}")));
             options.on_begin.extend_from_slice(&options.on_autocommit);
@@ -157,6 +168,7 @@ impl Server {
             options
                 .on_begin
                 .extend(idle.map(|idle| format!("SET LOCAL idle_in_transaction_session_timeout = '{idle}s'")));
+            options.on_begin.extend(send.map(|send| format!("SET LOCAL tcp_user_timeout = '{send}s'")));
             return options;
         }
         let level = match isolation {
@@ -167,6 +179,7 @@ impl Server {
         options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
         options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
         options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
+        options.on_connect.extend(send.map(|send| format!("SET SESSION net_write_timeout = {send}")));
         match (idle, IDLE_TIMEOUTS.iter().find(|name| self.variables.contains_key(**name))) {
             (Some(idle), Some(name)) => options.on_connect.push(format!("SET SESSION {name} = {idle}")),
             // MySQL only has a timeout for idle connections, so that one is shortened during transactions.

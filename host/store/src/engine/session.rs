@@ -41,6 +41,8 @@ pub(super) struct SessionOptions {
     pub(super) packet_bytes: u64,
     /// Whether requests have no effects, and can be repeated if the connection turns out to be closed.
     pub(super) repeatable: bool,
+    /// Time after which a request is abandoned together with its connection.
+    pub(super) request_timeout: Duration,
 }
 
 impl SessionOptions {
@@ -57,6 +59,7 @@ impl SessionOptions {
             on_autocommit: Vec::new(),
             packet_bytes: u64::MAX,
             repeatable: false,
+            request_timeout: Duration::MAX,
         }
     }
 }
@@ -244,7 +247,7 @@ impl Session {
         // This future owns the driver, so cancelling it closes the connection.
         let mut driver = self.driver.take().ok_or_else(|| std::io::Error::from(std::io::ErrorKind::NotConnected))?;
         self.options.url.count_round_trip();
-        let response = driver.send(sql).await;
+        let response = timeout(self.options.request_timeout, driver.send(sql)).await.map_err(std::io::Error::from)?;
         let class = response.error.as_ref().map(errors::class);
         self.refused |= class == Some(Class::Forbidden);
         self.driver = (class != Some(Class::Disconnected)).then_some(driver);

@@ -9,6 +9,7 @@ use sqlx::Connection as _;
 
 use super::counters::{self, CounterMismatch};
 use super::coverage::{self, CoverageGap, CoverageRepair, RouteRulesParser};
+use super::settings::{SettingProblem, SettingRisk, Settings};
 use crate::engine::connection::{Connection, database_now};
 use crate::engine::dialect::Engine;
 use crate::engine::migrations::{self, MIGRATIONS, MigrationReport};
@@ -27,7 +28,7 @@ pub enum Inspection {
     /// Another process has locked the data directory.
     InUse,
     /// The database exists and is usable.
-    Found(DatabaseReport),
+    Found(Box<DatabaseReport>),
 }
 
 /// Diagnostic report on a usable database.
@@ -54,9 +55,6 @@ pub struct DatabaseContents {
     pub destinations: Vec<DestinationRow>,
 }
 
-/// Schema version that added the `destination` table.
-const DESTINATIONS_SINCE: i64 = 18;
-
 /// Summarizes the data, reading only tables that exist in the current schema version.
 async fn contents(connection: &mut Connection<'_>, schema: &MigrationReport) -> Result<DatabaseContents, StoreError> {
     if schema.from == 0 {
@@ -64,8 +62,7 @@ async fn contents(connection: &mut Connection<'_>, schema: &MigrationReport) -> 
     }
     let shards = connection.read_one("SELECT count(*) FROM shard", values![]).await?;
     let coverage = coverage::gap(connection).await?;
-    let destinations =
-        if schema.from < DESTINATIONS_SINCE { Vec::new() } else { destinations::load_all(connection).await? };
+    let destinations = destinations::load_all(connection).await?;
     Ok(DatabaseContents {
         shards,
         coverage,
@@ -83,7 +80,11 @@ pub struct DatabaseServerInfo {
     pub packet_bytes: u64,
     /// Offset of the server's clock from the local clock. Positive if the server is ahead.
     pub clock_ahead_ms: i64,
-    /// Optional capabilities, or `None` if the schema that the probes need does not exist yet.
+    /// Settings that should be changed.
+    pub setting_problems: Vec<SettingProblem>,
+    /// The server's connection limit, if it has one.
+    pub connections_max: Option<u32>,
+    /// Optional capabilities, or `None` if the probes cannot run: there is no schema, or a setting is unusable.
     pub capabilities: Option<ServerCapabilities>,
 }
 
@@ -99,7 +100,7 @@ pub struct ServerCapabilities {
 /// Inspects the database at `url`, or the SQLite database in `data` if `url` is `None`.
 pub async fn inspect(data: &Path, url: Option<&DatabaseUrl>, env: &Env) -> Result<Inspection, StoreError> {
     if let Some(url) = url {
-        return inspect_server(url, env).await.map(Inspection::Found);
+        return inspect_server(url, env).await.map(Box::new).map(Inspection::Found);
     }
     if !data.exists() {
         return Ok(Inspection::Missing);
@@ -108,7 +109,7 @@ pub async fn inspect(data: &Path, url: Option<&DatabaseUrl>, env: &Env) -> Resul
     let Some((mut connection, schema)) = schema::inspect(&dir).await? else { return Ok(Inspection::Missing) };
     let contents = contents(&mut Connection::sqlite(&mut connection), &schema).await?;
     connection.close().await?;
-    Ok(Inspection::Found(DatabaseReport { schema, server: None, contents }))
+    Ok(Inspection::Found(Box::new(DatabaseReport { schema, server: None, contents })))
 }
 
 async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, StoreError> {
@@ -116,7 +117,7 @@ async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, 
     let mut session = server::session(url).await?;
     let schema = migrations::pending(&mut session.connection(), MIGRATIONS).await?;
     let mut info = server_info(&mut session.connection(), server.packet_bytes(), env).await?;
-    if schema.from > 0 {
+    if schema.from > 0 && info.setting_problems.iter().all(|problem| problem.risk != SettingRisk::Unusable) {
         let shared_locks = !matches!(server.probe().await?.engine(), Engine::MySql { shared_locks: false, .. });
         info.capabilities = Some(ServerCapabilities { shared_locks, aborts_idle_transactions: true });
     }
@@ -136,10 +137,13 @@ async fn server_info(
     let after = env.now();
     // Assume that the server read its clock halfway through the round trip.
     let local_ms = (before.as_millis() + after.as_millis()) / 2;
+    let settings = Settings::load(connection).await?;
     Ok(DatabaseServerInfo {
         version,
         packet_bytes,
         clock_ahead_ms: database_now.as_millis() - local_ms,
+        setting_problems: settings.problems(),
+        connections_max: settings.connections_max(),
         capabilities: None,
     })
 }

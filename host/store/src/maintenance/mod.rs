@@ -7,4 +7,5 @@ pub(super) mod coverage;
 pub(super) mod doctor;
 pub(super) mod readiness;
 pub(super) mod resize;
+pub(super) mod settings;
 pub(super) mod transaction;

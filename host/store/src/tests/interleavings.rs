@@ -1,4 +1,4 @@
-//! Deterministic races between two nodes on MariaDB.
+//! Deterministic races between two nodes on a database server.
 //!
 //! A third connection locks the contended rows until both transactions are waiting, which fixes their order. No order
 //! may leave an item blocked forever or let it overtake another.
@@ -12,15 +12,14 @@ use futures_util::future::join;
 use super::*;
 use crate::engine::values::values;
 
-/// Counts the connections to this database that are waiting for a lock.
-const WAITING: &str = "\
-    SELECT count(*) FROM information_schema.innodb_trx AS trx JOIN information_schema.processlist AS process \
-    ON process.id = trx.trx_mysql_thread_id WHERE process.db = DATABASE() AND trx.trx_state = 'LOCK WAIT'";
-
 /// Selects the isolation level of transactions that are waiting for a lock.
 const ISOLATION: &str = "\
     SELECT trx.trx_isolation_level FROM information_schema.innodb_trx AS trx JOIN information_schema.processlist AS process \
     ON process.id = trx.trx_mysql_thread_id WHERE process.db = DATABASE() AND trx.trx_state = 'LOCK WAIT'";
+
+/// The same for PostgreSQL, which does not show the isolation level of other sessions.
+const WAITING_ON_POSTGRES: &str =
+    "SELECT '' FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
 
 /// Minimum poll interval for `innodb_trx`. The server returns cached rows if any connection read it more recently.
 const TRX_CACHE: Duration = Duration::from_millis(110);
@@ -56,7 +55,21 @@ fn conflicts(first: &Fixture, second: &Fixture) -> u64 {
 /// Begins a transaction and locks the rows selected by `query`.
 async fn lock_rows(holder: &mut RawConnection, query: &str) {
     holder.connection().begin().await.unwrap();
-    holder.count(&format!("SELECT count(*) FROM ({query} FOR UPDATE) AS held")).await;
+    holder.execute(&format!("{query} FOR UPDATE")).await;
+}
+
+/// Waits until `count` transactions are waiting for a lock. Returns the isolation level of one of them.
+pub(super) async fn wait_for_waiters(count: usize, watcher: &mut RawConnection) -> String {
+    let mut connection = watcher.connection();
+    let sql = connection.engine().unless_mysql(WAITING_ON_POSTGRES, ISOLATION);
+    loop {
+        let _guard = POLL_LOCK.lock().await;
+        forebay_platform::env::sleep(TRX_CACHE).await;
+        let mut levels: Vec<String> = connection.read_all(sql, values![]).await.unwrap();
+        if levels.len() >= count {
+            return levels.remove(0);
+        }
+    }
 }
 
 /// Asserts that `operation` blocks on the rows selected by `query`. Returns its output and isolation level.
@@ -65,20 +78,10 @@ async fn assert_blocks_on<A>(fixture: &Fixture, query: &str, operation: impl Fut
     let mut watcher = RawConnection::open(fixture).await;
     lock_rows(&mut holder, query).await;
     let mut operation = pin!(operation);
-    let poll_isolation = async {
-        loop {
-            let _guard = POLL_LOCK.lock().await;
-            forebay_platform::env::sleep(TRX_CACHE).await;
-            let isolation: Option<String> = watcher.connection().read_optional(ISOLATION, values![]).await.unwrap();
-            if let Some(isolation) = isolation {
-                return isolation;
-            }
-        }
-    };
     let isolation = tokio::select! {
         biased;
         _ = &mut operation => panic!("expected a lock wait"),
-        isolation = poll_isolation => isolation,
+        isolation = wait_for_waiters(1, &mut watcher) => isolation,
     };
     holder.unlock().await;
     (operation.await, isolation)
@@ -95,23 +98,15 @@ async fn run_in_order<A, B>(
     let mut watcher = RawConnection::open(fixture).await;
     lock_rows(&mut holder, query).await;
     let (mut first, mut second) = (pin!(first), pin!(second));
-    let mut waiting = 0;
-    let mut wait_for_waiters = async |count: i64, watcher: &mut RawConnection| {
-        while waiting < count {
-            let _guard = POLL_LOCK.lock().await;
-            forebay_platform::env::sleep(TRX_CACHE).await;
-            waiting = watcher.count(WAITING).await;
-        }
-    };
     tokio::select! {
         biased;
         _ = &mut first => panic!("expected a lock wait"),
-        () = wait_for_waiters(1, &mut watcher) => {}
+        _ = wait_for_waiters(1, &mut watcher) => {}
     }
     tokio::select! {
         biased;
         _ = join(&mut first, &mut second) => panic!("expected two lock waits"),
-        () = wait_for_waiters(2, &mut watcher) => {}
+        _ = wait_for_waiters(2, &mut watcher) => {}
     }
     holder.unlock().await;
     join(first, second).await

@@ -157,3 +157,59 @@ async fn release_does_not_wait_for_lane_lock() {
     holder.unlock().await;
     assert_eq!(fixture.claim(1).await.len(), 1);
 }
+
+// RDY-5
+#[apply(local_servers)]
+#[tokio::test]
+async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
+    let (idle, long) = (Some(Duration::from_secs(1)), Duration::from_secs(25));
+    let fixture = start_with_timeouts(TransactionTimeouts { lock_wait: long, attempt: long, total: long, idle }).await;
+    fixture.deliver("d-1", Some("repo")).await;
+    let item = fixture.claim(1).await.pop().unwrap();
+    let url = fixture.options.database_url.as_ref().unwrap();
+    let server = Server::open(url, 0, fixture.options.timeouts).await.unwrap();
+    let mut session = server.connect(Isolation::ReadCommitted).await.unwrap();
+    let mut peer = session.connection();
+    peer.begin().await.unwrap();
+    peer.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
+    // Send a query whose response exceeds the socket buffers, and never read it.
+    let mut unread = std::pin::pin!(peer.fetch_all("SELECT 1, repeat('x', 15000000)", values![]));
+    assert!(futures_util::FutureExt::now_or_never(&mut unread).is_none());
+    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
+}
+
+// RDY-5, CLM-5
+#[apply(server_engines)]
+#[tokio::test]
+async fn work_of_peer_frozen_in_a_finish_is_taken_over() {
+    let url = create_database_url();
+    let (proxy, proxied) = Proxy::for_url(&url).unwrap();
+    let node = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    let peer = node
+        .peer_with(0, |options| {
+            options.database_url = Some(proxied.parse().unwrap());
+            options.timeouts.idle = Some(Duration::from_secs(1));
+        })
+        .await;
+    node.deliver("d-1", Some("repo")).await;
+    node.deliver("d-2", Some("repo")).await;
+    let item = peer.claim(1).await.pop().unwrap();
+    proxy.freeze_after(b"work_item");
+    let finish = peer.store.finish(peer.finish_request(&item, done(vec![peer.message("sink", START)])));
+    let take_over = async {
+        proxy.wait_until_frozen().await;
+        node.advance(2 * LEASE);
+        // A claim may skip the row for as long as it is locked.
+        let mut finished = 0;
+        while finished < 2 {
+            finished += node.drain().await.len();
+            forebay_platform::env::sleep(Duration::from_millis(20)).await;
+        }
+        proxy.thaw();
+    };
+    let (late, ()) = tokio::join!(finish, take_over);
+    assert!(matches!(late, Ok(FinishOutcome::LeaseLost) | Err(_)), "{late:?}");
+    assert_eq!(RawConnection::open(&node).await.count("SELECT count(*) FROM message").await, 0);
+    peer.emit(vec![]).await;
+    node.assert_counters_match().await;
+}

@@ -38,6 +38,7 @@ pub fn describe_metrics() {
     );
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
     crate::gauges::describe();
+    crate::health::describe();
 }
 
 /// Maximum number of attempts for a transaction that keeps conflicting.
@@ -99,7 +100,6 @@ impl Task {
             let part = |group| PendingGroup { group, conflicts };
             match step {
                 Step::Done(outcome) => {
-                    self.log_health(outcome.as_ref().err());
                     self.complete(group, outcome).await;
                 }
                 Step::Bisect => {

@@ -43,6 +43,7 @@ use crate::engine::sequences::Sequences;
 use crate::engine::server::Server;
 use crate::error::StoreError;
 use crate::gauges::Level;
+use crate::health::Health;
 use crate::shards::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
@@ -62,6 +63,7 @@ pub(super) struct Writer {
     bytes_max: u32,
     pub(super) notifiers: Notifiers,
     pub(super) partitions: watch::Sender<Partitions>,
+    pub(super) health: Health,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
     #[cfg(any(test, feature = "test-util"))]
@@ -83,7 +85,7 @@ impl Writer {
         connection: WriterConnection,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let mut writer = Self::new(deps.shards, options);
+        let mut writer = Self::new(&deps, options);
         let inbox = writer.add_queues(WriteClass::VARIANTS, options);
         let durability = Durability::start(
             writer.notifiers.clone(),
@@ -103,7 +105,7 @@ impl Writer {
         server: &Arc<Server>,
         options: &StoreOptions,
     ) -> Result<Self, StoreError> {
-        let mut writer = Self::new(deps.shards, options);
+        let mut writer = Self::new(&deps, options);
         let sequences = Sequences::default();
         let connector = |class| Connector::Server(Arc::clone(server), class, sequences.clone());
         let deps = writer.task_deps(deps, connector(WriteClass::Lease), options);
@@ -133,7 +135,7 @@ impl Writer {
         Arc::new(Mutex::new(inbox))
     }
 
-    fn new(shards: u16, options: &StoreOptions) -> Self {
+    fn new(deps: &WriterDeps, options: &StoreOptions) -> Self {
         let bytes_max = u32::try_from(options.queue_bytes_max).unwrap_or(u32::MAX);
         let bytes = Arc::new(Semaphore::new(usize::try_from(bytes_max).unwrap_or(usize::MAX)));
         Self {
@@ -142,7 +144,8 @@ impl Writer {
             queued_bytes: Level::queue_bytes(),
             bytes,
             bytes_max,
-            notifiers: Notifiers::new(shards),
+            notifiers: Notifiers::new(deps.shards),
+            health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
@@ -178,7 +181,12 @@ impl Writer {
         let (reply, response) = oneshot::channel();
         let _queued = self.queued_bytes.raise(bytes);
         self.queue(WriteClass::Intake).try_send(Request::Delivery(QueuedDelivery { attempt, reply, permit }))?;
-        response.await.unwrap_or_else(|_| Err(no_reply_error()))
+        let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
+        // A sender must not be able to make the host unready with the content of its requests.
+        if !matches!(result, Err(StoreError::Unstorable(_) | StoreError::InvalidState(_))) {
+            self.health.record("enqueue", result.as_ref().err());
+        }
+        result
     }
 
     fn queue(&self, class: WriteClass) -> &Queue {
@@ -201,9 +209,12 @@ impl Writer {
     pub(super) async fn control<A>(&self, request: impl FnOnce(Reply<A>) -> Control) -> Result<A, StoreError> {
         let (reply, response) = oneshot::channel();
         let control = request(reply);
+        let operation = (&control).into();
         let queue = self.queue(control.class());
         queue.send(Request::Control(control)).await?;
-        response.await.unwrap_or_else(|_| Err(no_reply_error()))
+        let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
+        self.health.record(operation, result.as_ref().err());
+        result
     }
 
     /// Waits until every commit that readers may have seen is durable.

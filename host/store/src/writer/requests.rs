@@ -135,6 +135,8 @@ macro_rules! requests {
         $(, rows |$rows_arg:ident| $rows:expr)? $(, bytes |$bytes_arg:ident| $bytes:expr)?;
     )*) => {
         /// Any write other than a delivery. These requests reduce the backlog, so they never queue behind deliveries.
+        #[derive(strum::IntoStaticStr)]
+        #[strum(serialize_all = "snake_case")]
         pub(crate) enum Control {
             $($variant($request, Reply<$response>),)*
         }

@@ -68,8 +68,6 @@ pub(crate) struct Task {
     pub(crate) durability: Option<Durability>,
     /// Monotonic time of the last failed connection attempt.
     failed_at: Option<Duration>,
-    /// Whether the last transaction failed.
-    failing: bool,
     /// Whether a transaction was registered with [`Task::begin`] and not yet completed.
     in_flight: bool,
     /// Number of upcoming groups that keep their requests so that they can be split on failure.
@@ -85,7 +83,6 @@ impl Task {
             in_use,
             durability: None,
             failed_at: None,
-            failing: false,
             in_flight: false,
             splittable_groups: 0,
         }
@@ -159,21 +156,6 @@ impl Task {
             Some(durability) => durability.submit(completion).await,
             None => completion.reply(&self.deps.notifiers),
         }
-    }
-
-    /// Logs transitions between healthy and failing, so that an outage is not logged once per request.
-    pub(crate) fn log_health(&mut self, error: Option<&StoreError>) {
-        let store_error = match error {
-            Some(StoreError::Busy { .. } | StoreError::Unavailable(_) | StoreError::Unknown(_)) => error,
-            // These errors concern a single request and are only returned to its caller.
-            Some(StoreError::Rejected(_) | StoreError::Unstorable(_) | StoreError::InvalidState(_)) | None => None,
-        };
-        match store_error {
-            Some(error) if !self.failing => tracing::error!(%error, "store writes are failing"),
-            None if self.failing => tracing::info!("store writes recovered"),
-            Some(_) | None => {}
-        }
-        self.failing = store_error.is_some();
     }
 
     /// Returns the connection, reconnecting if there is none or the database file was replaced.

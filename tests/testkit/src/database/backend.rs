@@ -131,18 +131,18 @@ macro_rules! all_engines {
     };
 }
 
-/// Runs a test on each [`Product`] and on the external server.
+/// Runs a test on each [`Product`], through PgBouncer and on the external server.
 #[macro_export]
 macro_rules! server_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
-            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres,
+            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer,
              #[ignore = "make test-database"] on_external External] $($test)*
         }
     };
 }
 
-/// Runs a test on each [`Product`]. For tests that kill or reconfigure a server of their own.
+/// Runs a test on each [`Product`]. For tests that need a server of their own, or one without TLS or a pooler.
 #[macro_export]
 macro_rules! local_servers {
     ($($test:tt)*) => {

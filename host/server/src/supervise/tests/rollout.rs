@@ -278,3 +278,20 @@ async fn activation_propagates_to_all_nodes() {
     first.supervisor.drain().await;
     second.supervisor.drain().await;
 }
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn startup_file_that_fails_to_load_is_a_note_until_replaced() {
+    let node = TestNode::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;
+    node.deliver_until_done(1, "before").await;
+    node.supervisor.drain().await;
+    let node = TestNode::start_with(node.fixture, vec![unloadable_pack("hostile", "hostile")]).await;
+    node.deliver_until_done(1, "still serving").await;
+    while node.supervisor.notes().is_empty() {
+        tokio::task::yield_now().await;
+    }
+    assert!(node.supervisor.readiness().ready, "{:?}", node.supervisor.readiness());
+    node.roll_out(version(3)).await;
+    assert!(node.supervisor.notes().is_empty());
+    node.supervisor.drain().await;
+}

@@ -328,14 +328,17 @@ async fn page_deletion_is_atomic() {
         assert_eq!(counts(&fixture).await, before);
         fixture.assert_counters_match().await;
     }
-    let mut expected = [rows(0, 0, 2), rows(4, 4, 0)].into_iter();
-    for category in [RetentionCategory::Messages, RetentionCategory::Events] {
+    assert_eq!(before, [5, 5, 5, 0, 3, 3]);
+    for (category, remaining) in
+        [(RetentionCategory::Messages, [5, 5, 5, 0, 1, 1]), (RetentionCategory::Events, [1, 1, 1, 0, 1, 1])]
+    {
         fixture.store.inject_fault(CommitFault::AfterCommit);
         let lost = fixture.store.purge(category, &POLICY, None, fixture.now()).await;
         assert!(matches!(lost, Err(StoreError::Unknown(_))), "{lost:?}");
         fixture.assert_counters_match().await;
+        assert_eq!(counts(&fixture).await, remaining, "{category:?}");
         let retried = fixture.store.purge(category, &POLICY, None, fixture.now()).await.unwrap();
-        assert_eq!(retried.deleted, DeletedRows::default(), "should already have deleted {:?}", expected.next());
+        assert_eq!(retried.deleted, DeletedRows::default(), "the page was already deleted");
     }
     assert_eq!(counts(&fixture).await, [1, 1, 1, 0, 1, 1]);
 }

@@ -1,0 +1,114 @@
+//! Detects store operations that keep failing.
+//!
+//! A probe only shows that the database answers. One statement can still fail every time, so each kind of operation is
+//! tracked separately, and the success of one cannot hide the failure of another.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forebay_platform::env::Env;
+use metrics::{counter, describe_counter};
+use parking_lot::Mutex;
+
+use crate::StoreError;
+
+const ERRORS: &str = "forebay_store_errors_total";
+
+/// An operation is failing once this many calls in a row have failed, over at least [`FAILING_AFTER`].
+const FAILURES_MIN: u64 = 3;
+const FAILING_AFTER: Duration = Duration::from_secs(5);
+
+/// Failures are forgotten after this long without another. An unready host gets no traffic to prove that it recovered.
+const FORGET_AFTER: Duration = Duration::from_secs(15);
+
+pub(crate) fn describe() {
+    describe_counter!(ERRORS, "Store calls that failed because of the database, by operation");
+}
+
+/// Recent failures, by operation.
+pub(crate) struct Health {
+    env: Env,
+    streaks: Mutex<BTreeMap<&'static str, Streak>>,
+}
+
+/// Consecutive failures of one operation. Times are monotonic.
+#[derive(Default)]
+struct Streak {
+    count: u64,
+    first_at: Duration,
+    last_at: Duration,
+    last_error: String,
+}
+
+impl Health {
+    pub(crate) fn new(env: Env) -> Self {
+        Self { env, streaks: Mutex::default() }
+    }
+
+    /// Records the result of a call. Logs only the start and the end of a series of failures.
+    pub(crate) fn record(&self, operation: &'static str, error: Option<&StoreError>) {
+        match error {
+            None => {
+                if let Some(streak) = self.streaks.lock().remove(operation) {
+                    tracing::info!(operation, failures = streak.count, "store operation recovered");
+                }
+            }
+            // Overload and invalid requests say nothing about the database.
+            Some(StoreError::Busy { .. } | StoreError::Rejected(_)) => {}
+            Some(error) => self.record_failure(operation, error),
+        }
+    }
+
+    fn record_failure(&self, operation: &'static str, error: &StoreError) {
+        counter!(ERRORS, "operation" => operation).increment(1);
+        let now = self.env.clock.monotonic();
+        let mut streaks = self.streaks.lock();
+        streaks.retain(|_, streak| now < streak.last_at + FORGET_AFTER);
+        let streak = streaks.entry(operation).or_insert_with(|| {
+            tracing::error!(operation, %error, "store operation failed");
+            Streak { first_at: now, ..Streak::default() }
+        });
+        (streak.count, streak.last_at, streak.last_error) = (streak.count + 1, now, error.to_string());
+    }
+
+    /// Describes each operation that keeps failing.
+    pub(crate) fn failing(&self) -> Vec<String> {
+        let now = self.env.clock.monotonic();
+        let describe = |(operation, Streak { count, first_at, last_at, last_error }): (&&str, &Streak)| {
+            (*count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER && now < *last_at + FORGET_AFTER)
+                .then(|| format!("store operation `{operation}` has failed {count} times in a row: {last_error}"))
+        };
+        self.streaks.lock().iter().filter_map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use forebay_platform::env::ManualClock;
+
+    use super::*;
+    use crate::testing::{START, env};
+
+    // RDY-4
+    #[test]
+    fn only_sustained_failures_are_reported() {
+        let clock = Arc::new(ManualClock::at(START));
+        let health = Health::new(env(&clock));
+        let fail = |operation| health.record(operation, Some(&StoreError::Unavailable("broken".to_owned())));
+        ["finish", "enqueue"].repeat(10).into_iter().for_each(fail);
+        assert_eq!(health.failing().len(), 0, "one failed group is not a stall");
+        clock.advance(FAILING_AFTER);
+        ["finish", "enqueue"].into_iter().for_each(fail);
+        health.record("claim", None);
+        health.record("enqueue", Some(&StoreError::Busy { queue: "bytes" }));
+        assert_eq!(health.failing().len(), 2);
+        health.record("finish", None);
+        assert_eq!(health.failing().len(), 1);
+        clock.advance(FORGET_AFTER);
+        assert_eq!(health.failing().len(), 0, "a host without traffic becomes ready again");
+        fail("enqueue");
+        assert_eq!(health.failing().len(), 0, "old failures do not count");
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds database server settings that endanger acknowledged events or keep hosts from working.
+//!
+//! The rules of all engines share one list. A rule is skipped if the server has no such setting.
+
+use std::collections::BTreeMap;
+
+use self::SettingRisk::{Degraded, Unsafe, Unusable};
+use crate::engine::connection::Connection;
+use crate::engine::dialect::Engine;
+use crate::engine::server;
+use crate::engine::values::values;
+use crate::{DatabaseUrl, StoreError};
+
+/// A server setting that should be changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SettingProblem {
+    /// The server's name for the setting.
+    pub name: &'static str,
+    /// Its current value, in lower case.
+    pub value: String,
+    /// Severity.
+    pub risk: SettingRisk,
+    /// What goes wrong with this value.
+    pub consequence: &'static str,
+    /// What to do about it.
+    pub remedy: &'static str,
+}
+
+/// Severity of a [`SettingProblem`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SettingRisk {
+    /// Hosts work, but less well than they could.
+    Degraded,
+    /// Acknowledged events can be lost.
+    Unsafe,
+    /// Hosts cannot work.
+    Unusable,
+}
+
+/// Settings by name. Values are in lower case.
+pub(crate) struct Settings(BTreeMap<String, String>);
+
+struct Rule {
+    names: &'static [&'static str],
+    is_violated: fn(&str, &Settings) -> bool,
+    risk: SettingRisk,
+    consequence: &'static str,
+    remedy: &'static str,
+}
+
+const RULES: &[Rule] = &[
+    Rule {
+        names: &["read_only", "innodb_read_only", "tidb_super_read_only", "transaction_read_only", "tx_read_only"],
+        is_violated: |value, _| !is_off(value),
+        risk: Unusable,
+        consequence: "the server is a replica or does not accept writes",
+        remedy: "point `database.url` at the primary, or turn the setting off",
+    },
+    Rule {
+        names: &["innodb_force_recovery"],
+        is_violated: |value, _| !is_off(value),
+        risk: Unusable,
+        consequence: "the server is in emergency recovery mode",
+        remedy: "finish the recovery, then set it to 0",
+    },
+    Rule {
+        names: &["binlog_format"],
+        is_violated: |value, settings| value == "statement" && settings.is_on("log_bin"),
+        risk: Unusable,
+        consequence: "InnoDB rejects writes under READ COMMITTED",
+        remedy: "set it to ROW",
+    },
+    Rule {
+        names: &["server_encoding"],
+        is_violated: |value, _| !["utf8", "sql_ascii"].contains(&value),
+        risk: Unusable,
+        consequence: "keys with characters outside this encoding cannot be stored",
+        remedy: "create the database with ENCODING 'UTF8'",
+    },
+    Rule {
+        names: &["innodb_page_size"],
+        is_violated: |value, _| value.parse().is_ok_and(|bytes: u64| bytes < 16_384),
+        risk: Unusable,
+        consequence: "delivery keys do not fit in an index",
+        remedy: "use a server with the default page size of 16 KiB",
+    },
+    Rule {
+        names: &["innodb_default_row_format"],
+        is_violated: |value, _| ["compact", "redundant"].contains(&value),
+        risk: Unusable,
+        consequence: "delivery keys do not fit in an index",
+        remedy: "set it to DYNAMIC",
+    },
+    Rule {
+        names: &["innodb_flush_log_at_trx_commit"],
+        is_violated: |value, _| ["0", "2"].contains(&value),
+        risk: Unsafe,
+        consequence: "a power failure loses acknowledged events",
+        remedy: "set it to 1",
+    },
+    Rule {
+        names: &["sync_binlog"],
+        is_violated: |value, settings| value != "1" && settings.is_on("log_bin"),
+        risk: Unsafe,
+        consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
+        remedy: "set it to 1",
+    },
+    Rule {
+        names: &["fsync", "synchronous_commit"],
+        is_violated: |value, _| is_off(value),
+        risk: Unsafe,
+        consequence: "a power failure loses acknowledged events",
+        remedy: "turn it on",
+    },
+    Rule {
+        names: &["full_page_writes", "innodb_doublewrite"],
+        is_violated: |value, _| is_off(value),
+        risk: Degraded,
+        consequence: "a power failure can corrupt pages, unless the storage writes them atomically",
+        remedy: "turn it on, except on storage such as ZFS or Aurora",
+    },
+    Rule {
+        names: &["wsrep_on", "group_replication_enforce_update_everywhere_checks"],
+        is_violated: |value, _| !is_off(value),
+        risk: Degraded,
+        consequence: "row locks do not reach the cluster's other primaries",
+        remedy: "make sure that all hosts connect to the same server",
+    },
+    Rule {
+        names: &["autovacuum", "track_counts"],
+        is_violated: |value, _| is_off(value),
+        risk: Degraded,
+        consequence: "dead rows accumulate, and claims get steadily slower",
+        remedy: "turn it on",
+    },
+];
+
+const CONNECTION_LIMITS: [&str; 2] = ["max_connections", "max_user_connections"];
+
+/// Logs a warning for each setting of the server at `url` that should be changed.
+pub(crate) async fn log_problems(url: &DatabaseUrl) -> Result<(), StoreError> {
+    let mut session = server::session(url).await?;
+    let settings = Settings::load(&mut session.connection()).await?;
+    session.close().await;
+    for SettingProblem { name, value, consequence, remedy, .. } in settings.problems() {
+        tracing::warn!(setting = name, value, consequence, remedy, "database server setting should be changed");
+    }
+    Ok(())
+}
+
+fn is_off(value: &str) -> bool {
+    ["off", "0"].contains(&value)
+}
+
+impl Settings {
+    /// Reads the settings of a server. This needs no privilege.
+    pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
+        let names = RULES.iter().flat_map(|rule| rule.names).chain(&CONNECTION_LIMITS).chain(&["log_bin"]);
+        let names = names.copied().collect::<Vec<_>>().join("', '");
+        let sql = match connection.engine() {
+            Engine::MySql { .. } => format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ('{names}')"),
+            _ => format!("SELECT name, setting FROM pg_settings WHERE name IN ('{names}')"),
+        };
+        let rows: Vec<(String, Option<String>)> = connection.read_all(&sql, values![]).await?;
+        Ok(Self(rows.into_iter().filter_map(|(name, value)| Some((name, value?.to_lowercase()))).collect()))
+    }
+
+    /// Returns the settings that should be changed, the most severe first.
+    pub(crate) fn problems(&self) -> Vec<SettingProblem> {
+        let mut problems = Vec::new();
+        for &Rule { names, is_violated, risk, consequence, remedy } in RULES {
+            for &name in names {
+                if let Some(value) = self.0.get(name).filter(|value| is_violated(value, self)) {
+                    problems.push(SettingProblem { name, value: value.clone(), risk, consequence, remedy });
+                }
+            }
+        }
+        problems
+    }
+
+    /// Returns the server's connection limit, if it has one.
+    pub(crate) fn connections_max(&self) -> Option<u32> {
+        let limit = |name: &str| self.0.get(name)?.parse().ok().filter(|limit| *limit > 0);
+        CONNECTION_LIMITS.into_iter().filter_map(limit).min()
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|value| !is_off(value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problems(settings: &[(&str, &str)]) -> Vec<&'static str> {
+        let settings = Settings(settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect());
+        settings.problems().iter().map(|problem| problem.name).collect()
+    }
+
+    #[test]
+    fn binary_log_settings_only_matter_if_it_is_enabled() {
+        let with_log = |state| problems(&[("log_bin", state), ("sync_binlog", "0"), ("binlog_format", "statement")]);
+        assert_eq!(with_log("on"), ["binlog_format", "sync_binlog"]);
+        assert!(with_log("off").is_empty());
+    }
+
+    #[test]
+    fn stricter_durability_is_accepted() {
+        assert!(
+            problems(&[("synchronous_commit", "remote_apply"), ("innodb_flush_log_at_trx_commit", "3")]).is_empty()
+        );
+    }
+}
