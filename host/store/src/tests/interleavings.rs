@@ -113,6 +113,7 @@ async fn run_in_order<A, B>(
 }
 
 // CLM-3: guards against a lost wakeup, where the enqueue sees a busy lane and the finish sees no waiter.
+#[apply(local_servers)]
 #[tokio::test]
 async fn enqueue_races_finish_on_same_lane() {
     for enqueue_first in [true, false] {
@@ -136,6 +137,7 @@ async fn enqueue_races_finish_on_same_lane() {
 }
 
 // CLM-3: the successor waits in two lanes, and a different node advances each.
+#[apply(local_servers)]
 #[tokio::test]
 async fn two_finishes_race_on_common_successor() {
     let (first, second) = two_nodes().await;
@@ -153,6 +155,7 @@ async fn two_finishes_race_on_common_successor() {
 }
 
 // CLM-5
+#[apply(local_servers)]
 #[tokio::test]
 async fn finish_races_reclaim() {
     for finish_first in [true, false] {
@@ -189,6 +192,7 @@ async fn finish_races_reclaim() {
 }
 
 // CLM-1
+#[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_have_one_winner() {
     let (first, second) = two_nodes().await;
@@ -204,6 +208,7 @@ async fn claims_sharing_a_token_have_one_winner() {
 }
 
 // CLM-1: a claim must not adopt rows that another claim leased with the same token.
+#[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_get_different_rows() {
     let (first, second) = two_nodes().await;
@@ -219,6 +224,7 @@ async fn claims_sharing_a_token_get_different_rows() {
 }
 
 // CLM-3
+#[apply(local_servers)]
 #[tokio::test]
 async fn racing_enqueues_produce_one_head() {
     let (first, second) = two_nodes().await;
@@ -251,6 +257,7 @@ async fn projection(fixture: &Fixture, id: WorkItemId) -> ProjectionStatus {
 }
 
 // COA-3: guards against a lost wakeup, where the enqueue sees an active generation and the finish sees none queued.
+#[apply(local_servers)]
 #[tokio::test]
 async fn projection_enqueue_races_finish() {
     for enqueue_first in [true, false] {
@@ -289,6 +296,7 @@ async fn projection_enqueue_races_finish() {
 
 // COA-3: after a lock timeout, the enqueue retries behind the finish. By then the queued generation is active and
 // cannot be superseded.
+#[apply(local_servers)]
 #[tokio::test]
 async fn timed_out_projection_enqueue_retries_after_finish() {
     let (first, second) = two_nodes_with(Duration::from_secs(1)).await;
@@ -332,6 +340,7 @@ async fn deliveries_use_repeatable_read() {
 
 // COA-3: if the projection is idle, one becomes active and the other is queued. Otherwise the later one supersedes the
 // earlier.
+#[apply(local_servers)]
 #[tokio::test]
 async fn projection_enqueues_race() {
     for idle in [true, false] {
@@ -362,6 +371,7 @@ async fn projection_enqueues_race() {
 }
 
 // CLM-8, RPL-1: the dead head leaves its lanes once, and its replay queues behind the existing waiters.
+#[apply(local_servers)]
 #[tokio::test]
 async fn skip_races_replay_on_dead_head() {
     for skip_first in [true, false] {

@@ -1,11 +1,10 @@
-//! Lane lock order on MariaDB. An inconsistent order would cause deadlocks.
+//! Lane lock order on database servers. An inconsistent order would cause deadlocks.
 
 use forebay_core::model::pack::Coalescing;
 
 use super::multi_node::start_node;
 use super::*;
 use crate::engine::codes::sql;
-use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::Attempt;
@@ -21,6 +20,7 @@ fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> Finish {
     Finish { successor, ..fixture.finish_request(item, done(vec![])) }
 }
 
+#[apply(local_servers)]
 #[tokio::test]
 async fn finish_locks_delivery_lanes_before_source_lanes() {
     let fixture = start_node(LeaseClock::Node).await;
@@ -38,19 +38,19 @@ async fn finish_locks_delivery_lanes_before_source_lanes() {
     holder.connection().begin().await.unwrap();
     holder.count(&format!("SELECT id FROM lane WHERE id = {route} FOR UPDATE")).await;
     let mut finisher = RawConnection::open(&fixture).await;
-    finisher.execute("SET SESSION innodb_lock_wait_timeout = 1").await;
+    let mut watcher = RawConnection::open(&fixture).await;
     let mut connection = finisher.connection();
     connection.begin().await.unwrap();
     let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
     let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();
-    // The statement times out, but the transaction keeps the locks it acquired earlier.
-    let error = finalize::finish(&mut tx, finishes).await.err().expect("the delivery lane is locked");
-    assert!(is_conflict(&error), "{error}");
-
-    // `NOWAIT` fails if the finish has already locked the source lane.
-    holder.count(&format!("SELECT id FROM lane WHERE id = {source} FOR UPDATE NOWAIT")).await;
-    assert_eq!(items.len(), 2);
-    tx.connection.rollback().await.unwrap();
-    holder.unlock().await;
+    let check = async {
+        super::interleavings::wait_for_waiters(1, &mut watcher).await;
+        // `NOWAIT` fails if the waiting finish has already locked the source lane.
+        holder.count(&format!("SELECT id FROM lane WHERE id = {source} FOR UPDATE NOWAIT")).await;
+    };
+    tokio::select! {
+    _ = finalize::finish(&mut tx, finishes) => panic!("the delivery lane is locked"),
+    () = check => assert_eq!(items.len(), 2),
+    }
 }
