@@ -195,7 +195,7 @@ section! {
         pub ca_file: Option<PathBuf> = None,
         /// Maximum idle connections per destination.
         #[schemars(range(min = 0, max = 1_024))]
-        pub idle_connections_max: usize = 32,
+        pub idle_connections_max: usize = 64,
         /// Time after which a connection is no longer reused. Bounds how long a DNS change goes unnoticed.
         #[serde(rename = "connection_lifetime_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]

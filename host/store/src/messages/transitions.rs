@@ -450,16 +450,16 @@ async fn write_resequenced(
     let (mut rows, mut pending) = (Vec::with_capacity(entries.len()), Vec::new());
     for entry in entries {
         let Entry { shard, ordinal, .. } = entry;
-        let is_new_generation = entry.lifecycle.generation != entry.original.generation;
+        let moves_to_end = entry.change == Change::NewGeneration;
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
             pending.push(Pending { shard, ordinal, generation: entry.lifecycle.generation });
             // A message that keeps its lane position must stay in the feed, or a rebuild would let others overtake it.
-            is_new_generation.then(|| sequencer::placeholder(ordinal))
+            moves_to_end.then(|| sequencer::placeholder(ordinal))
         } else {
             Some(shards.next_seq(shard).cast_signed())
         };
-        rows.push((seq, if is_new_generation { seq } else { Some(entry.lane_seq) }, entry));
+        rows.push((seq, if moves_to_end { seq } else { Some(entry.lane_seq) }, entry));
     }
     RESEQUENCE
         .write_exact(&mut tx.connection, rows, |values, (seq, lane_seq, mut entry)| {

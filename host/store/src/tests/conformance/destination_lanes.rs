@@ -75,6 +75,7 @@ async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     record(&fixture, lease, id, 1, AfterAttempt::Dead).await;
     let end = fixture.store.feed_end(lease.shard).await.unwrap();
     assert_eq!(redrive(id).await, RedriveOutcome::Redriven { generation: 2 });
+    fixture.store.sequence_all().await;
 
     let message = fixture.store.message(id).await.unwrap().unwrap();
     let entry = &message.summary.entry;
@@ -120,6 +121,7 @@ async fn resolving_uncertain_message_keeps_its_position() {
         admit(&fixture, lease, id, 1).await;
         record(&fixture, lease, id, 1, AfterAttempt::Uncertain).await;
         assert_eq!(resolve().await, ResolveOutcome::Resolved);
+        fixture.store.sequence_all().await;
         let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
         assert_eq!((entry.state, entry.generation, entry.attempt, entry.position), (state, 1, 1, position));
         assert!(entry.seq > position, "the resolution should appear in the feed");
