@@ -53,13 +53,13 @@ $(GUESTS:%=pack-%): pack-%: build
 
 .PHONY: guests
 guests: $(GUESTS:%=pack-%) ## Build the example packs
-	@.ci/js-guest $(FOREBAY) $(PACKS)/js-hello.fpk
+	@.ci/js-guest $(FOREBAY) $(PACKS)/ts-hello.fpk
 
 .PHONY: demo
-demo: pack-github ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
-	@$(FOREBAY)-demo --pack $(PACKS)/github.fpk $(if $(STAY),--stay)
+demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
+	@$(FOREBAY)-demo --packs $(PACKS) $(if $(STAY),--stay)
 
-# Runs before `guests`, because the JavaScript pack needs Node.js.
+# Runs before `guests`, because the TypeScript pack needs Node.js.
 .PHONY: test-setup
 test-setup:
 	@.ci/setup tests
@@ -68,6 +68,7 @@ test-setup:
 test: test-setup guests ## Run all tests
 	cargo test --locked --workspace --no-fail-fast
 	cd guest-examples && cargo test --locked --workspace
+	if [ -f $(PACKS)/ts-hello.fpk ]; then cd sdk/typescript && npm ci --ignore-scripts && npm test; fi
 
 .PHONY: test-database
 test-database: export TEST_DATABASE_URL = $(value URL)

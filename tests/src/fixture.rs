@@ -24,7 +24,7 @@ pub struct Fixture {
     pub expected: Value,
 }
 
-/// Loads all fixtures of an example pack, sorted by name.
+/// Loads the single-request fixtures of an example pack, sorted by name.
 pub fn load_all(pack: &str) -> anyhow::Result<Vec<Fixture>> {
     let dir = paths::root().join("guest-examples").join(pack).join("fixtures");
     let mut fixtures = Vec::new();
@@ -32,8 +32,12 @@ pub fn load_all(pack: &str) -> anyhow::Result<Vec<Fixture>> {
         let path = entry?.path();
         let file = path.file_name().and_then(|name| name.to_str()).context("file name is not UTF-8")?;
         let Some(name) = file.strip_suffix(".request.json") else { continue };
+        let request = std::fs::read(&path)?;
+        if serde_json::from_slice::<Value>(&request)?.get("scenario").is_some() {
+            continue;
+        }
         let expected = std::fs::read(dir.join(format!("{name}.expected.json")))?;
-        fixtures.push(parse(name, &std::fs::read(&path)?, &expected).with_context(|| path.display().to_string())?);
+        fixtures.push(parse(name, &request, &expected).with_context(|| path.display().to_string())?);
     }
     fixtures.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(fixtures)

@@ -5,7 +5,7 @@
 //! the interface, the versions involved and a fix.
 
 use forebay_core::model::pack::ImportName;
-use wasmparser::{Parser, Validator};
+use wasmparser::{Parser, Validator, WasmFeatures};
 use wit_parser::decoding::{DecodedWasm, decode};
 use wit_parser::{InterfaceId, PackageName, Resolve, World, WorldId, WorldItem, WorldKey};
 
@@ -102,7 +102,8 @@ fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
     if !Parser::is_component(component) {
         return reject("not a WebAssembly component: expected the header 00 61 73 6d 0d 00 01 00");
     }
-    if let Err(error) = Validator::new().validate_all(component) {
+    let features = WasmFeatures::default() - WasmFeatures::MULTI_MEMORY;
+    if let Err(error) = Validator::new_with_features(features).validate_all(component) {
         let (message, offset) = (error.message(), error.offset());
         return reject(if message.starts_with("unexpected end") {
             format!("the component is truncated: unexpected end at byte {}. Copy or rebuild it", component.len())

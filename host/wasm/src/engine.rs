@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Execution is deterministic: threads and relaxed SIMD are disabled, and NaNs are canonicalized.
-//! - Features that connectors do not need are disabled: memory64, multi-memory, GC and component concurrency.
+//! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
 //!   dirty pages that are swapped out or being migrated.
 //! - The pool has a slot for every call permit, so it cannot be exhausted.
@@ -19,17 +19,18 @@ const WASM_STACK_BYTES: usize = 512 * 1024;
 /// Fiber stack size: the wasm stack plus space for host functions.
 const CALL_STACK_BYTES: usize = 1024 * 1024;
 
-/// Per-component limits. `wit-component` output has three core modules, one memory and two tables.
-const CORE_INSTANCES_PER_CALL: u32 = 8;
-pub(super) const MEMORIES_PER_CALL: u32 = 2;
+/// Per-component limits. A Rust pack has three core modules, one memory and two tables. A TypeScript pack has eleven
+/// modules plus adapters, three memories (two are empty) and three tables.
+const CORE_INSTANCES_PER_CALL: u32 = 24;
+pub(super) const MEMORIES_PER_CALL: u32 = 3;
 pub(super) const TABLES_PER_CALL: u32 = 4;
 /// A table needs one element per indirectly called function.
 pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 /// Memory that a pool slot keeps resident and resets in place between instances.
 ///
-/// Returning it to the kernel would cause a TLB shootdown after every call. A small connector built with
-/// `build::STACK_BYTES` fits entirely within this size.
-const MEMORY_RESIDENT_BYTES: usize = 512 * 1024;
+/// Returning it to the kernel would cause a TLB shootdown after every call. A TypeScript connector fits within
+/// this size. A smaller memory costs only its own size to reset.
+const MEMORY_RESIDENT_BYTES: usize = 2 * 1024 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
 /// Maximum size of wasmtime's per-instance metadata.
 const INSTANCE_BYTES_MAX: usize = 1024 * 1024;
@@ -80,7 +81,8 @@ fn config() -> Config {
         .cranelift_nan_canonicalization(true)
         .wasm_relaxed_simd(false)
         .wasm_memory64(false)
-        .wasm_multi_memory(false)
+        // For wasmtime's own adapters between nested components. `check` rejects it in a guest's modules.
+        .wasm_multi_memory(true)
         .memory_init_cow(true)
         .max_wasm_stack(WASM_STACK_BYTES)
         .async_stack_size(CALL_STACK_BYTES)

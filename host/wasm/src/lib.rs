@@ -47,7 +47,8 @@ use forebay_core::model::time::Timestamp;
 
 pub use self::baseline::BaselineGuest;
 pub use self::build::{
-    BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, build_pack, check_pack_file, read_pack_file,
+    BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, check_pack_file,
+    read_pack_file,
 };
 pub use self::check::ComponentInterfaces;
 pub use self::contract::{ContractVersion, ReadResponse};

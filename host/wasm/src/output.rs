@@ -13,7 +13,7 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
-use http::uri::PathAndQuery;
+use forebay_core::model::url::check_path;
 use http::{HeaderName, HeaderValue, Method};
 
 use super::contract::raw::{self, GuestResult};
@@ -94,7 +94,10 @@ pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<Step
     let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
     let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
     let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
-    check_step_path(&path).map_err(invalid)?;
+    if path.len() > PATH_BYTES_MAX {
+        return Err(invalid(&format!("has a path of {} bytes (maximum {PATH_BYTES_MAX})", path.len())));
+    }
+    check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
     check_output_size(path.len() + body.len(), manifest)?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
         Some(header) => validate_content_type(String::from_utf8(header.value).unwrap_or_default())?,
@@ -106,25 +109,6 @@ pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<Step
     }
     let report_uncertain = step.report_uncertain;
     Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
-}
-
-/// Checks that `target` stays below any base URL that it is appended to.
-fn check_step_path(target: &str) -> Result<(), &'static str> {
-    let path = target.split_once('?').map_or(target, |(path, _)| path);
-    let is_well_formed = target.len() <= PATH_BYTES_MAX
-        && (path.is_empty() || path.starts_with('/') && !path.starts_with("//"))
-        && target.bytes().all(|byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte))
-        && format!("/{target}").parse::<PathAndQuery>().is_ok();
-    if !is_well_formed {
-        return Err("has an invalid path: it must start with a single `/`, be percent-encoded and fit in 16 KiB");
-    }
-    // Some servers and proxies decode a path, even twice, or drop `;parameters` before they resolve dot segments.
-    let escapes = [("%25", "%"), ("%2e", "."), ("%2f", "/"), ("%5c", "/"), ("%3b", ";")];
-    let decoded = escapes.iter().fold(path.to_ascii_lowercase(), |path, (escape, plain)| path.replace(escape, plain));
-    if decoded.split('/').any(|segment| matches!(segment.split(';').next(), Some("." | ".."))) {
-        return Err("has a path with a `.` or `..` segment, which could leave the destination's base URL");
-    }
-    Ok(())
 }
 
 pub(super) fn convert_failure(failure: raw::Failure) -> Failure {

@@ -49,7 +49,7 @@ pub(super) struct Arguments {
     /// Path of the hostile example pack; enables the isolation measurement
     #[arg(long, value_name = "FILE")]
     hostile: Option<PathBuf>,
-    /// Path of the js-hello example pack, for comparison
+    /// Path of the ts-hello example pack, for comparison
     #[arg(long, value_name = "FILE")]
     js: Option<PathBuf>,
     /// Duration of each measurement, in seconds
@@ -68,7 +68,7 @@ struct Report {
     attack: Option<AttackReport>,
 }
 
-/// Cost of one flow: `prepare` and `run`, each on a fresh instance.
+/// Cost of one flow: `run` on a fresh instance.
 #[derive(Debug, Serialize)]
 struct FlowReport {
     pack: String,
@@ -367,7 +367,7 @@ fn quantile(sorted: &[f64], quantile: f64) -> f64 {
 }
 
 fn print(report: &Report) {
-    println!("guest: `prepare` and `run`, each on a fresh instance");
+    println!("guest: `run` on a fresh instance");
     println!("  on       {}", report.machine.describe());
     for flow in &report.flows {
         println!(

@@ -66,6 +66,17 @@ pub(super) fn script() -> Vec<ScriptedDelivery> {
     scripted
 }
 
+/// Returns a webhook about pull request 43.
+pub(super) fn pull_request_event(action: &str) -> Delivery {
+    let payload = json!({ "action": action, "number": 43, "pull_request": pull_request(43, "Add a retry limit") });
+    Delivery::signed(
+        GITHUB_SECRET.as_bytes(),
+        action,
+        "pull_request",
+        with_context(&repository(1, "acme/api"), payload),
+    )
+}
+
 fn admitted(event: &'static str, description: &'static str, repository: &Value, payload: Value) -> ScriptedDelivery {
     let body = with_context(repository, payload);
     let delivery = Delivery::signed(GITHUB_SECRET.as_bytes(), "", event, body);

@@ -1,9 +1,10 @@
-//! A five-step demo with a local host, provider and receiver. Each step checks its results and fails if they are wrong.
+//! A six-step demo with a local host, provider and receiver. Each step checks its results and fails if they are wrong.
 //!
 //! The host runs as a child process, so that it can be killed to simulate a crash.
 
 mod crash;
 mod deliveries;
+mod flow;
 mod outcome;
 mod print;
 mod reminders;
@@ -28,16 +29,16 @@ const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n[inbound]\nlease_seconds = 
 
 const HELP: &str = "\
 Examples:
-  forebay-demo --pack github.fpk
-  forebay-demo --pack github.fpk --stay";
+  forebay-demo --packs target/packs
+  forebay-demo --packs target/packs --stay";
 
 /// Runs a guided demo of Forebay.
 #[derive(Debug, Parser)]
 #[command(after_help = HELP)]
 struct DemoArguments {
-    /// Pack file built from guest-examples/github
-    #[arg(long, value_name = "FILE")]
-    pack: PathBuf,
+    /// Directory containing github.fpk and pr-bot.fpk
+    #[arg(long, value_name = "DIR")]
+    packs: PathBuf,
     /// Keep serving at the end, until interrupted
     #[arg(long)]
     stay: bool,
@@ -55,14 +56,17 @@ struct Demo {
 async fn main() -> anyhow::Result<()> {
     let arguments = DemoArguments::parse();
     let env = &Env::system();
-    let pack = std::path::absolute(&arguments.pack)?;
-    ensure!(pack.exists(), "{} not found: build it with `make guests`", pack.display());
+    let dir = std::path::absolute(&arguments.packs)?;
+    let packs = vec![dir.join("github.fpk"), dir.join("pr-bot.fpk")];
+    for pack in &packs {
+        ensure!(pack.exists(), "{} not found: build it with `make guests`", pack.display());
+    }
+    let mut forge = flow::Forge::start().await?;
     let sink = Sink::start().await?;
-    let settings = format!(
-        "{SETTINGS}{LOOPBACK_ALLOWED}{}",
-        destination("notifications", sink.address(), "retry_initial_ms = 200")
-    );
-    let deployment = Deployment::new(std::env::current_exe()?.with_file_name("forebay"), vec![pack], &settings)?;
+    let destinations = [("notifications", sink.address()), ("chat", sink.address()), ("forge", forge.receiver.address)]
+        .map(|(name, address)| destination(name, address, "retry_initial_ms = 200"));
+    let settings = format!("{SETTINGS}{LOOPBACK_ALLOWED}{}", destinations.concat());
+    let deployment = Deployment::new(std::env::current_exe()?.with_file_name("forebay"), packs, &settings)?;
     let demo = Demo { deployment, sink, env: env.clone() };
 
     print::step(1, "Start a host");
@@ -82,6 +86,9 @@ async fn main() -> anyhow::Result<()> {
 
     print::step(5, "Kill the host under load");
     let host = crash::run(&demo, host).await?;
+
+    print::step(6, "Kill the host in the middle of a multi-step flow");
+    let host = flow::run(&demo, &mut forge, host).await?;
 
     print::blank();
     print::line("No events were lost, no messages were sent early, and the forged request was rejected.");
@@ -129,10 +136,15 @@ impl Demo {
         Ok(admitted)
     }
 
-    /// Delivers on a new connection.
+    /// Delivers to the `github` pack.
     async fn deliver(&self, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
+        self.deliver_to("github", delivery).await
+    }
+
+    /// Delivers on a new connection.
+    async fn deliver_to(&self, route: &str, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
         let intake = self.deployment.host.intake;
-        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/github"))?;
+        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/{route}"))?;
         Connection::open(intake).await?.send(request).await
     }
 

@@ -26,7 +26,7 @@ struct Example {
     destinations: &'static [&'static str],
 }
 
-const EXAMPLES: [Example; 4] = [
+const EXAMPLES: [Example; 3] = [
     Example {
         pack: "github",
         provider: Provider::GitHub,
@@ -43,18 +43,11 @@ const EXAMPLES: [Example; 4] = [
         destinations: &["relayed"],
     },
     Example {
-        pack: "shopify",
-        provider: Provider::Shopify,
-        secret: "hush",
-        id: "x-shopify-webhook-id",
-        destinations: &["fulfilment", "catalogue"],
-    },
-    Example {
-        pack: "stripe",
+        pack: "dunning",
         provider: Provider::Stripe,
         secret: "whsec_test_secret",
         id: "/id",
-        destinations: &["ledger", "collections"],
+        destinations: &["stripe", "mail"],
     },
 ];
 
@@ -136,7 +129,8 @@ async fn examples_match_fixtures_and_reject_forgeries() -> anyhow::Result<()> {
         let note = if expected["ignored"].is_string() { &expected["ignored"] } else { &expected["note"] };
         assert_eq!(&item["note"], note, "{case}");
         let messages = expected["messages"].as_array().map(Vec::as_slice).unwrap_or_default();
-        assert_eq!(detail["messages"].as_array().map_or(0, Vec::len), messages.len(), "{case}: {detail}");
+        let timers = expected["timers"].as_array().map_or(0, Vec::len);
+        assert_eq!(detail["messages"].as_array().map_or(0, Vec::len), messages.len() + timers, "{case}: {detail}");
         for message in messages.iter().filter(|message| message["due"] == "now") {
             let id = message["idempotency_key"].as_str().with_context(|| format!("{case}: message has no key"))?;
             let received =

@@ -1,23 +1,32 @@
-//! Webhooks from a real Gitea. `GITEA` names the binary; the default is `gitea` on the `PATH`.
+//! Webhooks and API calls with a real Gitea. `GITEA` names the binary; the default is `gitea` on the `PATH`.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE};
+use forebay_platform::env;
+use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE, destination};
 use forebay_testkit::http::{Connection, get};
 use forebay_testkit::optional::skip_test;
 use forebay_testkit::process::free_address;
-use forebay_tests::harness::Harness;
+use forebay_testkit::proxy::Proxy;
+use forebay_testkit::sink::Sink;
+use forebay_tests::harness::{Harness, seed};
 use forebay_tests::{paths, wait};
 use forebay_wasm::PackFile;
-use http::{Request, StatusCode};
+use http::Request;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 const USER: &str = "tester";
+const REPO: &str = "repos/tester/demo";
 const PASSWORD: &str = "only-for-this-test";
 
 /// A temporary Gitea server with one user.
@@ -68,45 +77,63 @@ impl Gitea {
         Ok(Some(Self { address, _process: process, _dir: dir }))
     }
 
-    async fn create(&self, path: &str, body: Value) -> anyhow::Result<()> {
-        let request = Request::post(format!("/api/v1/{path}"))
-            .header("host", self.address.to_string())
-            .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(format!("{USER}:{PASSWORD}"))))
-            .header("content-type", "application/json")
-            .body(body.to_string().into())?;
-        let response = Connection::open(self.address).await?.send(request).await?;
-        ensure!(response.status == StatusCode::CREATED, "{path}: {response:?}");
-        Ok(())
+    async fn create(&self, path: &str, body: Value) -> anyhow::Result<Value> {
+        call(self.address, "POST", path, body).await
+    }
+
+    /// Returns the comments in the `demo` repository.
+    async fn comments(&self) -> anyhow::Result<Vec<Value>> {
+        let mut comments = Vec::new();
+        for page in 1.. {
+            match call(self.address, "GET", &format!("{REPO}/issues/comments?page={page}"), Value::Null).await? {
+                Value::Array(page) if !page.is_empty() => comments.extend(page),
+                _ => break,
+            }
+        }
+        Ok(comments)
     }
 }
 
-/// Starts a host whose `github` pack has an additional `gitea` route.
-async fn start_host() -> anyhow::Result<Harness> {
-    let mut harness = Harness::prepare(&[], "").await?;
-    let pack = PackFile::parse(&fs::read(paths::pack("github"))?)?;
-    let manifest = format!("{}\n[[routes]]\npath = 'gitea'\nverify = 'gitea'\nsecret = 'github'", pack.manifest_text);
-    let file = harness.deployment.path().join("gitea.fpk");
-    fs::write(&file, PackFile::encode(&manifest, &pack.component)?)?;
+/// Calls Gitea's API as [`USER`].
+async fn call(address: SocketAddr, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("/api/v1/{path}"))
+        .header("host", address.to_string())
+        .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(format!("{USER}:{PASSWORD}"))))
+        .header("content-type", "application/json")
+        .body(body.to_string().into())?;
+    let response = Connection::open(address).await?.send(request).await?;
+    ensure!(response.status.is_success(), "{path}: {response:?}");
+    response.json()
+}
+
+/// Adds an example pack with an edited manifest.
+fn add_pack(harness: &mut Harness, name: &str, edit: impl FnOnce(String) -> String) -> anyhow::Result<()> {
+    let pack = PackFile::parse(&fs::read(paths::pack(name))?)?;
+    let file = harness.deployment.path().join(name).with_extension("fpk");
+    fs::write(&file, PackFile::encode(&edit(pack.manifest_text), &pack.component)?)?;
     harness.deployment.host.packs.push(file);
-    harness.restart().await?;
-    Ok(harness)
+    Ok(())
 }
 
 // ADM-7
 #[tokio::test(flavor = "multi_thread")]
 async fn json_and_form_hooks_are_stored() -> anyhow::Result<()> {
     let Some(gitea) = Gitea::start().await? else { return Ok(()) };
-    let harness = start_host().await?;
+    let mut harness = Harness::prepare(&[], "").await?;
+    add_pack(&mut harness, "github", |text| text + "[[routes]]\npath = 'gitea'\nverify = 'gitea'\nsecret = 'github'")?;
+    harness.restart().await?;
     gitea.create("user/repos", json!({ "name": "demo" })).await?;
     let url = format!("http://{}/in/{NAMESPACE}/gitea", harness.deployment.host.intake);
     for content_type in ["json", "form"] {
         let config = json!({ "url": url, "content_type": content_type, "secret": GITHUB_SECRET });
         let hook = json!({ "type": "gitea", "active": true, "events": ["issues", "issue_comment"], "config": config });
-        gitea.create(&format!("repos/{USER}/demo/hooks"), hook).await?;
+        gitea.create(&format!("{REPO}/hooks"), hook).await?;
     }
     let title = "a+b & c=100% é 😀";
     for path in ["issues", "issues", "issues/1/comments"] {
-        gitea.create(&format!("repos/{USER}/demo/{path}"), json!({ "title": title, "body": "text" })).await?;
+        gitea.create(&format!("{REPO}/{path}"), json!({ "title": title, "body": "text" })).await?;
     }
 
     let events = wait::until("six events", async || harness.admin().events().await, |events| events.len() == 6).await?;
@@ -117,5 +144,102 @@ async fn json_and_form_hooks_are_stored() -> anyhow::Result<()> {
         let body: Value = serde_json::from_str(detail["body"]["data"].as_str().context("no body")?)?;
         assert_eq!((&body["issue"]["title"], &detail["anomalies"]), (&json!(title), &json!([])));
     }
+    Ok(())
+}
+
+/// Starts a host with the bot and the poller, which reach Gitea through `proxy`.
+async fn start_connectors(gitea: &Gitea, proxy: &Proxy) -> anyhow::Result<Harness> {
+    let sink = Arc::new(Sink::start().await?);
+    let others = ["chat", "archive"].map(|name| destination(name, sink.address(), "retry_initial_ms = 50")).concat();
+    let forge = format!("url = 'http://{}/api/v1'\ncredential = 'gitea'\nretry_initial_ms = 50", proxy.address());
+    let mut harness = Harness::prepare_with_sink(sink, &["pr-bot"], &format!("{others}[destinations.forge]\n{forge}"))?;
+    add_pack(&mut harness, "comment-poller", |text| {
+        text.replace("octo/hello", "tester/demo").replace("\"50\"", "'2'").replace("seconds = 60", "seconds = 1")
+    })?;
+
+    gitea.create("user/repos", json!({ "name": "demo", "auto_init": true })).await?;
+    let url = format!("http://{}/in/{NAMESPACE}/pr-bot", harness.deployment.host.intake);
+    let config = json!({ "url": url, "content_type": "json", "secret": GITHUB_SECRET });
+    let hook = json!({ "type": "gitea", "active": true, "events": ["pull_request"], "config": config });
+    gitea.create(&format!("{REPO}/hooks"), hook).await?;
+    let token = json!({ "name": "bot", "scopes": ["write:issue", "read:repository"] });
+    let token = gitea.create(&format!("users/{USER}/tokens"), token).await?;
+
+    harness.restart().await?;
+    let admin = harness.deployment.host.admin;
+    let request = Request::put(format!("/api/v1/credentials/gitea?namespace={NAMESPACE}"))
+        .header("host", admin.to_string())
+        .header("content-type", "application/json")
+        .body(json!({ "type": "bearer", "token": token["sha1"] }).to_string().into())?;
+    let response = Connection::open(admin).await?.send(request).await?;
+    ensure!(response.status.is_success(), "{response:?}");
+    Ok(harness)
+}
+
+/// Waits for a webhook that mentions `commit`. Gitea does not retry, so the host must not be killed before.
+async fn wait_for_webhook(harness: &Harness, commit: &str) -> anyhow::Result<()> {
+    let stored = async || {
+        let events = harness.admin().get("/api/v1/events?type=pull_request&limit=3").await?;
+        for event in events["items"].as_array().context("no events")? {
+            if harness.admin().event(event["id"].as_str().context("no ID")?).await?.to_string().contains(commit) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    wait::until("the webhook is stored", stored, |stored| *stored).await.map(drop)
+}
+
+/// Opens `FOREBAY_PULL_REQUESTS` pull requests (default 2) and pushes to each, killing the host after every webhook.
+#[tokio::test(flavor = "multi_thread")]
+async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {
+    let Some(gitea) = Gitea::start().await? else { return Ok(()) };
+    let pulls: usize = std::env::var("FOREBAY_PULL_REQUESTS").map_or(Ok(2), |count| count.parse())?;
+    let seed = seed();
+    println!("FOREBAY_SEED={seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
+    let proxy = Proxy::start(gitea.address)?;
+    let mut harness = start_connectors(&gitea, &proxy).await?;
+    let containing = |comments: &[Value], text: &str| {
+        comments.iter().filter(|comment| comment["body"].as_str().is_some_and(|body| body.contains(text))).count()
+    };
+
+    // The first kill is the worst case: Gitea has stored the comment, but the host has not seen the response.
+    proxy.freeze_after(b"<!-- pr-bot -->");
+    for round in 0..2 * pulls {
+        let (number, opens) = (round / 2 + 1, round % 2 == 0);
+        let (branch, key) = (format!("change-{number}"), if opens { "new_branch" } else { "branch" });
+        let file = gitea.create(&format!("{REPO}/contents/{round}"), json!({ key: branch, "content": "eAo=" })).await?;
+        let commit = file["commit"]["sha"].as_str().context("no commit")?;
+        if opens {
+            gitea.create(&format!("{REPO}/pulls"), json!({ "title": branch, "head": branch, "base": "main" })).await?;
+        }
+        let summarized = async || {
+            wait::until("the commit is summarized", async || gitea.comments().await, |all| containing(all, commit) > 0)
+                .await
+        };
+        wait_for_webhook(&harness, commit).await?;
+        if round == 0 {
+            summarized().await?;
+            assert_eq!(proxy.frozen_connections(), 1);
+        }
+        env::sleep(Duration::from_millis(rng.random_range(0..300))).await;
+        harness.kill().await?;
+        for _ in 0..3 {
+            gitea.create(&format!("{REPO}/issues/{number}/comments"), json!({ "body": "While you were out" })).await?;
+        }
+        harness.restart().await?;
+        summarized().await.with_context(|| harness.deployment.host.log_tail())?;
+    }
+
+    let comments = gitea.comments().await?;
+    assert_eq!((containing(&comments, "<!-- pr-bot -->"), comments.len()), (pulls, 7 * pulls), "{comments:#?}");
+    let expected: BTreeSet<_> =
+        comments.iter().map(|comment| format!("{NAMESPACE}:comment-{}", comment["id"])).collect();
+    let archived = async || Ok(harness.sink.received().into_iter().map(|request| request.id).collect::<BTreeSet<_>>());
+    wait::until("every comment is archived", archived, |archived| *archived == expected).await?;
+    let messages = harness.admin().messages().await?;
+    assert_eq!(messages.iter().filter(|message| message["destination"] == "archive").count(), expected.len());
+    assert_eq!(harness.admin().stats().await?["work_items"]["dead"], 0);
     Ok(())
 }

@@ -52,34 +52,38 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_javascript_pack_passes_tests() -> anyhow::Result<()> {
-    if paths::built_pack("js-hello").is_none() {
-        optional::skip_test("the JavaScript example pack is not built (install Node.js and run `make guests`)");
+async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
+    if paths::built_pack("ts-hello").is_none() {
+        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let output = forebay(dir.path(), &["pack", "new", "orders", "--lang", "js"]);
+    let output = forebay(dir.path(), &["pack", "new", "orders", "--lang", "ts"]);
     assert!(output.status.success(), "{output:?}");
     let test_output = forebay(dir.path(), &["pack", "test", "orders", "--json"]);
     assert!(test_output.status.success(), "{test_output:?}");
     // A syntax error is reported with its file and line.
     std::fs::write(
-        dir.path().join("orders/src/pack.js"),
+        dir.path().join("orders/src/pack.ts"),
         "export const flow = {\n  prepare(event) { return ; }\n  }}\n",
     )?;
     let build_output = forebay(dir.path(), &["pack", "build", "orders"]);
     let stderr = String::from_utf8_lossy(&build_output.stderr);
-    assert!(!build_output.status.success() && stderr.contains("pack.js:3"), "{stderr}");
-    Ok(())
+    assert!(!build_output.status.success() && stderr.contains("pack.ts:3"), "{stderr}");
+    test_examples(&["cart-reminder", "deal-sync"])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn example_packs_pass_their_fixtures() -> anyhow::Result<()> {
-    let harness = Harness::prepare(&[], "").await?;
-    for example in ["github", "hello", "hubspot", "relay", "shopify", "stripe"] {
+    test_examples(&["comment-poller", "dunning", "github", "hello", "hubspot", "pr-bot", "relay"])
+}
+
+fn test_examples(examples: &[&str]) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    for example in examples {
         let source = paths::root().join("guest-examples").join(example);
         let source = source.to_str().expect("path is not UTF-8");
-        let test_output = forebay(harness.deployment.path(), &["pack", "test", source, "--output", "tested.fpk"]);
+        let test_output = forebay(dir.path(), &["pack", "test", source, "--output", "tested.fpk"]);
         assert!(test_output.status.success(), "{example}: {test_output:?}");
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::exit::CliError;
 use crate::output::{format_fields, print};
 
 pub(super) const BUILD_HELP: &str = "\
-Rust packs require cargo; the wasm target is installed if missing. JavaScript packs require Node.js and npm, and \
+Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
 access to the npm registry for the first build. Compiler output is passed through.
 
 Examples:

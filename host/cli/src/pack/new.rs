@@ -1,6 +1,6 @@
 //! `forebay pack new`: scaffolds a pack project.
 //!
-//! The project is a renamed copy of the `hello` or `js-hello` example. The SDK and the WIT contract are not published,
+//! The project is a renamed copy of the `hello` or `ts-hello` example. The SDK and the WIT contract are not published,
 //! so they are vendored from copies embedded in this binary and always match it.
 
 use std::fs;
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use forebay_core::model::names::PackName;
+use forebay_wasm::TYPESCRIPT_SDK;
 use serde::Serialize;
 
 use crate::exit::CliError;
@@ -20,11 +21,11 @@ Develop it with `forebay dev DIR` and test it with `forebay pack test DIR`.
 
 Examples:
   forebay pack new orders && forebay pack test orders
-  forebay pack new orders --lang js";
+  forebay pack new orders --lang ts";
 
 /// Example names to replace with the new pack's name.
 const RUST_EXAMPLE_NAME: &str = "hello";
-const JS_EXAMPLE_NAME: &str = "js-hello";
+const TS_EXAMPLE_NAME: &str = "ts-hello";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -47,9 +48,9 @@ pub(crate) struct Arguments {
 enum Language {
     /// Rust, with forebay-sdk
     Rust,
-    /// JavaScript (requires Node.js and npm)
-    #[value(alias = "javascript")]
-    Js,
+    /// TypeScript (requires Node.js and npm)
+    #[value(alias = "typescript")]
+    Ts,
 }
 
 impl Language {
@@ -57,7 +58,7 @@ impl Language {
     fn source(self) -> &'static str {
         match self {
             Self::Rust => "src/lib.rs",
-            Self::Js => "src/pack.js",
+            Self::Ts => "src/pack.ts",
         }
     }
 }
@@ -67,7 +68,7 @@ impl Language {
 struct Report {
     name: String,
     dir: String,
-    files: Vec<&'static str>,
+    files: Vec<String>,
 }
 
 macro_rules! embed_files {
@@ -76,16 +77,16 @@ macro_rules! embed_files {
     };
 }
 
-/// JavaScript template. The vendored `forebay/connector.js` is included here, since it has no name to replace.
-const JS_TEMPLATE: [(&str, &str); 8] = embed_files! {
-    "pack.toml" <- "guest-examples/js-hello/pack.toml"
-    "README.md" <- "guest-examples/js-hello/README.md"
-    "src/pack.js" <- "guest-examples/js-hello/src/pack.js"
-    "src/forebay/connector.js" <- "guest-examples/js-hello/src/forebay/connector.js"
-    "fixtures/greeting.request.json" <- "guest-examples/js-hello/fixtures/greeting.request.json"
-    "fixtures/other.request.json" <- "guest-examples/js-hello/fixtures/other.request.json"
-    "fixtures/greeting.expected.json" <- "guest-examples/js-hello/fixtures/greeting.expected.json"
-    "fixtures/other.expected.json" <- "guest-examples/js-hello/fixtures/other.expected.json"
+/// TypeScript template files, in which the example's name is replaced.
+const TS_TEMPLATE: [(&str, &str); 8] = embed_files! {
+    "pack.toml" <- "guest-examples/ts-hello/pack.toml"
+    "README.md" <- "guest-examples/ts-hello/README.md"
+    "src/pack.ts" <- "guest-examples/ts-hello/src/pack.ts"
+    "src/pack.test.ts" <- "guest-examples/ts-hello/src/pack.test.ts"
+    "fixtures/greeting.request.json" <- "guest-examples/ts-hello/fixtures/greeting.request.json"
+    "fixtures/other.request.json" <- "guest-examples/ts-hello/fixtures/other.request.json"
+    "fixtures/greeting.expected.json" <- "guest-examples/ts-hello/fixtures/greeting.expected.json"
+    "fixtures/other.expected.json" <- "guest-examples/ts-hello/fixtures/other.expected.json"
 };
 
 /// Rust template files, in which the example's name is replaced.
@@ -120,14 +121,36 @@ const VENDORED_FILES: [(&str, &str); 13] = embed_files! {
 
 const SDK_MANIFEST: &str = include_str!("../../../../sdk/rust/Cargo.toml");
 
-const GITIGNORE: &str = "/target\n/target-guests\n*.fpk\n";
+const GITIGNORE: &str = "/node_modules\n/target\n/target-guests\n*.fpk\n";
+
+const PACKAGE_JSON: &str = r#"{
+  "private": true,
+  "type": "module",
+  "scripts": { "test": "tsc && tsx --test src/*.test.ts" },
+  "devDependencies": { "@types/node": "^20", "tsx": "^4", "typescript": "^7" }
+}
+"#;
+
+const TSCONFIG: &str = r#"{
+  "compilerOptions": {
+    "strict": true,
+    "noEmit": true,
+    "skipLibCheck": true,
+    "target": "es2024",
+    "module": "preserve",
+    "types": ["node"],
+    "paths": { "forebay-sdk": ["./forebay/sdk/index.ts"], "forebay-sdk/*": ["./forebay/sdk/*"] }
+  },
+  "include": ["src"]
+}
+"#;
 
 pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     let Arguments { name, lang, dir, json } = args;
     let dir = dir.clone().unwrap_or_else(|| PathBuf::from(name.as_str()));
     let files = match lang {
         Language::Rust => rust_project(name),
-        Language::Js => js_project(name),
+        Language::Ts => ts_project(name),
     };
     write(&dir, &files).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -136,7 +159,7 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
         _ => CliError::Failed(format!("failed to write {}: {error}", dir.display())),
     })?;
     if *json {
-        let files = files.iter().map(|(path, _)| *path).collect();
+        let files = files.into_iter().map(|(path, _)| path).collect();
         let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
         let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
         return Ok(print(&format!("{text}\n"))?);
@@ -145,22 +168,24 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     Ok(print(&format!("created {dir}; start editing at {dir}/{source}\nnext: forebay pack test {dir}\n"))?)
 }
 
-/// Returns the relative path and contents of each file in a JavaScript project.
-fn js_project(name: &PackName) -> Vec<(&'static str, String)> {
-    let template = JS_TEMPLATE.iter().map(|(path, text)| (*path, rename(text, JS_EXAMPLE_NAME, name)));
-    template.chain([(".gitignore", GITIGNORE.to_owned())]).collect()
+/// Returns the relative path and contents of each file in a TypeScript project.
+fn ts_project(name: &PackName) -> Vec<(String, String)> {
+    let template = TS_TEMPLATE.iter().map(|(path, text)| ((*path).to_owned(), rename(text, TS_EXAMPLE_NAME, name)));
+    let vendored = TYPESCRIPT_SDK.iter().map(|(file, text)| (format!("forebay/sdk/{file}"), (*text).to_owned()));
+    let fixed = [("package.json", PACKAGE_JSON), ("tsconfig.json", TSCONFIG), (".gitignore", GITIGNORE)];
+    template.chain(vendored).chain(fixed.map(|(path, text)| (path.to_owned(), text.to_owned()))).collect()
 }
 
 /// Returns the relative path and contents of each file in a Rust project.
-fn rust_project(name: &PackName) -> Vec<(&'static str, String)> {
-    let template = RUST_TEMPLATE.iter().map(|(path, text)| (*path, rename(text, RUST_EXAMPLE_NAME, name)));
-    let vendored = VENDORED_FILES.iter().map(|(path, text)| (*path, (*text).to_owned()));
+fn rust_project(name: &PackName) -> Vec<(String, String)> {
+    let template = RUST_TEMPLATE.iter().map(|(path, text)| ((*path).to_owned(), rename(text, RUST_EXAMPLE_NAME, name)));
+    let vendored = VENDORED_FILES.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned()));
     let generated = [
         ("Cargo.toml", crate_manifest(name)),
         ("forebay/sdk/Cargo.toml", sdk_manifest()),
         (".gitignore", GITIGNORE.to_owned()),
     ];
-    template.chain(vendored).chain(generated).collect()
+    template.chain(vendored).chain(generated.map(|(path, text)| (path.to_owned(), text))).collect()
 }
 
 /// Replaces `example` where it is a name: as a whole string literal, or at the end of a line (a title or URL).
@@ -208,7 +233,7 @@ fn sdk_manifest() -> String {
 }
 
 /// Writes the project. Fails if `dir` exists, so that nothing is overwritten.
-fn write(dir: &Path, files: &[(&'static str, String)]) -> io::Result<()> {
+fn write(dir: &Path, files: &[(String, String)]) -> io::Result<()> {
     fs::create_dir(dir)?;
     for (path, text) in files {
         let file = dir.join(path);
@@ -248,7 +273,7 @@ mod tests {
         let name = "7-orders".parse().unwrap();
         let projects = [
             (rust_project(&name), "src/lib.rs", "hello again, world"),
-            (js_project(&name), "src/pack.js", "hello, ${subject}"),
+            (ts_project(&name), "src/pack.ts", "hello, ${subject}"),
         ];
         for (files, source, greeting) in projects {
             let text = |file_name: &str| &files.iter().find(|(path, _)| *path == file_name).unwrap().1;

@@ -254,7 +254,7 @@ section! {
         #[schemars(range(min = 1, max = 64))]
         pub compilations_max: usize = 1,
         /// Timeout for compiling a pack. Packs that exceed it are rejected. Compiled packs are cached.
-        // Compiling a guest that embeds a JavaScript engine takes about 30 s on a dedicated core.
+        // Compiling a guest that embeds a JavaScript engine takes about 5 s on a dedicated core.
         #[serde(rename = "compilation_max_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
         pub compilation_time_max: Duration = Duration::from_secs(300),

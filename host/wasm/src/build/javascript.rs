@@ -1,8 +1,8 @@
-//! Builds JavaScript packs with `componentize-js`, which evaluates the module in a JavaScript engine and snapshots the
-//! result as a component.
+//! Builds TypeScript and JavaScript packs. esbuild bundles the module with the SDK, and `componentize-qjs` evaluates
+//! the bundle in QuickJS and snapshots the result as a component.
 //!
-//! The tool is installed from npm once per target directory, at locked versions and with install scripts disabled. The
-//! resulting component is untrusted and validated like any other.
+//! The tools are installed from npm once per target directory, at locked versions and with install scripts disabled.
+//! The resulting component is untrusted and validated like any other.
 
 use std::fs::File;
 use std::io;
@@ -19,16 +19,27 @@ use crate::contract::ContractVersion;
 
 const PACKAGE: &str = include_str!("javascript/package.json");
 const LOCK: &str = include_str!("javascript/package-lock.json");
-const SCRIPT: &str = include_str!("javascript/componentize.mjs");
+
+macro_rules! embed {
+    ($directory:literal: $($name:literal)+) => {
+        &[$(($name, include_str!(concat!($directory, $name)))),+]
+    };
+}
+
+/// The build script and the runtime that it bundles.
+const SCRIPTS: &[(&str, &str)] = embed!("javascript/": "build.js" "exports.js" "globals.js" "promise.js" "stack.js");
+
+/// Names and contents of the TypeScript SDK's source files.
+pub const TYPESCRIPT_SDK: &[(&str, &str)] = embed!("../../../../sdk/typescript/src/":
+    "config.ts" "connector.ts" "context.ts" "failure.ts" "http.ts" "index.ts" "step.ts" "testing.ts" "virtual.ts"
+);
 
 /// Relative to the target directory.
 const TOOLS_DIR: &str = "javascript";
 /// Marker file containing the digest of the installed lock file.
 const INSTALL_MARKER: &str = ".installed";
-/// Name of the WIT world generated for each pack.
-const WORLD: &str = "pack";
 
-/// Compiles the JavaScript module `entry` to a component.
+/// Compiles the module `entry` to a component.
 pub(super) fn compile(
     manifest: &Manifest,
     pack_dir: &Path,
@@ -48,65 +59,64 @@ pub(super) fn compile(
     install(&tools_dir, progress)?;
     let work_dir = tempfile::tempdir_in(&tools_dir).map_err(io_error)?;
     drop(lock);
-    let wit = work_dir.path().join("wit");
-    std::fs::create_dir(&wit)
-        .and_then(|()| std::fs::write(wit.join("forebay-connector.wit"), ContractVersion::CURRENT.wit()))
-        .and_then(|()| std::fs::write(wit.join("pack.wit"), generate_world(manifest)))
-        .map_err(io_error)?;
-    progress("creating the JavaScript engine snapshot (about 30 s)");
-    let component = work_dir.path().join("component.wasm");
+    let declared = manifest.imports.iter().map(|import| import.as_str());
+    let imports: Vec<&str> = declared.chain(["steps", "diagnostics"]).collect();
+    let world = generate_world(&imports);
+    let wit = [("forebay-connector.wit", ContractVersion::CURRENT.wit()), ("pack.wit", world.as_str())];
+    for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
+        write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
+    }
+    progress("bundling the module and creating the engine snapshot");
     let mut command = Command::new("node");
-    // Run in the pack directory, so that paths in stack traces are relative to it.
-    command
-        .arg(tools_dir.join("componentize.mjs"))
-        .arg(&entry)
-        .arg(&wit)
-        .arg(WORLD)
-        .arg(&component)
-        .current_dir(pack_dir);
+    command.arg(work_dir.path().join("build.js")).arg(&entry).arg(ContractVersion::CURRENT.number()).args(imports);
+    // Paths in stack traces are relative to the working directory.
+    command.current_dir(pack_dir);
     let (status, _) = run_command(command, "node", progress)?;
     if !status.success() {
-        return Err(LoadError(format!("failed to componentize {}; see the output above", entry.display())));
+        return Err(LoadError(format!("failed to build {}; see the output above", entry.display())));
     }
-    std::fs::read(&component).map_err(io_error)
+    std::fs::read(work_dir.path().join("component.wasm")).map_err(io_error)
 }
 
-/// Installs `componentize-js` unless the locked versions are already installed.
+fn write_files(directory: &Path, files: &[(&str, &str)]) -> io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    files.iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
+}
+
+/// Installs the tools unless the locked versions are already installed.
 fn install(tools_dir: &Path, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
     for program in ["node", "npm"] {
         if Command::new(program).arg("--version").stdin(Stdio::null()).output().is_err() {
             return Err(LoadError(format!(
-                "`{program}` is not installed: JavaScript packs need Node.js 20 or newer, with npm (on Debian: apt-get \
+                "`{program}` is not installed: TypeScript packs need Node.js 20 or newer, with npm (on Debian: apt-get \
                  install nodejs npm)"
             )));
         }
     }
     let io_error = |error: io::Error| LoadError(format!("failed to access {}: {error}", tools_dir.display()));
-    for (name, text) in [("package.json", PACKAGE), ("package-lock.json", LOCK), ("componentize.mjs", SCRIPT)] {
-        std::fs::write(tools_dir.join(name), text).map_err(io_error)?;
-    }
     let digest = HEXLOWER.encode(&Sha256::digest(LOCK));
     let marker = tools_dir.join(INSTALL_MARKER);
     if std::fs::read_to_string(&marker).is_ok_and(|installed| installed == digest) {
         return Ok(());
     }
-    progress("installing componentize-js with `npm ci` (first build only, 400 MB)");
+    write_files(tools_dir, &[("package.json", PACKAGE), ("package-lock.json", LOCK)]).map_err(io_error)?;
+    progress("installing esbuild and componentize-qjs with `npm ci` (first build only, 50 MB)");
     let mut command = Command::new("npm");
     command.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(tools_dir);
     let (status, _) = run_command(command, "npm", progress)?;
     if !status.success() {
         return Err(LoadError(format!(
-            "failed to install componentize-js ({status}); see the output above. The first build needs the npm registry"
+            "failed to install the build tools ({status}); see the output above. The first build needs the npm registry"
         )));
     }
     std::fs::write(&marker, digest).map_err(io_error)
 }
 
 /// Generates a world with only the declared imports, because the engine imports everything in its world.
-fn generate_world(manifest: &Manifest) -> String {
+fn generate_world(imports: &[&str]) -> String {
     let package = ContractVersion::CURRENT;
-    let declared: String = manifest.imports.iter().map(|import| format!("    import {import};\n")).collect();
-    format!("package {package};\n\nworld {WORLD} {{\n    import diagnostics;\n{declared}    export flow;\n}}\n")
+    let declared: String = imports.iter().map(|import| format!("    import {import};\n")).collect();
+    format!("package {package};\n\nworld pack {{\n{declared}    export flow;\n}}\n")
 }
 
 fn canonicalize(path: &Path) -> Result<PathBuf, LoadError> {

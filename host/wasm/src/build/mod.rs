@@ -1,7 +1,7 @@
 //! Implementation of `forebay pack build` and `forebay pack check`.
 //!
 //! Cargo compiles a Rust pack to a wasm32-unknown-unknown core module, which `wit-component` wraps in-process.
-//! JavaScript packs are built by `componentize-js`. The host's load-time checks run before the pack file is written.
+//! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
 
 mod javascript;
 mod toolchain;
@@ -18,6 +18,7 @@ use forebay_core::model::pack::Manifest;
 use sha2::{Digest, Sha256};
 use wasmtime::component::Component;
 
+pub use self::javascript::TYPESCRIPT_SDK;
 use self::toolchain::{TARGET, Toolchain};
 use super::check::ComponentInterfaces;
 use super::generation::link_and_validate;
@@ -53,7 +54,7 @@ pub struct PackBuildOptions<'p> {
 
 /// When a new component is first compiled and instantiated.
 ///
-/// The check takes about a second for Rust packs and 30 seconds for JavaScript packs.
+/// The check takes about a second for Rust packs and a few seconds for TypeScript packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InstantiationCheck {
     /// During the build, before the file is written.
@@ -99,6 +100,7 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
     };
     let component = match rule {
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
+        BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
         BuildRule::JavaScript { path } => {
             javascript::compile(&manifest, options.dir, &path, &target_directory, progress)?
         }
@@ -125,6 +127,17 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         digest: Sha256::digest(&bytes).into(),
     };
     Ok(BuiltPack { file, report })
+}
+
+/// Reads a component, or a core module with embedded WIT metadata as `wit-bindgen` produces for other languages.
+fn read_prebuilt(file: &Path) -> Result<Vec<u8>, LoadError> {
+    let bytes = std::fs::read(file).map_err(|error| {
+        LoadError(format!(
+            "{}: {error}. Build the component first, or correct `build.path` in pack.toml",
+            file.display()
+        ))
+    })?;
+    if wasmparser::Parser::is_core_wasm(&bytes) { componentize(&bytes) } else { Ok(bytes) }
 }
 
 /// Replaces `file` atomically, so that concurrent readers never see a partial write.
@@ -269,7 +282,8 @@ fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
         wit_component::ComponentEncoder::default().module(core).and_then(|encoder| encoder.validate(true).encode());
     encoded.map_err(|error| {
         LoadError(format!(
-            "failed to componentize the module: {error:#}. Does the crate call `forebay_sdk::export!(..)`?"
+            "failed to componentize the module: {error:#}. It must not use WASI, and a Rust crate must call \
+             `forebay_sdk::export!(..)`"
         ))
     })
 }
@@ -277,6 +291,26 @@ fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prebuilt_component_is_checked_and_packed() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let (dir, hello) = (directory.path(), crate::testing::example("hello"));
+        std::fs::write(dir.join("pack.toml"), hello.manifest_text.replace("\"rust\"", "\"component\"")).unwrap();
+        let options = PackBuildOptions {
+            dir,
+            output: None,
+            target_directory: None,
+            instantiation_check: InstantiationCheck::AtLoad,
+        };
+        let build = || build_pack(options, &mut |_| {});
+        assert!(build().unwrap_err().0.contains("Build the component first"));
+        std::fs::write(dir.join("component.wasm"), wat::parse_str("(component)").unwrap()).unwrap();
+        assert!(build().unwrap_err().0.contains("does not export"));
+        std::fs::write(dir.join("component.wasm"), &hello.component).unwrap();
+        let packed = PackFile::parse(&std::fs::read(build().unwrap().file).unwrap()).unwrap();
+        assert_eq!(packed.component, hello.component);
+    }
 
     #[test]
     fn same_named_crates_can_share_target_directory() {

@@ -102,10 +102,11 @@ struct RawState {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RawBuild {
-    /// Source language.
+    /// Source language, or `component` for one that another toolchain has built.
     #[schemars(example = &"rust")]
     kind: Language,
-    /// The crate's directory (default `.`) or the JavaScript module (default `src/pack.js`).
+    /// The crate's directory (default `.`), the module (`src/pack.ts` or `src/pack.js`) or the component
+    /// (`component.wasm`).
     path: Option<PathBuf>,
 }
 
@@ -113,7 +114,9 @@ struct RawBuild {
 #[serde(rename_all = "kebab-case")]
 enum Language {
     Rust,
+    Typescript,
     Javascript,
+    Component,
 }
 
 section! {
@@ -174,8 +177,10 @@ pub(super) struct ManifestWithBuild {
 pub(super) enum BuildRule {
     /// Build the crate in this directory with cargo.
     Rust { path: PathBuf },
-    /// Build this module with componentize-js.
+    /// Bundle this TypeScript or JavaScript module with an engine.
     JavaScript { path: PathBuf },
+    /// Use this WebAssembly file.
+    Prebuilt { path: PathBuf },
 }
 
 /// Parses and validates a manifest.
@@ -214,6 +219,8 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
     let RawBuild { kind, path } = raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None });
     let build = match kind {
         Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
+        Language::Component => BuildRule::Prebuilt { path: path.unwrap_or_else(|| "component.wasm".into()) },
+        Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()) },
         Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()) },
     };
     let state = raw.state.map(|state| StatePolicy {

@@ -363,11 +363,11 @@ fn reused_pool_slot_has_clean_memory() {
     let cache = target_directory().join("guest-cache");
     let engine = engine::start(&GuestOptions { instances_max: 1, ..options(cache) }).unwrap();
     let module = |text: &str| wasmtime::Module::new(&engine, wat::parse_str(text).unwrap()).unwrap();
-    const LAST: usize = 1_500_000;
+    const LAST: usize = 3_000_000;
     let with_data = module(&format!(
-        r#"(module (memory (export "memory") 32) (data (i32.const 0) "first") (data (i32.const {LAST}) "last"))"#
+        r#"(module (memory (export "memory") 64) (data (i32.const 0) "first") (data (i32.const {LAST}) "last"))"#
     ));
-    let without_data = module(r#"(module (memory (export "memory") 40))"#);
+    let without_data = module(r#"(module (memory (export "memory") 72))"#);
     for round in 0..16 {
         let mut store = wasmtime::Store::new(&engine, ());
         store.set_fuel(1_000_000).unwrap();

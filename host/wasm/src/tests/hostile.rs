@@ -238,11 +238,8 @@ async fn oversized_memories_and_tables_are_rejected_at_load() {
     WatGuest { extra: "(table 1000000 funcref)", ..NOOP_GUEST }.assert_rejected(expect!["failed to compile component: module table does not fit in pooling allocator requirements: table index 0 has a minimum element size of 1000000 which exceeds the limit of 20000"]).await;
     let extra = "(table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref)";
     WatGuest { extra, ..NOOP_GUEST }.assert_rejected(expect!["failed to compile component: module table does not fit in pooling allocator requirements: defined tables count of 5 exceeds the per-instance limit of 1"]).await;
-    WatGuest { extra: "(memory $second 1)", ..NOOP_GUEST }
-        .assert_rejected(expect![
-            "failed to compile component: failed to parse WebAssembly module: multiple memories (at offset 0x3ba)"
-        ])
-        .await;
+    let error = WatGuest { extra: "(memory $second 1)", ..NOOP_GUEST }.load(&TestEngine::start()).await.unwrap_err();
+    assert!(error.0.starts_with("invalid component: multiple memories"), "{error}");
 }
 
 // GST-3

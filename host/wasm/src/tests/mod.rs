@@ -5,9 +5,9 @@ mod caching;
 mod calls;
 mod examples;
 mod hostile;
-mod javascript;
 mod packages;
 mod steps;
+mod typescript;
 mod validation;
 mod versions;
 

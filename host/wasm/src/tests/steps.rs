@@ -35,7 +35,7 @@ impl<'a> TestFlow<'a> {
         steps.into_iter().map(|request| request.path).collect()
     }
 
-    async fn assert_fails(&self, expected: &str) {
+    pub(super) async fn assert_fails(&self, expected: &str) {
         let failure = self.run().await.unwrap_err().to_string();
         assert!(failure.contains(expected), "{failure}");
     }

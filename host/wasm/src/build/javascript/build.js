@@ -1,0 +1,86 @@
+// Bundles a TypeScript or JavaScript module with the SDK, and snapshots it in QuickJS as a component.
+//
+// Usage, in the pack's directory: node build.js ENTRY CONTRACT_VERSION IMPORT...
+// Reads `wit/` and `sdk/` next to this file, and writes `component.wasm` there.
+
+import { writeFile } from "node:fs/promises";
+import { SourceMap } from "node:module";
+import { resolve } from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { componentize } from "componentize-qjs";
+import { build } from "esbuild";
+
+import { mapStack } from "./stack.js";
+
+const [entry, version, ...imports] = process.argv.slice(2);
+const here = fileURLToPath(new URL(".", import.meta.url));
+
+const modules = {
+  name: "forebay",
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
+    onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
+    onResolve({ filter: /^host:/ }, ({ path }) => {
+      const name = path.slice("host:".length);
+      return imports.includes(name)
+        ? { path: `forebay:connector/${name}@${version}`, external: true }
+        : { path: name, namespace: "undeclared" };
+    });
+    onLoad({ filter: /./, namespace: "undeclared" }, ({ path }) => {
+      const message = JSON.stringify(`add "${path}" to \`imports\` in pack.toml`);
+      return { contents: `export default new Proxy({}, { get() { throw new Error(${message}); } });` };
+    });
+  },
+};
+
+/** Reduces a source map to the table that `mapStack` needs, which is small enough to ship in the component. */
+function tabulate(code, map) {
+  const files = [];
+  const lines = code.split("\n").map((text, line) => {
+    const { generatedLine, originalSource: file, originalLine } = map.findEntry(line, text.length);
+    if (generatedLine !== line || !file || file.startsWith("undeclared:") || resolve(file).startsWith(here)) return "";
+    if (!files.includes(file)) files.push(file);
+    return `${files.indexOf(file)}:${originalLine + 1}`;
+  });
+  return { files, lines: lines.join() };
+}
+
+const { outputFiles } = await build({
+  entryPoints: [`${here}exports.js`],
+  plugins: [modules],
+  bundle: true,
+  format: "esm",
+  target: "es2023",
+  // See promise.js.
+  supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
+  define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
+  sourcemap: "external",
+  outfile: "bundle.js",
+  write: false,
+}).catch((error) => {
+  // esbuild has printed its own errors.
+  if (!error.errors) throw error;
+  if (error.message.includes("Could not resolve")) {
+    console.error("Install npm packages with `npm install` in the pack's directory. Node.js modules are not available.");
+  }
+  process.exit(1);
+});
+const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
+const sourceLines = tabulate(output(".js"), new SourceMap(JSON.parse(output(".map"))));
+
+try {
+  const { component } = await componentize({
+    jsSource: `${output(".js")}globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};`,
+    witPath: `${here}wit`,
+    world: "pack",
+    stubWasi: true,
+    sync: true,
+    // Flows take about a fifth longer, but the component is 0.5 MB smaller and compiles faster.
+    optSize: true,
+  });
+  await writeFile(`${here}component.wasm`, component);
+} catch (error) {
+  console.error(mapStack(error.message, sourceLines));
+  process.exit(1);
+}

@@ -1,0 +1,109 @@
+// The component's entry point: converts between the contract's types and the SDK's.
+
+import { finishBuilding, toText } from "./globals.js";
+
+import diagnostics from "host:diagnostics";
+import steps from "host:steps";
+import * as pack from "pack:entry";
+
+import { runJobs, throwUnhandled } from "./promise.js";
+import { Context } from "./sdk/context.js";
+import { Failure } from "./sdk/failure.js";
+import { Payload, encodeJson, toRequest, toResponse } from "./sdk/http.js";
+import { Execution } from "./sdk/step.js";
+import { mapStack } from "./stack.js";
+
+const connector = Reflect.get(pack, "default");
+if (typeof connector?.run !== "function") {
+  throw new Error("the module must have `export default connector({ async run(ctx) { .. } })`");
+}
+runJobs();
+throwUnhandled();
+finishBuilding();
+
+export const flow = {
+  prepare: guarded((event, state) => {
+    const reads = connector.prepare?.(createContext(event, state, [])) ?? {};
+    if (reads instanceof Promise) throw new TypeError("`prepare` must not be async");
+    return Object.entries(reads).map(([reader, keys]) => ({ reader, keys: keys.map(toText) }));
+  }),
+
+  encodeRead: guarded((reader, keys) => {
+    if (!connector.encodeRead || !connector.decodeRead) throw Failure.reject("reads need `encodeRead` and `decodeRead`");
+    const request = connector.encodeRead(reader, keys);
+    return toRequest(request.method, request.path, request);
+  }),
+
+  decodeRead: guarded((reader, keys, response) =>
+    connector.decodeRead(reader, keys, toResponse(response)).map(([key, value]) => [toText(key), encodeJson(value)]),
+  ),
+
+  run: guarded((event, state, readings) => {
+    const ctx = createContext(event, state, readings);
+    const execution = new Execution(ctx.steps, connector.run(ctx));
+    do runJobs();
+    while (execution.advance(steps.perform));
+    throwUnhandled();
+    return lowerOutput(ctx.output);
+  }),
+};
+
+function createContext(event, state, readings) {
+  const { tag, val: timer } = event.trigger;
+  event.trigger = tag;
+  event.sourceKey ??= undefined;
+  event.receivedAt = Number(event.receivedAt);
+  return new Context(Object.setPrototypeOf(event, Payload.prototype), timer, state, readings);
+}
+
+/** Turns a `Failure` into the export's error result. Other exceptions trap, so their message is reported first. */
+function guarded(call) {
+  return (...args) => {
+    try {
+      return call(...args);
+    } catch (error) {
+      // `build.js` appends the table to the bundle.
+      const frames = mapStack(String(error?.stack ?? ""), globalThis.forebaySourceLines).trimEnd();
+      if (error instanceof Failure) throw lowerFailure(error, frames.split("\n")[1]?.trim());
+      diagnostics.panicked(toText(error) + frames);
+      throw new Error("uncaught exception");
+    }
+  };
+}
+
+function lowerFailure({ kind, message, delayMs, step }, location) {
+  const reason = toText(location ? `${message} (${location})` : message);
+  const retry = { delay: Number.isFinite(delayMs) ? toMillis(delayMs) : null, reason };
+  return { tag: kind, val: { retry, "retry-step": [step, retry] }[kind] ?? reason };
+}
+
+function lowerOutput({ note, messages, timers, state, ignored }) {
+  return {
+    note: optional(note, toText),
+    messages: messages.map(lowerMessage),
+    timers: Array.from(timers, ([name, timer]) => ({
+      name: toText(name),
+      body: timer?.body ?? [],
+      due: timer && lowerDue(timer.due),
+    })),
+    state: state ? { tag: "set", val: state } : { tag: state === null ? "delete" : "keep" },
+    ignored,
+  };
+}
+
+function lowerMessage(message) {
+  return {
+    destination: toText(message.destination),
+    body: message.body,
+    contentType: message.header("content-type") ?? "application/octet-stream",
+    headers: message.headers.filter(({ name }) => name !== "content-type"),
+    orderingKey: optional(message.orderingKey, toText),
+    idempotencyKey: optional(message.idempotencyKey, toText),
+    due: optional(message.due, lowerDue) ?? { tag: "now" },
+    expireAt: optional(message.expireAt, toMillis),
+  };
+}
+
+const lowerDue = (due) => ({ tag: due instanceof Date ? "at" : "after", val: toMillis(due) });
+const toMillis = (value) => BigInt(Math.max(0, Math.round(Number(value))));
+const optional = (value, convert) => (value === undefined || value === null ? null : convert(value));

@@ -1,0 +1,113 @@
+//! Builds `typescript.ts` and runs it in the real engine. This is one test, because the build takes seconds.
+
+use std::fs;
+
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::reading::Reading;
+use forebay_testkit::optional;
+
+use super::steps::TestFlow;
+use super::*;
+
+const MANIFEST: &str = r#"
+    name = "probe"
+    version = "1"
+    imports = ["log", "config", "clock", "random"]
+    destinations = ["sink"]
+    build = { kind = "typescript", path = "pack.ts" }
+    limits = { fuel = 50_000_000 }
+    settings = { value = "set" }
+    state = {}
+    schedules = [{ name = "tick", every_seconds = 1 }]
+    readers = [{ name = "records", hosts = ["records.example"], max_keys = 1 }]
+"#;
+
+fn build() -> PackFile {
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, tools) = (directory.path(), target_directory().join("guests"));
+    fs::create_dir_all(dir.join("node_modules/shout")).unwrap();
+    fs::write(dir.join("node_modules/shout/index.js"), "module.exports = (text) => text.toUpperCase();").unwrap();
+    fs::write(dir.join("pack.ts"), include_str!("typescript.ts")).unwrap();
+    fs::write(dir.join("pack.toml"), MANIFEST).unwrap();
+    let instantiation_check = InstantiationCheck::AtLoad;
+    let options = PackBuildOptions { dir, output: None, target_directory: Some(&tools), instantiation_check };
+    let mut lines = Vec::new();
+    let built = build_pack(options, &mut |line| lines.push(line.to_owned()));
+    PackFile::parse(&fs::read(built.unwrap_or_else(|error| panic!("{error}\n{lines:#?}")).file).unwrap()).unwrap()
+}
+
+fn case<'a>(generation: &'a LoadedGeneration, name: &str, body: &'static [u8]) -> TestFlow<'a> {
+    TestFlow { generation, event: event("probe", &[("case", name)], body), journal: Vec::new() }
+}
+
+async fn note(flow: &TestFlow<'_>) -> String {
+    completed(flow.run().await.unwrap()).note.unwrap()
+}
+
+// GST-1, GST-2, GST-3, GST-4, GST-5
+#[tokio::test]
+async fn typescript_pack_has_the_whole_guest_interface() {
+    if !target_directory().join("packs/ts-hello.fpk").exists() {
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+    }
+    let PackFile { manifest, component, .. } = build();
+    assert!(component.len() < 2_000_000, "{} bytes", component.len());
+    let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
+    check_globals(&generation).await;
+    check_steps(&generation).await;
+    check_reads_and_effects(&generation).await;
+    for (name, body, expected) in [
+        ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
+        ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
+        ("unawaited", "", "rejected: lost"),
+        ("stuck", "", "use a timer"),
+        ("fetch", "", "use ctx.destination"),
+        ("loop", "", "`limits.fuel`"),
+        ("allocate", "", "`limits.memory_mib`"),
+    ] {
+        case(&generation, name, body.as_bytes()).assert_fails(expected).await;
+    }
+}
+
+async fn check_globals(generation: &LoadedGeneration) {
+    let globals = note(&case(generation, "globals", b"\xc3\xa9%41\xff\xf0\x9f\x98\x80")).await;
+    assert_eq!(globals, "0 true,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
+    assert_eq!(note(&case(generation, "promises", b"")).await, "rejected,4,5");
+    let mut random = case(generation, "random", b"");
+    let first = note(&random).await;
+    assert_eq!(note(&random).await, first);
+    random.event.id = EventId::from_bytes([9; 16]);
+    assert_ne!(note(&random).await, first);
+}
+
+async fn check_steps(generation: &LoadedGeneration) {
+    let mut flow = case(generation, "steps", b"");
+    assert_eq!(flow.answer("busy").await, ["/a", "/b"]);
+    assert!(matches!(flow.run().await, Ok(RunOutcome::RetryStep { index: 0, delay: Some(_), .. })));
+    flow.journal.clear();
+    flow.answer("next").await;
+    assert_eq!(flow.answer("done").await, ["/next/1700000002000"; 2]);
+    assert_eq!(note(&flow).await, "done,done");
+    flow.journal[3].outcome.as_mut().unwrap().status = 404;
+    flow.assert_fails("rejected: step 3 (POST to `sink`) failed: status 404 (at pack.ts:17)").await;
+}
+
+async fn check_reads_and_effects(generation: &LoadedGeneration) {
+    let (event, deadline) = (case(generation, "effects", b"").event, deadline(LONG_TIMEOUT));
+    let (reader, now) = (&generation.manifest().readers[0], event.received_at);
+    let timer = DueAction { id: MessageId::from_bytes([5; 16]), name: "t".to_owned(), body: Bytes::new(), due_at: now };
+    let invocation = Invocation { state: Some(b"1"), timer: Some(&timer), ..Invocation::new(&event, 1) };
+    let keys = generation.prepare(invocation, deadline).await.unwrap().remove(0).keys;
+    assert_eq!(generation.encode_read(reader, &keys, now, deadline).await.unwrap().path, "/records?id=a");
+    let response =
+        ReadResponse { status: http::StatusCode::OK, headers: http::HeaderMap::new(), body: r#"{"a":2}"#.into() };
+    let value = generation.decode_read(reader, &keys, response, now, deadline).await.unwrap().records.remove("a");
+
+    let readings = [Reading { reader: reader.name.clone(), key: "a".to_owned(), value }];
+    let output = completed(generation.run(invocation, &readings, deadline).await.unwrap());
+    assert_eq!(output.state, StateChange::Set(r#"[1,"t",2]"#.into()));
+    let set = TimerChange::Set { name: "a".to_owned(), body: "\"é\"".into(), due: Due::At(Timestamp::from_millis(5)) };
+    assert_eq!(output.timers, [set, TimerChange::Cancel { name: "b".to_owned() }]);
+    assert_eq!(output.messages[0].body, "a=b%20c");
+    assert_eq!(output.messages[0].due, Due::After(Duration::from_millis(7)));
+}

@@ -1,0 +1,51 @@
+// Exercises the TypeScript runtime. The event's `case` header selects a function, whose result becomes the note.
+import { type Context, Failure, config, connector } from "forebay-sdk";
+import shout from "shout";
+
+const built = `${Date.now()} ${Math.random() < 1}`;
+
+const cases: Record<string, (ctx: Context) => unknown> = {
+  async throws(ctx) {
+    await null;
+    return ctx.event.json<{ a: { b: 1 } }>().a.b;
+  },
+  async steps(ctx) {
+    const api = ctx.destination("sink");
+    async function* pages(name: string) {
+      const first = await api.get(`/${name}`);
+      if (first.text() === "busy") throw first.retryAfter(5, "busy");
+      yield (await api.post(`/${first.text()}/${Date.now()}`, { json: Math.random() })).text();
+    }
+    return Promise.all(new Set(["a", "b"].map((name) => Array.fromAsync(pages(name)))));
+  },
+  async promises() {
+    const [rejected] = await Promise.allSettled([Promise.reject(1).finally(() => 2)]);
+    return [rejected.status, await Promise.any([Promise.reject(3), 4]), await Promise.reject(5).catch((n) => n)];
+  },
+  globals(ctx) {
+    console.log("hello", { to: "log" });
+    const now = new Date();
+    return [built, now.toISOString(), now.getHours(), config.get("value"), shout(ctx.event.text())];
+  },
+  effects(ctx) {
+    ctx.setState([ctx.state(), ctx.timer, ctx.record("records", "a")]);
+    ctx.setTimer("a", new Date(5), "é");
+    ctx.cancelTimer("b");
+    ctx.send("sink", { form: { a: "b c" }, due: 7 });
+  },
+  random: () => Math.random(),
+  unawaited: () => void Promise.reject(Failure.reject("lost")),
+  stuck: () => new Promise(() => {}),
+  fetch: () => fetch("https://example.com"),
+  loop() {
+    for (;;);
+  },
+  allocate: () => new Uint8Array(1 << 30),
+};
+
+export default connector({
+  run: async (ctx) => ctx.note(String(await cases[ctx.event.header("case")!](ctx))),
+  prepare: () => ({ records: ["a"] }),
+  encodeRead: (_, id) => ({ method: "GET", path: "/records", query: { id } }),
+  decodeRead: (_, __, response) => Object.entries(response.json<object>()),
+});

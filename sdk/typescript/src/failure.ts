@@ -1,0 +1,60 @@
+/** How the host treats a {@link Failure}. */
+export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input";
+
+/**
+ * An error that tells the host whether to retry. Any other exception is reported as a panic and retried.
+ *
+ * Reasons are shown to operators and must not contain payloads or secrets.
+ */
+export class Failure extends Error {
+  /** @internal */
+  constructor(kind: FailureKind, reason: string, delayMs?: number, step?: number) {
+    super(reason);
+    this.kind = kind;
+    this.delayMs = delayMs;
+    this.step = step;
+  }
+
+  readonly kind: FailureKind;
+  /** Minimum delay before a retry. */
+  readonly delayMs?: number;
+  /** Position of the step to send again. */
+  readonly step?: number;
+
+  /** Creates a failure that is retried with the host's backoff, and after at least `delayMs`. */
+  static retry(reason: string, delayMs?: number): Failure {
+    return new Failure("retry", reason, delayMs);
+  }
+
+  /** Creates a permanent failure that rejects the event. */
+  static reject(reason: string): Failure {
+    return new Failure("reject", reason);
+  }
+
+  /** Creates a permanent failure for a malformed event. */
+  static invalidInput(reason: string): Failure {
+    return new Failure("invalid-input", reason);
+  }
+}
+
+/**
+ * The reason why a step did not succeed.
+ *
+ * - A number: the response has this status, which is neither 2xx nor allowed.
+ * - `uncertain`: the request may or may not have taken effect.
+ * - `failed`: the attempts are exhausted, or the request cannot be sent.
+ * - `expired`: the flow is older than `limits.flow_age_seconds`.
+ * - `cancelled`: an operator cancelled the step.
+ * - `too-large`: the response exceeds `limits.response_kib`.
+ */
+export type StepErrorKind = number | "uncertain" | "failed" | "expired" | "cancelled" | "too-large";
+
+/** A step that did not succeed. Unless it is caught, the event fails and can be replayed. */
+export class StepError extends Failure {
+  constructor(
+    readonly code: StepErrorKind,
+    reason: string,
+  ) {
+    super("reject", reason);
+  }
+}

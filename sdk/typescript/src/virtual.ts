@@ -1,0 +1,16 @@
+// Deterministic replacements for `Date` and `Math.random`.
+
+/** Returns a `Date` constructor that reads the current time from `now`. */
+export function virtualDate(now: () => number): DateConstructor {
+  return new Proxy(Date, {
+    apply: (real) => new real(now()).toString(),
+    construct: (real, args, target) => Reflect.construct(real, args.length > 0 ? args : [now()], target),
+    get: (real, key) => (key === "now" ? now : Reflect.get(real, key)),
+  });
+}
+
+/** Returns a fixed pseudorandom sequence (MINSTD), for use where there is no event to seed one. */
+export function virtualRandom(): () => number {
+  let state = 1;
+  return () => (state = (state * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
+}
