@@ -57,8 +57,8 @@ section! {
         /// with workers.
         #[schemars(range(min = 0, max = 1_024))]
         pub workers_per_pack: u32 = 64,
-        /// Maximum `processing` work items per pack, across all hosts that share the database. Concurrent claims can
-        /// exceed it by one claim per additional host. If unset, each host applies a local limit of three times
+        /// Maximum `processing` work items per pack, across all hosts that share the database. Setting it makes the
+        /// hosts take turns when they claim. If unset, each host applies a local limit of three times
         /// `inbound.workers_per_pack`: per worker, one running item and two whose outcome is being recorded.
         #[schemars(range(min = 1, max = 65_536))]
         pub max_processing_rows: Option<u32> = None,

@@ -8,7 +8,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use super::row::{Column, corrupt};
-use super::template::PLACEHOLDERS;
+use super::template::{INDEX_HINT, PLACEHOLDERS};
 use super::values::{Kind, Nullable, Value};
 
 /// An enum that is stored as an integer.
@@ -171,7 +171,8 @@ const fn starts_code(template: &[u8], index: usize) -> bool {
     while row < PLACEHOLDERS.len() && !name_matches(template, index + 1, end, PLACEHOLDERS[row].as_bytes()) {
         row += 1;
     }
-    row == PLACEHOLDERS.len()
+    let hint_end = index + 1 + INDEX_HINT.len();
+    row == PLACEHOLDERS.len() && !(hint_end < end && name_matches(template, index + 1, hint_end, INDEX_HINT.as_bytes()))
 }
 
 /// Returns the index of the brace that closes the placeholder at `index`.

@@ -88,7 +88,9 @@ impl Lock {
     fn postgres_clause(self, select: &str) -> String {
         let table = || {
             let joined = select.split_once("{join}").and_then(|(_, joined)| joined.split_once(" ON "));
-            joined.and_then(|(table, _)| table.split_whitespace().last()).expect("a locking read must join a table")
+            joined
+                .and_then(|(table, _)| table.split_whitespace().rfind(|word| !word.starts_with('{')))
+                .expect("a locking read must join a table")
         };
         match self {
             Lock::None => String::new(),
@@ -188,8 +190,9 @@ impl Shape {
                         format!("UPDATE {table} SET {set} FROM ({list}) AS {name} WHERE {on}")
                     }
                     Engine::MySql { .. } => {
-                        // Only MySQL needs, and accepts, qualified targets.
-                        let set = comma_separated(assignments(set).map(|assignment| format!("{table}.{assignment}")));
+                        // Only MySQL needs, and accepts, qualified targets. The table may be followed by a hint.
+                        let target = table.split(' ').next().unwrap_or(table);
+                        let set = comma_separated(assignments(set).map(|assignment| format!("{target}.{assignment}")));
                         format!("UPDATE ({list}) AS {name} STRAIGHT_JOIN {table} ON {on} SET {set}")
                     }
                     Engine::Postgres => format!("UPDATE {table} SET {set} FROM ({list}) AS {rows} WHERE {on}"),

@@ -5,6 +5,7 @@
 //! | `?` | the next value |
 //! | `` `name` `` | a quoted identifier |
 //! | `{join}` | an inner join in the order written |
+//! | `{index:NAME}` | after a table: the index that MySQL must use. It would scan a small table, and lock every row |
 //! | `{limit}` | `LIMIT` with the next value |
 //! | `{int}` | the next value, for a function that takes a 32-bit integer |
 //! | `{for_update}`, `{for_share}`, `{skip_locked}` | the clause for a [`Lock`] |
@@ -20,6 +21,9 @@ use super::values::Value;
 /// Names of the placeholders in braces.
 pub(super) const PLACEHOLDERS: &[&str] =
     &["join", "limit", "int", "for_update", "for_share", "skip_locked", "now", "greatest", "least", "div"];
+
+/// Prefix of the placeholder that names an index.
+pub(super) const INDEX_HINT: &str = "index:";
 
 /// Appends the SQL for `template` to `sql`. Values become literals, except on SQLite, where the caller binds them.
 pub(super) fn render(sql: &mut String, engine: Engine, template: &str, values: &[Value]) -> Result<(), sqlx::Error> {
@@ -47,7 +51,11 @@ fn expand(sql: &mut String, engine: Engine, mut rest: &str, values: &mut std::sl
         let (inner, after) = rest.split_once(if opening == b'{' { '}' } else { char::from(opening) })?;
         rest = after;
         match opening {
-            b'{' => expand(sql, engine, expansion(engine, inner)?, values)?,
+            b'{' => match (inner.strip_prefix(INDEX_HINT), engine) {
+                (Some(index), Engine::MySql { .. }) => sql.extend(["FORCE INDEX (", index, ")"]),
+                (Some(_), Engine::Sqlite | Engine::Postgres) => {}
+                (None, _) => expand(sql, engine, expansion(engine, inner)?, values)?,
+            },
             b'`' if engine == Engine::Postgres => sql.extend(["\"", inner, "\""]),
             b'`' => sql.extend(["`", inner, "`"]),
             _ => sql.extend(["'", inner, "'"]),

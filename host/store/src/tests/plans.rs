@@ -11,7 +11,9 @@ use crate::work::{claiming, drain, fairness, finalize, handoff, lane, projection
 /// Returns the plan steps that access tables, omitting value lists and sorts.
 async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     let explain = format!("EXPLAIN QUERY PLAN {sql}");
-    let rows: Vec<(i64, i64, i64, String)> = raw.connection().read_all(&explain, values![]).await.unwrap();
+    let mut nulls = values![];
+    nulls.pad(sql.matches('?').count() + sql.matches("{limit}").count());
+    let rows: Vec<(i64, i64, i64, String)> = raw.connection().read_all(&explain, nulls).await.unwrap();
     let steps = rows.into_iter().map(|(_, _, _, step)| step);
     let tables = ["work_item", "waiting", "lane", "work_item_counter"];
     let mut steps: Vec<String> =
@@ -30,22 +32,28 @@ async fn queue_statements_use_indexes() {
             "claim: candidates",
             claiming::READY,
             expect![[r#"
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)
+            SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
             "claim: due",
             claiming::DUE,
             expect![[r#"
-            SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)"#]],
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)
+            SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
             "claim: lease",
             batch_sql(&claiming::ACQUIRE),
             expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
         ),
-        ("claim: bounds", claiming::BOUNDS, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        (
+            "claim: bounds",
+            claiming::BOUNDS,
+            expect![[r#"
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],
+        ),
         (
             "finish: load",
             batch_sql(&finalize::LOAD),
@@ -73,14 +81,14 @@ async fn queue_statements_use_indexes() {
             batch_sql(&promotion::DELIVERY_SUCCESSORS),
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
-            SEARCH waiting USING INDEX work_item_waiting_delivery (waiting_delivery=?)"#]],
+            SEARCH waiting USING INDEX work_item_waiting_delivery (waiting_delivery=? AND lane_ordinal>?)"#]],
         ),
         (
             "promote: source lanes",
             batch_sql(&promotion::SOURCE_SUCCESSORS),
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
-            SEARCH waiting USING INDEX work_item_waiting_source (waiting_source=?)"#]],
+            SEARCH waiting USING INDEX work_item_waiting_source (waiting_source=? AND lane_ordinal>?)"#]],
         ),
         (
             "promote: blockers",
@@ -100,7 +108,9 @@ async fn handoff_projection_and_drain_use_indexes() {
         (
             "handoff: waiters",
             handoff::WAITING,
-            expect!["SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)"],
+            expect![[r#"
+            SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)
+            SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
             "projection: queued",
@@ -136,7 +146,8 @@ async fn namespace_reads_use_claim_index() {
     let search = expect![[r#"
         SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace>?)"#]];
     let rows = expect![[r#"
-        SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)"#]];
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)
+            SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]];
     let statements = [("search", fairness::NAMESPACES_AFTER, search), ("rows", fairness::NAMESPACE_ROWS, rows)];
     assert_plans(statements).await;
 }

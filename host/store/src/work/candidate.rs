@@ -30,7 +30,7 @@ pub(super) use candidate_columns;
 macro_rules! from_range {
     ($state:literal) => {
         concat!(
-            " FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? AND queue_class = ? \
+            " FROM work_item {index:work_item_claim} WHERE pack = ? AND work_type = ? AND generation = ? AND queue_class = ? \
              AND state IN ({claimable}) AND state = ",
             $state
         )
@@ -40,14 +40,16 @@ pub(super) use from_range;
 
 /// Locks the first candidates of a [`Range`] that match a filter, skipping those that another claim has locked.
 macro_rules! lock_candidates {
-    ($state:literal, $filter:literal) => {
+    // MariaDB sorts, and so locks, the whole range if the order names a text column that the filter fixes.
+    ($state:literal $(, where $filter:literal)? $(, first by $order:literal)?) => {
         $crate::engine::codes::sql!(concat!(
             "SELECT ",
             $crate::work::candidate::candidate_columns!(),
             $crate::work::candidate::from_range!($state),
-            $filter,
-            " AND (projection_key IS NULL OR projection_active_key IS NOT NULL) \
-             ORDER BY ready_namespace, turn, run_after, created_at, id {limit} {skip_locked}"
+            $(" AND ", $filter,)?
+            " AND (projection_key IS NULL OR projection_active_key IS NOT NULL) ORDER BY ",
+            $($order, ", ",)?
+            "turn, run_after, created_at, id {limit} {skip_locked}"
         ))
     };
 }

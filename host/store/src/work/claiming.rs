@@ -44,10 +44,10 @@ pub(crate) const BOUNDS: &str = sql!(concat!(
     ")"
 ));
 
-pub(crate) const READY: &str = lock_candidates!("{ready}", "");
+pub(crate) const READY: &str = lock_candidates!("{ready}", first by "ready_namespace");
 /// A lease is valid through its last millisecond.
-pub(crate) const STALE: &str = lock_candidates!("{processing}", " AND ready_namespace = '' AND turn < ?");
-pub(crate) const DUE: &str = lock_candidates!("{delayed}", " AND ready_namespace = '' AND turn <= ?");
+pub(crate) const STALE: &str = lock_candidates!("{processing}", where "ready_namespace = '' AND turn < ?");
+pub(crate) const DUE: &str = lock_candidates!("{delayed}", where "ready_namespace = '' AND turn <= ?");
 
 /// Locks one row in any state.
 const BY_ID: &str = sql!(concat!(
@@ -64,7 +64,7 @@ const PROCESSING_ROWS: &str =
     sql!("SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND state = {processing}");
 
 static MAKE_READY: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!("state = {ready}, turn = lane_ordinal"),
     "due (ordinal, generation, epoch)",
     sql!(
@@ -74,7 +74,7 @@ static MAKE_READY: Statement = Statement::update(
 );
 
 pub(crate) static ACQUIRE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!(
         "state = {processing}, turn = taken.lease_until, lease_token = taken.lease_token, \
          epoch = work_item.epoch + 1, attempt = work_item.attempt + 1"

@@ -147,7 +147,7 @@ pub(crate) static LOAD: Statement = Statement::lock(
 );
 
 pub(crate) static MOVE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     "generation = moved.new_generation",
     "moved (ordinal, generation, state, epoch, new_generation)",
     "work_item.ordinal = moved.ordinal AND work_item.generation = moved.generation AND work_item.state = moved.state \
@@ -155,7 +155,7 @@ pub(crate) static MOVE: Statement = Statement::update(
 );
 
 pub(crate) static MARK_DEAD: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!(
         "state = {dead}, turn = lane_ordinal, blockers = 0, delivery_lane_id = NULL, source_lane_id = NULL, \
          lease_token = NULL, projection_active_key = NULL, finished_at = drained.finished_at, \

@@ -28,7 +28,7 @@ const VARIANTS_MAX: u32 = 16;
 
 static LOCK_EVENTS: Statement = Statement::lock(
     "(ordinal)",
-    "SELECT event.ordinal FROM requested {join} event ON event.ordinal = requested.ordinal",
+    "SELECT event.ordinal FROM requested {join} event {index:PRIMARY} ON event.ordinal = requested.ordinal",
     Lock::Share,
 );
 

@@ -41,7 +41,7 @@ pub(crate) const NAMESPACES_AFTER: &str = sql!(concat!(
 ));
 
 /// Locks the first ready rows of a namespace.
-pub(crate) const NAMESPACE_ROWS: &str = lock_candidates!("{ready}", " AND ready_namespace = ?");
+pub(crate) const NAMESPACE_ROWS: &str = lock_candidates!("{ready}", where "ready_namespace = ?");
 
 /// The first page of each non-empty range.
 #[derive(Default)]

@@ -43,13 +43,13 @@ pub(crate) static LOAD: Statement = Statement::lock(
      work_item.run_after, work_item.lease_token, work_item.epoch, work_item.attempt, work_item.failures, \
      work_item.queue_class, work_item.coalesces, \
      coalesce((SELECT lane.kind FROM lane WHERE lane.id = work_item.source_lane_id), 0) = {projection_lane} \
-     FROM requested {join} work_item ON work_item.id = requested.id"
+     FROM requested {join} work_item {index:work_item_id} ON work_item.id = requested.id"
     ),
     Lock::Update,
 );
 
 pub(crate) static FINALIZE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!(
         "state = updated.state, turn = updated.turn, source_lane_id = updated.source_lane_id, \
          delivery_lane_id = updated.delivery_lane_id, run_after = updated.run_after, attempt = updated.attempt, \
@@ -69,7 +69,7 @@ pub(crate) static FINALIZE: Statement = Statement::update(
 );
 
 pub(crate) static RENEW: Statement = Statement::update(
-    "work_item",
+    "work_item {index:work_item_id}",
     "turn = renewed.turn",
     "renewed (id, lease_token, epoch, turn)",
     sql!(
@@ -88,7 +88,7 @@ pub(crate) static SELECT_OWNED: Statement = Statement::select(
 );
 
 static LEAVE_LANE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     "source_lane_id = NULL, delivery_lane_id = NULL, projection_active_key = NULL",
     "skipped (ordinal)",
     sql!("work_item.ordinal = skipped.ordinal AND work_item.state = {dead}"),

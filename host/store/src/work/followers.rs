@@ -24,7 +24,9 @@ macro_rules! waiting {
             ", lane_ordinal, blockers, \
              (SELECT body_bytes FROM event WHERE event.id = work_item.event_id) AS body_bytes, ",
             candidate_columns!(),
-            " FROM work_item WHERE ",
+            " FROM work_item {index:work_item_",
+            $lane,
+            "} WHERE ",
             $lane,
             " = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal {limit}"
         ))

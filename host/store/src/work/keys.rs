@@ -31,9 +31,10 @@ const BY_KEY: &str = sql!(
     "SELECT event.namespace, event.route, event.delivery_key, event.ordinal, event.id, receipt.id, receipt.pack, \
      receipt.generation, event.payload_digest, event.source_key, event.event_type, work_item.ordinal IS NOT NULL, \
      receipt.delivery_lane \
-     FROM requested {join} event ON event.namespace = requested.namespace AND event.route = requested.route \
-     AND event.delivery_key = requested.delivery_key {join} receipt ON receipt.ordinal = event.receipt \
-     LEFT JOIN work_item ON work_item.ordinal = {original_item}"
+     FROM requested {join} event {index:event_delivery} \
+     ON event.namespace = requested.namespace AND event.route = requested.route \
+     AND event.delivery_key = requested.delivery_key {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt \
+     LEFT JOIN work_item {index:PRIMARY} ON work_item.ordinal = {original_item}"
 );
 
 static SELECT: Statement = Statement::select("(namespace, route, delivery_key)", BY_KEY);

@@ -70,22 +70,32 @@ const KEY_COLUMNS: &str = "(namespace, pack, kind, `key`)";
 
 const BY_KEY: &str = "\
     SELECT lane.kind, lane.namespace, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
-    FROM requested {join} lane ON lane.namespace = requested.namespace AND lane.pack = requested.pack \
+    FROM requested {join} lane {index:lane_key} ON lane.namespace = requested.namespace AND lane.pack = requested.pack \
     AND lane.kind = requested.kind AND lane.`key` = requested.`key`";
 
 static SELECT_BY_KEY: Statement = Statement::select(KEY_COLUMNS, BY_KEY);
-static LOCK_BY_KEY: Statement = Statement::lock(KEY_COLUMNS, BY_KEY, Lock::Update);
+/// Also finds lanes that are newer than the snapshot, but MariaDB locks the gap before each key.
+static LOCK_UNSEEN: Statement = Statement::lock(KEY_COLUMNS, BY_KEY, Lock::Update);
 
-/// The subquery resolves the key without locking its index entry, or the gap if there is none.
-static TRY_LOCK_BY_KEY: Statement = Statement::lock(
-    KEY_COLUMNS,
-    "SELECT lane.id, lane.head, lane.last_ordinal FROM requested {join} lane ON lane.id = (SELECT keyed.id \
-     FROM lane AS keyed WHERE keyed.namespace = requested.namespace AND keyed.pack = requested.pack \
-     AND keyed.kind = requested.kind AND keyed.`key` = requested.`key`)",
-    Lock::SkipLocked,
-);
+/// The subquery resolves the key without locking its index entry or a gap.
+macro_rules! via_id {
+    ($columns:literal) => {
+        concat!(
+            "SELECT ",
+            $columns,
+            "lane.id, lane.head, lane.last_ordinal FROM requested {join} lane {index:PRIMARY} \
+             ON lane.id = (SELECT keyed.id FROM lane AS keyed WHERE keyed.namespace = requested.namespace \
+             AND keyed.pack = requested.pack AND keyed.kind = requested.kind AND keyed.`key` = requested.`key`)"
+        )
+    };
+}
 
-const BY_ID: &str = "SELECT lane.id, lane.head, lane.last_ordinal FROM requested {join} lane ON lane.id = requested.id";
+static LOCK_BY_KEY: Statement =
+    Statement::lock(KEY_COLUMNS, via_id!("lane.kind, lane.namespace, lane.pack, lane.`key`, "), Lock::Update);
+static TRY_LOCK_BY_KEY: Statement = Statement::lock(KEY_COLUMNS, via_id!(""), Lock::SkipLocked);
+
+const BY_ID: &str =
+    "SELECT lane.id, lane.head, lane.last_ordinal FROM requested {join} lane {index:PRIMARY} ON lane.id = requested.id";
 
 static LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::Update);
 static TRY_LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::SkipLocked);
@@ -97,7 +107,7 @@ static CREATE: Statement = Statement::insert(
 
 /// No WorkItem has the ordinal 0.
 pub(crate) static SAVE: Statement = Statement::update(
-    "lane",
+    "lane {index:PRIMARY}",
     "head = saved.head, last_ordinal = saved.last_ordinal",
     "saved (id, old_head, old_last, head, last_ordinal)",
     "lane.id = saved.id AND coalesce(lane.head, 0) = saved.old_head AND lane.last_ordinal = saved.old_last",
@@ -164,8 +174,13 @@ impl Lanes {
         let lookup = self.look_up(tx, &mut reads, keys.clone(), OnBusy::Wait);
         self.receive(&reads.fetch(&mut tx.connection).await?, lookup)?;
         let mut reads = ReadBatch::new(tx.connection.engine());
-        let locks = self.lock(tx, &mut reads, keys);
-        self.receive(&reads.fetch(&mut tx.connection).await?, locks)
+        let locks = self.lock(tx, &mut reads, keys.clone());
+        self.receive(&reads.fetch(&mut tx.connection).await?, locks)?;
+        keys.retain(|key| self.id(key).is_none());
+        let mut reads = ReadBatch::new(tx.connection.engine());
+        let unseen =
+            LaneReads { by_key: reads.push(&LOCK_UNSEEN, keys, LaneKey::bind), is_exclusive: true, locks: None };
+        self.receive(&reads.fetch(&mut tx.connection).await?, unseen)
     }
 
     /// Appends `item` to its locked lanes, at most one of each kind. If they are all empty, it becomes their head and is

@@ -65,7 +65,7 @@ pub(crate) fn lane_key(namespace: &Namespace, pack: &PackName, route: &RouteName
 pub(crate) static QUEUED: Statement = Statement::lock(
     "(lane_id)",
     "SELECT work_item.waiting_source, work_item.lane_ordinal, work_item.ordinal, work_item.id, work_item.pack, \
-     work_item.work_type, work_item.generation FROM requested {join} work_item \
+     work_item.work_type, work_item.generation FROM requested {join} work_item {index:work_item_waiting_source} \
      ON work_item.waiting_source = requested.lane_id AND work_item.projection_key IS NOT NULL",
     Lock::Update,
 );

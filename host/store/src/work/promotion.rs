@@ -22,7 +22,8 @@ macro_rules! successors {
     ($lane:literal) => {
         sql!(concat!(
             "SELECT requested.lane_id, requested.after_ordinal, work_item.ordinal, work_item.blockers, work_item.pack, \
-             work_item.work_type, work_item.generation FROM requested {join} work_item ON work_item.ordinal = \
+             work_item.work_type, work_item.generation \
+             FROM requested {join} work_item {index:PRIMARY} ON work_item.ordinal = \
              (SELECT waiting.ordinal FROM work_item AS waiting WHERE ",
             $lane,
             " = requested.lane_id AND waiting.lane_ordinal > requested.after_ordinal \
@@ -41,7 +42,7 @@ pub(crate) static SOURCE_SUCCESSORS: Statement =
 
 /// Updates blocker counts and states. A projection item is activated when it becomes ready.
 pub(crate) static SET_BLOCKERS: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!(
         "blockers = waiting.blockers, state = waiting.state, turn = lane_ordinal, \
          projection_active_key = CASE WHEN waiting.state = {ready} THEN projection_key END"

@@ -100,7 +100,7 @@ const SELECT_GENERATION: &str = "SELECT generation.number FROM pack JOIN generat
     WHERE pack.name = ? AND generation.number = coalesce(?, pack.active_generation)";
 
 static RESERVE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     "replayed_at = reserved.replayed_at",
     "reserved (ordinal, replayed_at)",
     sql!(

@@ -12,7 +12,7 @@ use crate::engine::statement::Statement;
 use crate::transaction::{Scope, Transaction};
 
 pub(crate) static SUPERSEDE: Statement = Statement::update(
-    "work_item",
+    "work_item {index:PRIMARY}",
     sql!("state = {done}, blockers = 0, ignored = 1, finished_at = superseded.finished_at, note = superseded.note"),
     "superseded (ordinal, finished_at, note)",
     sql!(
