@@ -155,9 +155,10 @@ CREATE TABLE work_item (
     CONSTRAINT work_item_id UNIQUE (id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on, vacuum_truncate = off);
 
+-- The condition on `pack` keeps lookups by key and state from scanning this index.
 CREATE INDEX work_item_claim
 ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id)
-WHERE state IN (1, 2, 3);
+WHERE state IN (1, 2, 3) AND pack IS NOT NULL;
 CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
 CREATE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
 WHERE waiting_delivery IS NOT NULL;
@@ -237,8 +238,8 @@ CREATE TABLE message (
 CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
 CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
 CREATE INDEX message_attention ON message (state, ordinal) WHERE state IN (3, 7);
-CREATE INDEX message_by_event ON message (event_id);
-CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;
+CREATE INDEX message_by_event ON message (event_id, ordinal);
+CREATE INDEX message_actions ON message (action_pack, open_action, ordinal) WHERE open_action IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 
 CREATE TABLE message_attempt (

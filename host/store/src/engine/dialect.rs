@@ -159,9 +159,9 @@ impl Shape {
     pub(crate) fn render(self, engine: Engine, size: usize) -> String {
         match self {
             // A lateral subquery runs once per key, in order, whatever the planner believes about the table.
-            Shape::Select { key_columns, select, lock } if engine == Engine::Postgres && lock != Lock::None => format!(
+            Shape::Select { key_columns, select, lock } if engine == Engine::Postgres => format!(
                 "SELECT found.* FROM ({}) AS batch {key_columns}, \
-                 LATERAL (WITH requested AS (SELECT batch.*) {select} {}) AS found",
+                 LATERAL (WITH requested AS (SELECT batch.*) {select} OFFSET 0 {}) AS found",
                 values(key_columns, size),
                 lock.postgres_clause(select)
             ),
@@ -195,13 +195,14 @@ impl Shape {
                         let set = comma_separated(assignments(set).map(|assignment| format!("{target}.{assignment}")));
                         format!("UPDATE ({list}) AS {name} STRAIGHT_JOIN {table} ON {on} SET {set}")
                     }
-                    Engine::Postgres => format!("UPDATE {table} SET {set} FROM ({list}) AS {rows} WHERE {on}"),
+                    Engine::Postgres => format!("UPDATE {table} SET {set} FROM ({list}) AS {rows} WHERE {}", by_key(table, name, on)),
                 }
             }
             Shape::Delete { table, key } => {
                 let list = list(engine, key, size);
                 match engine {
-                    Engine::Sqlite | Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN ({list})"),
+                    Engine::Sqlite => format!("DELETE FROM {table} WHERE {key} IN ({list})"),
+Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN (?{})", ", ?".repeat(size - 1)),
                     // With an `IN` list, the planner may choose to scan and lock the whole table.
                     Engine::MySql { .. } => format!(
                         "DELETE {table} FROM ({list}) AS deleted STRAIGHT_JOIN {table} ON {table}.{key} = deleted.{key}"
@@ -209,6 +210,17 @@ impl Shape {
                 }
             }
         }
+    }
+}
+
+/// Leaves PostgreSQL one plan for a join condition that starts with a row's key: a lookup for each batch row.
+///
+/// With outdated statistics, it would scan an index that it believes to be empty. `IS TRUE` hides the other columns
+/// from the planner, and `ANY` keeps it from starting with the table.
+fn by_key(table: &str, batch: &str, on: &str) -> String {
+    match ["ordinal", "id"].iter().find(|key| on.starts_with(&format!("{table}.{key} = {batch}.{key}"))) {
+        Some(key) => format!("{table}.{key} = ANY (ARRAY[{batch}.{key}]) AND ({on}) IS TRUE"),
+        None => on.to_owned(),
     }
 }
 

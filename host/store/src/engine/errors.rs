@@ -55,6 +55,8 @@ fn postgres_class(state: &str) -> (Class, &'static str) {
         ("42501" | "25006", _) => (Class::Forbidden, ""),
         (_, "08") => (Class::Disconnected, ""),
         (_, "53" | "57" | "58") => (Class::Unavailable, ""),
+        // These name only columns, types and functions.
+        ("42702" | "42803" | "42804" | "42883" | "0A000", _) => (Class::Other, ""),
         _ => (Class::Other, "statement failed"),
     }
 }
@@ -136,8 +138,6 @@ pub(super) fn redact(error: sqlx::Error, template: &str) -> sqlx::Error {
     let (class, replacement) = classify(original);
     let message = match replacement {
         "" => format!("{code}: {}", original.message()),
-        // Whoever is writing a statement needs the server's explanation.
-        _ if cfg!(test) && class == Class::Other => format!("{code}: {} in `{template:.600}`", original.message()),
         _ => format!("{code}: {replacement} in `{template:.120}`"),
     };
     Classified { class, code: Some(code), message }.into()

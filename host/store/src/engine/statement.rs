@@ -33,7 +33,8 @@ impl Statement {
     }
 
     /// Creates a batched query. `select` sees the batch as the table `requested`, whose columns are listed in
-    /// `key_columns`, for example `(id, epoch)`.
+    /// `key_columns`, for example `(id, epoch)`. It must not aggregate, sort or limit across keys, because PostgreSQL
+    /// runs it once for each.
     pub(crate) const fn select(key_columns: &'static str, select: &'static str) -> Self {
         Self::new(Shape::Select { key_columns, select, lock: Lock::None })
     }

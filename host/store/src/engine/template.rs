@@ -9,6 +9,7 @@
 //! | `{limit}` | `LIMIT` with the next value |
 //! | `{int}` | the next value, for a function that takes a 32-bit integer |
 //! | `{for_update}`, `{for_share}`, `{skip_locked}` | the clause for a [`Lock`] |
+//! | `(SELECT {min}(column) .. {min_end})` | the first value in an index range; `{max}` and `{max_end}` for the last |
 //! | `{now}` | the database's clock in Unix milliseconds |
 //! | `{greatest}`, `{least}`, `{div}` | the larger and the smaller of two values; integer division |
 //!
@@ -20,7 +21,7 @@ use super::values::Value;
 
 /// Names of the placeholders in braces.
 pub(super) const PLACEHOLDERS: &[&str] =
-    &["join", "limit", "int", "for_update", "for_share", "skip_locked", "now", "greatest", "least", "div"];
+    &["join", "limit", "int", "for_update", "for_share", "skip_locked", "now", "greatest", "least", "div", "min", "min_end", "max", "max_end"];
 
 /// Prefix of the placeholder that names an index.
 pub(super) const INDEX_HINT: &str = "index:";
@@ -82,6 +83,11 @@ fn expansion(engine: Engine, name: &str) -> Option<&'static str> {
         ),
         "greatest" => engine.pick("max", "GREATEST"),
         "least" => engine.pick("min", "LEAST"),
+        // PostgreSQL computes an aggregate by reading the whole range if it believes the range to be small.
+        "min" => engine.select("min", "min", ""),
+        "max" => engine.select("max", "max", ""),
+        "min_end" => engine.select("", "", "ORDER BY 1 LIMIT 1"),
+        "max_end" => engine.select("", "", "ORDER BY 1 DESC LIMIT 1"),
         "div" => engine.select("/", "DIV", "/"),
         _ => return None,
     })

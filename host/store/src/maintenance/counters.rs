@@ -11,7 +11,8 @@ use forebay_platform::env;
 use super::transaction::in_transaction;
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
+use crate::engine::dialect::Conflict;
+use crate::engine::statement::Statement;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
 use crate::engine::values::{Values, values};
@@ -41,7 +42,7 @@ pub struct CounterMismatch {
 /// Tag in the first column that marks a WorkItem counter.
 const WORK_ITEMS: i64 = 0;
 
-/// Only covers known work types. The casts are needed because `sum` returns a decimal on MySQL.
+/// Only covers known work types.
 const MISMATCHES: &str = sql!(
     "SELECT 0, pack, work_type, generation, state, sum(counted), sum(actual) FROM (\
     SELECT pack, work_type, generation, state, count AS counted, 0 AS actual FROM work_item_counter WHERE work_type IN ({any_work_type}) \
@@ -54,9 +55,8 @@ const MISMATCHES: &str = sql!(
     GROUP BY state HAVING sum(counted) <> sum(actual)"
 );
 
-/// Locks all counter rows and the gaps between them.
-const LOCK_COUNTERS: [&str; 2] =
-    ["SELECT count FROM work_item_counter FOR UPDATE", "SELECT count FROM message_counter FOR UPDATE"];
+/// Makes repairs take turns. Hosts never lock this row.
+static LOCK_REPAIRS: Statement = Statement::insert("sequence (name, last)", Conflict::Add("name", "last"));
 
 impl Store {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
@@ -75,34 +75,37 @@ pub(crate) async fn counter_mismatches(connection: &mut Connection<'_>) -> Resul
         }
         env::sleep(SAMPLE_INTERVAL).await;
         let latest = sample(connection).await?;
-        persistent.retain(|mismatch| latest.contains(mismatch));
+        persistent.retain(|mismatch| latest.iter().any(|other| other.is_same_drift(mismatch)));
     }
     Ok(persistent)
 }
 
 /// Corrects the counters and returns those that were wrong. Safe to run while hosts are using the database.
 ///
-/// Every transaction updates its counters before it commits. Once all counters are locked, no state change can commit,
-/// so subsequent reads are consistent.
+/// A transaction changes rows and their counters together, so the difference between them is the same in every
+/// snapshot, until a repair changes it. Only other repairs need to be excluded. Requires `READ COMMITTED`.
 pub(crate) async fn recount(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, StoreError> {
-    if counter_mismatches(connection).await?.is_empty() {
+    let persistent = counter_mismatches(connection).await?;
+    if persistent.is_empty() {
         return Ok(Vec::new());
     }
-    let recount = async |tx: &mut Transaction<'_>| lock_and_recount(&mut tx.connection).await;
+    let recount = async |tx: &mut Transaction<'_>| lock_and_recount(&mut tx.connection, &persistent).await;
     in_transaction(connection, &mut Sequences::default(), recount).await
 }
 
-async fn lock_and_recount(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, sqlx::Error> {
-    if connection.engine() != Engine::Sqlite {
-        for sql in LOCK_COUNTERS {
-            connection.fetch_all(sql, values![]).await?;
+async fn lock_and_recount(connection: &mut Connection<'_>, persistent: &[CounterMismatch]) -> Result<Vec<CounterMismatch>, sqlx::Error> {
+    if connection.engine().is_server() {
+        LOCK_REPAIRS.write(connection, vec![values!["recount", 1_i64]], Values::append).await?;
+    }
+    let mut corrected = Vec::new();
+    for (counter, value, rows) in connection.read_all::<(Counter, i64, i64)>(MISMATCHES, values![]).await? {
+        let mismatch = CounterMismatch::from_row((counter.clone(), value, rows));
+        if persistent.iter().any(|other| other.is_same_drift(&mismatch)) {
+            counter.add(connection, rows - value).await?;
+            corrected.push(mismatch);
         }
     }
-    let mismatches: Vec<(Counter, i64, i64)> = connection.read_all(MISMATCHES, values![]).await?;
-    for (counter, value, rows) in &mismatches {
-        counter.add(connection, rows - value).await?;
-    }
-    Ok(mismatches.into_iter().map(CounterMismatch::from_row).collect())
+    Ok(corrected)
 }
 
 async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, sqlx::Error> {
@@ -110,6 +113,7 @@ async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>,
 }
 
 /// Identifies a counter across all its stripes.
+#[derive(Clone)]
 enum Counter {
     WorkItems(Scope, WorkState),
     Messages(MessageState),
@@ -146,6 +150,11 @@ impl Counter {
 }
 
 impl CounterMismatch {
+    /// Compares only the differences, because running hosts change both numbers.
+    fn is_same_drift(&self, other: &Self) -> bool {
+        self.name == other.name && self.rows - self.value == other.rows - other.value
+    }
+
     fn from_row((counter, value, rows): (Counter, i64, i64)) -> Self {
         let name = match counter {
             Counter::WorkItems(Scope { pack, work_type, generation }, state) => format!(

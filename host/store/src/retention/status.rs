@@ -48,10 +48,10 @@ const EXPIRED_EVENTS: &str = count_expired!("work_item");
 const EXPIRED_MESSAGES: &str = count_expired!("message");
 
 /// Dead rows have negated keys, so their oldest has the largest negative key.
-const FIRST_EVENT: &str = "SELECT min(retention_key) FROM work_item WHERE retention_key > 0";
-const FIRST_MESSAGE: &str = "SELECT min(retention_key) FROM message WHERE retention_key > 0";
-const FIRST_DEAD_EVENT: &str = "SELECT max(retention_key) FROM work_item WHERE retention_key < 0";
-const FIRST_DEAD_MESSAGE: &str = "SELECT max(retention_key) FROM message WHERE retention_key < 0";
+const FIRST_EVENT: &str = "SELECT (SELECT {min}(retention_key) FROM work_item WHERE retention_key > 0 {min_end})";
+const FIRST_MESSAGE: &str = "SELECT (SELECT {min}(retention_key) FROM message WHERE retention_key > 0 {min_end})";
+const FIRST_DEAD_EVENT: &str = "SELECT (SELECT {max}(retention_key) FROM work_item WHERE retention_key < 0 {max_end})";
+const FIRST_DEAD_MESSAGE: &str = "SELECT (SELECT {max}(retention_key) FROM message WHERE retention_key < 0 {max_end})";
 
 impl Store {
     /// Returns the retention status of every category.

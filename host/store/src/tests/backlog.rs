@@ -9,12 +9,21 @@ use crate::work::materialize::WORK_TYPES_PER_EVENT;
 /// First ordinal of seeded rows, far above any that the store assigns during a test.
 const FIRST_ORDINAL: u32 = 10_000_000;
 
-/// Portable CTE that generates the integers from 0 to 999,999.
-const NUMBERS: &str = "\
-    WITH digit (n) AS (SELECT 0 UNION ALL SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3 UNION ALL SELECT 4 \
-    UNION ALL SELECT 5 UNION ALL SELECT 6 UNION ALL SELECT 7 UNION ALL SELECT 8 UNION ALL SELECT 9), \
-    number (n) AS (SELECT f.n * 100000 + e.n * 10000 + d.n * 1000 + c.n * 100 + b.n * 10 + a.n FROM digit AS f \
-    CROSS JOIN digit AS e CROSS JOIN digit AS d CROSS JOIN digit AS c CROSS JOIN digit AS b CROSS JOIN digit AS a)";
+/// Returns a portable CTE that generates at least `rows` integers, starting at 0.
+fn numbers(rows: u32) -> String {
+    let list = |count: u32| (0..count).map(|n| format!("SELECT {n}")).collect::<Vec<_>>().join(" UNION ALL ");
+    format!(
+        "WITH low (n) AS ({}), high (n) AS ({}), number (n) AS \
+         (SELECT c.n * 10000 + b.n * 100 + a.n FROM high AS c CROSS JOIN low AS b CROSS JOIN low AS a)",
+        list(100),
+        list(rows.div_ceil(10_000))
+    )
+}
+
+/// Returns an SQL expression for a 16-byte id made from `n`.
+fn id_of_number(engine: Engine) -> &'static str {
+    engine.select("CAST(printf('%016d', n) AS BLOB)", "LPAD(n, 16, '0')", "lpad(n::text, 16, '0')::bytea")
+}
 
 /// State and lane layout of a backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -62,14 +71,15 @@ impl RawConnection {
             BacklogShape::ManyFinished => (position.clone(), "NULL".to_owned(), 0),
         };
         let state = shape.state().code();
+let numbers = numbers(rows);
         let engine = self.connection().engine();
-        let id = engine.pick("CAST(printf('%016d', n) AS BLOB)", "LPAD(n, 16, '0')");
+        let id = id_of_number(engine);
         let item = format!("({FIRST_ORDINAL} + n) * {WORK_TYPES_PER_EVENT} + 1");
         let mut statements = vec![
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, \
                  source_lane_id, lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored, queue_class, \
-                 blockers) {NUMBERS} SELECT {item}, {id}, {id}, 1, {namespace}, 'github', 1, {state}, {turn}, {lane}, {position}, \
+                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {namespace}, 'github', 1, {state}, {turn}, {lane}, {position}, \
                  0, 0, 0, 0, 0, 0, 1, {blockers} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 99, {rows})"),
@@ -82,7 +92,7 @@ impl RawConnection {
                 );
             }
             BacklogShape::ManyLanes => statements.push(format!(
-                "INSERT INTO lane (id, namespace, pack, kind, `key`, head, last_ordinal) {NUMBERS} \
+                "INSERT INTO lane (id, namespace, pack, kind, `key`, head, last_ordinal) {numbers} \
                  SELECT {FIRST_ORDINAL} + n, {namespace}, 'github', 1, {key}, {item}, {position} FROM number WHERE n < {rows} ORDER BY n",
                 key = engine.pick("'backlog-' || n", "CONCAT('backlog-', n)"),
             )),
@@ -99,18 +109,21 @@ impl RawConnection {
     /// Fills an empty store with `rows` Events, one per millisecond, each with a dead WorkItem and a dead message.
     pub(super) async fn add_dead_history(&mut self, rows: u32) {
         let start = START.as_millis();
-        let id = self.connection().engine().pick(
+let numbers = numbers(rows);
+let blob = self.connection().engine().pick("x''", "''");
+        let id = self.connection().engine().select(
             "unhex(printf('%012x7fffffffffffffffffff', received_at))",
             "UNHEX(CONCAT(LPAD(HEX(received_at), 12, '0'), '7fffffffffffffffffff'))",
+"decode(lpad(to_hex(received_at), 12, '0') || '7fffffffffffffffffff', 'hex')",
         );
         for statement in [
             format!(
-                "INSERT INTO receipt (ordinal, id, pack, generation, received_at, content_type, headers) {NUMBERS} \
-                 SELECT n + 1, x'00', 'github', 1, {start} + n, '', x'' FROM number WHERE n < {rows} ORDER BY n"
+                "INSERT INTO receipt (ordinal, id, pack, generation, received_at, content_type, headers) {numbers} \
+                 SELECT n + 1, {blob}, 'github', 1, {start} + n, '', {blob} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!(
                 "INSERT INTO event (ordinal, id, receipt, namespace, route, delivery_key, payload_digest, body_bytes) \
-                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, x'00', 0 FROM receipt"
+                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, 0 FROM receipt"
             ),
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, \
@@ -131,13 +144,14 @@ impl RawConnection {
     /// Sets the finish time of the backlog to about `at`, and inserts `rows` messages published at the same time.
     pub(super) async fn finish_backlog(&mut self, rows: u32, at: Timestamp) {
         let at = at.as_millis();
+let numbers = numbers(rows);
         let engine = self.connection().engine();
-        let id = engine.pick("CAST(printf('%016d', n) AS BLOB)", "LPAD(n, 16, '0')");
+        let id = id_of_number(engine);
         let statements = [
             format!("UPDATE work_item SET finished_at = {at} + ordinal % 1000 WHERE ordinal >= {FIRST_ORDINAL} * 16"),
             format!(
                 "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, state, \
-                 generation, attempt, due_at, eligible_at, bytes, created_at, finished_at) {NUMBERS} \
+                 generation, attempt, due_at, eligible_at, bytes, created_at, finished_at) {numbers} \
                  SELECT {FIRST_ORDINAL} + n, {id}, 0, {FIRST_ORDINAL} + n, {id}, {id}, 'acme', 'sink', 4, 1, 1, 0, 0, 2, 0, {at} + n % 1000 \
                  FROM number WHERE n < {rows} ORDER BY n"
             ),

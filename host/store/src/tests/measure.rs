@@ -1,4 +1,4 @@
-//! Measures operation costs with engine counters: VM steps on SQLite and handler row reads on MariaDB.
+//! Measures operation costs with engine counters: VM steps on SQLite and row reads on servers.
 //!
 //! Every measured transaction is rolled back.
 
@@ -73,14 +73,18 @@ impl Meter {
     }
 }
 
-/// Returns the rows read by this MariaDB session, or 0 on SQLite.
+/// Returns the rows and index entries read by this session, or 0 on SQLite.
 async fn rows_read(tx: &mut Transaction<'_>) -> u64 {
-    if tx.connection.engine() == Engine::Sqlite {
-        return 0;
-    }
-    let sql = "SELECT CAST(sum(variable_value) AS SIGNED) FROM information_schema.session_status \
-                WHERE variable_name LIKE 'HANDLER_READ%'";
-    tx.connection.read_one(sql, values![]).await.unwrap()
+    let sql = match tx.connection.engine() {
+        Engine::Sqlite => return 0,
+        Engine::MySql { .. } => "SHOW SESSION STATUS LIKE 'Handler_read%'",
+        Engine::Postgres => {
+            "SELECT relname, pg_stat_get_xact_tuples_returned(oid) FROM pg_class \
+             WHERE relnamespace = current_schema()::regnamespace"
+        }
+    };
+    let counters: Vec<(String, u64)> = tx.connection.read_all(sql, values![]).await.unwrap();
+    counters.iter().map(|(_, rows)| rows).sum()
 }
 
 impl Fixture {
@@ -219,7 +223,8 @@ impl Fixture {
             }
             // Concurrent tests can evict a table definition from the server's cache. Reloading its statistics would add
             // about 50 row reads to the next statement.
-            RawConnection::Server(_) => raw.execute("SET SESSION use_stat_tables = NEVER").await,
+            RawConnection::Server(_) if Backend::current() == Backend::MariaDb => { raw.execute("SET SESSION use_stat_tables = NEVER").await; }
+RawConnection::Server(_) => {}
         }
         let mut connection = raw.connection();
         connection.begin().await.unwrap();

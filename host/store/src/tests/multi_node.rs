@@ -60,7 +60,7 @@ async fn deliveries_are_deduplicated_across_nodes() {
     let results = join_all(calls).await;
     let stored = results.iter().filter(|result| matches!(result, EnqueueOutcome::Stored { .. })).count();
     assert_eq!((stored, results.len()), (30, 240));
-    let counted = "SELECT CAST(sum(count) AS SIGNED) FROM event_duplicate";
+    let counted = "SELECT sum(count) FROM event_duplicate";
     assert_eq!(RawConnection::open(&first).await.count(counted).await, 210);
     let stats = first.store.stats().await.unwrap();
     first.assert_counters_match().await;
@@ -406,7 +406,7 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
     let mut repairer = RawConnection::open(&fixture).await;
     let write = "INSERT INTO namespace (name, created_at) VALUES ('repaired', 0)";
     // Raises the same error as a real deadlock.
-    let deadlock = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'Deadlock found'";
+    let deadlock = repairer.connection().engine().unless_mysql("DO $$BEGIN RAISE deadlock_detected; END$$", "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'Deadlock found'");
     let mut attempts = 0;
     let mut sequences = Sequences::default();
     let repair = async |tx: &mut Transaction<'_>| {
@@ -421,4 +421,17 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
     let always_deadlock = async |tx: &mut Transaction<'_>| tx.connection.execute_raw(deadlock).await;
     let error = in_transaction(&mut repairer.connection(), &mut sequences, always_deadlock).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+}
+
+// STA-1: the missing counter has no row that a repair could lock.
+#[apply(server_engines)]
+#[tokio::test]
+async fn concurrent_repairs_correct_a_counter_once() {
+    let node = start_node(LeaseClock::Node).await;
+    node.deliver("d-1", None).await;
+    let mut sessions = join_all((0..4).map(|_| RawConnection::open_read_committed(&node))).await;
+    sessions[0].execute("DELETE FROM work_item_counter").await;
+    let repairs = sessions.iter_mut().map(async |raw| counters::recount(&mut raw.connection()).await.unwrap().len());
+    assert_eq!(join_all(repairs).await.iter().sum::<usize>(), 1);
+    node.store.assert_counters_match().await;
 }

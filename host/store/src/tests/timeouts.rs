@@ -108,7 +108,7 @@ async fn unresponsive_server_times_out_and_recovers() {
         "d-2 should not have been committed"
     );
 
-    proxy.freeze_after(b"COMMIT");
+    proxy.freeze_after(b"COMMIT;");
     let stored = store.enqueue(delivery("d-3")).await;
     assert!(matches!(&stored, Err(StoreError::Unknown(_))), "{stored:?}");
     proxy.thaw();

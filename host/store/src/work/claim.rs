@@ -148,10 +148,10 @@ const PROCESSING_ROWS: &str = sql!(
 /// Finds the earliest `turn` from a given time among delayed and processing rows. Takes one index seek per counter row
 /// and queue class.
 const NEXT_CLAIMABLE: &str = sql!(
-    "SELECT min((SELECT min(work_item.turn) FROM work_item WHERE work_item.pack = counter.pack \
+    "SELECT min((SELECT {min}(work_item.turn) FROM work_item WHERE work_item.pack = counter.pack \
     AND work_item.work_type = counter.work_type AND work_item.generation = counter.generation \
     AND work_item.state = counter.state AND work_item.state IN ({claimable}) AND work_item.queue_class = class.code \
-    AND work_item.ready_namespace = '' AND work_item.turn >= ?)) FROM work_item_counter AS counter \
+    AND work_item.ready_namespace = '' AND work_item.turn >= ? {min_end})) FROM work_item_counter AS counter \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class WHERE counter.pack = ? AND counter.state IN ({delayed}, {processing})"
 );
 

@@ -35,13 +35,13 @@ const DUE_ROWS_MAX: u32 = 2 * CLAIM_ROWS_MAX;
 
 /// Selects a range's earliest lease expiry, its earliest due time, and its last namespace with ready rows.
 pub(crate) const BOUNDS: &str = sql!(concat!(
-    "SELECT (SELECT min(turn)",
+    "SELECT (SELECT {min}(turn)",
     from_range!("{processing}"),
-    " AND ready_namespace = ''), (SELECT min(turn)",
+    " AND ready_namespace = '' {min_end}), (SELECT {min}(turn)",
     from_range!("{delayed}"),
-    " AND ready_namespace = ''), (SELECT max(ready_namespace)",
+    " AND ready_namespace = '' {min_end}), (SELECT {max}(ready_namespace)",
     from_range!("{ready}"),
-    ")"
+    " {max_end})"
 ));
 
 pub(crate) const READY: &str = lock_candidates!("{ready}", first by "ready_namespace");

@@ -1,4 +1,4 @@
-//! Operation costs, measured in VM steps on SQLite and handler row reads on MariaDB.
+//! Operation costs, measured in VM steps on SQLite and row reads on servers.
 
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
@@ -30,8 +30,7 @@ async fn finish_all(fixture: &Fixture, disposition: Disposition) {
 }
 
 /// Measures each operation with a backlog of `rows` rows.
-async fn costs_with_backlog(shape: BacklogShape, rows: u32) -> Costs {
-    let fixture = start().await;
+async fn costs_with_backlog(fixture: Fixture, shape: BacklogShape, rows: u32) -> Costs {
     fill(&fixture, "head", 32, |n| Some(format!("head-{n}"))).await;
     let lane_events = (0..3).map(|n| NewEvent {
         queue_class: QueueClass::Interactive,
@@ -57,8 +56,8 @@ const LARGE_BACKLOG: u32 = 200_000;
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
     let measured = BacklogShape::ALL.map(async |shape| {
-        let small = costs_with_backlog(shape, SMALL_BACKLOG).await;
-        (shape, small, costs_with_backlog(shape, LARGE_BACKLOG).await)
+        let small = costs_with_backlog(start().await, shape, SMALL_BACKLOG).await;
+        (shape, small, costs_with_backlog(start().await, shape, LARGE_BACKLOG).await)
     });
     for (shape, small, large) in join_all(measured).await {
         for ((operation, small), (_, large)) in small.named().into_iter().zip(large.named()) {
@@ -76,6 +75,25 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
     for first in (0..rows).step_by(1_000) {
         let events = (first..(first + 1_000).min(rows)).map(event).collect();
         fixture.store.enqueue(fixture.delivery(events)).await.unwrap();
+    }
+}
+
+// CLM-9: a burst arrives after the planner has seen an empty queue.
+#[apply(server_engines)]
+#[tokio::test]
+async fn operation_cost_does_not_depend_on_statistics() {
+    let expected = costs_with_backlog(start().await, BacklogShape::ManyLanes, SMALL_BACKLOG).await;
+    let fixture = start().await;
+    fill(&fixture, "old", 300, |n| Some(format!("old-{n}"))).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    for table in ["work_item", "lane"] {
+        raw.execute(&format!("DELETE FROM {table}")).await;
+        let analyze = raw.connection().engine().unless_mysql("VACUUM ANALYZE", "ANALYZE TABLE");
+        raw.connection().execute_raw(&format!("{analyze} {table}")).await.unwrap();
+    }
+    let actual = costs_with_backlog(fixture, BacklogShape::ManyLanes, 5 * SMALL_BACKLOG).await;
+    for ((_, limit), (_, cost)) in expected.named().into_iter().zip(actual.named()) {
+        assert!(cost <= 2 * limit, "{actual:?} instead of {expected:?}");
     }
 }
 

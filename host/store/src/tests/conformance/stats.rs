@@ -288,11 +288,12 @@ async fn counters_match_rows_under_random_workload() {
 /// Returns the ordinal and a content fingerprint of every Event.
 async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     let mut connection = raw.connection();
-    let digest = connection.engine().pick(
+    let digest = connection.engine().select(
         "SELECT ordinal, hex(id) || hex(payload_digest) || hex(body) || delivery_key || coalesce(source_key, '') || receipt || route FROM event \
          ORDER BY ordinal",
         "SELECT ordinal, CONCAT_WS('/', HEX(id), HEX(payload_digest), HEX(body), delivery_key, source_key, receipt, route) FROM event \
          ORDER BY ordinal",
+"SELECT ordinal, event::text FROM event ORDER BY ordinal",
     );
     connection.read_all(digest, values![]).await.unwrap()
 }
@@ -303,10 +304,15 @@ async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
 async fn events_are_immutable() {
     let mut workload = Workload::new(7).await;
     let mut raw = RawConnection::open(&workload.fixture).await;
+    if raw.connection().engine() == Engine::Postgres {
+        let body = "BEGIN RAISE 'events are immutable'; END";
+        raw.execute(&format!("CREATE OR REPLACE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")).await;
+    }
     for (name, write) in [("event_updated", "UPDATE"), ("event_deleted", "DELETE")] {
-        let trigger_body = raw.connection().engine().pick(
+        let trigger_body = raw.connection().engine().select(
             "BEGIN SELECT RAISE(ABORT, 'events are immutable'); END",
             "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'events are immutable'",
+"FOR EACH ROW EXECUTE FUNCTION reject()",
         );
         raw.execute(&format!("CREATE TRIGGER {name} BEFORE {write} ON event {trigger_body}")).await;
     }

@@ -12,14 +12,18 @@ fn too_long() -> String {
     "x".repeat(TOO_LONG)
 }
 
-/// Emulates the `TEXT` length limit on SQLite, which has none, with triggers.
+/// Emulates the `TEXT` length limit on the engines that have none.
 async fn limit_text_length(raw: &mut RawConnection) {
-    if raw.connection().engine() != Engine::Sqlite {
-        return;
-    }
     for table in ["receipt", "message_payload"] {
-        let trigger_body = "WHEN length(NEW.content_type) > 65535 BEGIN SELECT RAISE(ABORT, 'value too long'); END";
-        raw.execute(&format!("CREATE TRIGGER bound_{table} BEFORE INSERT ON {table} {trigger_body}")).await;
+        let sql = match raw.connection().engine() {
+            Engine::Sqlite => format!(
+                "CREATE TRIGGER bound_{table} BEFORE INSERT ON {table} WHEN length(NEW.content_type) > 65535 \
+                 BEGIN SELECT RAISE(ABORT, 'value too long'); END"
+            ),
+            Engine::Postgres => format!("ALTER TABLE {table} ADD CHECK (length(content_type) <= 65535)"),
+            Engine::MySql { .. } => return,
+        };
+        raw.execute(&sql).await;
     }
 }
 
