@@ -123,3 +123,8 @@ drr-long: ## Check the fairness bounds on many random configurations (CONFIGURAT
 recovery-long: test-setup pack-hostile ## Search a million events, and replay 10,000 dead ones
 	FOREBAY_SEARCH_ROWS=1000000 FOREBAY_RECOVERY_EVENTS=10000 cargo test --locked --workspace -- \
 	  search_pages_read events_dead_from_pack_bug
+
+.PHONY: cutover-long
+cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker under faults (EVENTS=100000)
+	FOREBAY_CUTOVER_EVENTS=$(or $(EVENTS),100000) cargo test --locked --workspace --test it -- \
+	  --test-threads 1 --nocapture finalized_by_one_side

@@ -7,6 +7,7 @@ mod bulk;
 mod client;
 mod config;
 mod credential;
+mod cutover;
 mod destination;
 mod dev;
 mod doctor;
@@ -92,6 +93,9 @@ enum Command {
     /// Inspect and checkpoint Delay Shards
     #[command(subcommand, after_help = shard::HELP)]
     Shard(shard::Command),
+    /// Move from a worker that polls an inbox table to a pack
+    #[command(subcommand, after_help = cutover::HELP)]
+    Cutover(cutover::Command),
     /// Count work items and messages by state
     Stats(stats::Arguments),
     /// Show retention periods and cleanup progress
@@ -136,6 +140,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Credential(command) => credential::run(command).await,
         Command::Lane(command) => lane::run(command).await,
         Command::Shard(command) => shard::run(command).await,
+        Command::Cutover(command) => cutover::run(command).await,
         Command::Stats(args) => stats::run(args).await,
         Command::Retention(args) => retention::run(args).await,
         Command::Migrate(args) => migrate::run(args).await,

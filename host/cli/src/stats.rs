@@ -1,6 +1,7 @@
 //! `forebay stats`: counts work items and messages by state.
 
 use clap::Args;
+use forebay_core::model::names::PackName;
 use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
@@ -16,20 +17,23 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Count rows instead of reading counters, and include claimable work (slower)
+    /// Count rows instead of reading counters (slower)
     #[arg(long)]
     exact: bool,
+    /// Count only this pack's work items
+    #[arg(long)]
+    pack: Option<PackName>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { exact, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true));
+pub(super) async fn run(Arguments { exact, pack, host }: Arguments) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
     Client::new(&host)?.get(query.as_str()).await?.print(&host, |stats: wire::Stats| format_stats(&stats))
 }
 
 fn format_stats(stats: &wire::Stats) -> String {
-    let wire::Stats { work_items, messages, exact } = stats;
+    let wire::Stats { work_items, messages, claimable, exact } = stats;
     let mut table = Table::new(["KIND", "STATE", "COUNT"]);
     for (kind, state, count) in [
         ("work items", "ready", work_items.ready),
@@ -47,17 +51,16 @@ fn format_stats(stats: &wire::Stats) -> String {
         ("messages", "expired", messages.expired),
         ("messages", "dead", messages.dead),
         ("messages", "handed_off", messages.handed_off),
+        ("claimable", "ready", claimable.ready),
+        ("claimable", "due", claimable.due),
+        ("claimable", "stale", claimable.stale),
     ] {
         table.row([kind, state, &count.to_string()]);
     }
     let Some(exact) = exact else { return table.render() };
-    for (kind, state, count) in [
-        ("claimable", "ready", exact.ready),
-        ("claimable", "due", exact.due),
-        ("claimable", "stale", exact.stale),
-        ("projections", "queued", exact.queued),
-        ("events", "uncovered", exact.uncovered_events),
-    ] {
+    for (kind, state, count) in
+        [("projections", "queued", exact.queued), ("events", "uncovered", exact.uncovered_events)]
+    {
         table.row([kind, state, &count.to_string()]);
     }
     let summary = if exact.counters_agree {

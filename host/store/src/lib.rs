@@ -17,6 +17,7 @@ mod error;
 mod gauges;
 mod health;
 
+mod compat;
 mod messages;
 mod packs;
 mod rate_limits;
@@ -41,6 +42,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use compat::{
+    CutoverStatus, LegacyAction, LegacyEvent, LegacyLease, LegacyOutcome, LegacyScan, LegacySummary, SchedulerLease,
+};
 pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
 pub use engine::readers::PoolWaits;
@@ -66,12 +70,12 @@ pub use packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
     ServingGeneration,
 };
-pub use query::exact::{ClaimableCounts, ExactStats};
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use query::inspect::{
     ActionDetail, EventDetail, EventSummary, MessageDetail, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest,
     ProjectionStatus, WorkItemDetail,
 };
+pub use query::live::{CheapStats, ClaimableCounts, ExactStats};
 pub use query::peek::{ClaimStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem, QueuePreview};
 pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;

@@ -14,6 +14,7 @@ use forebay_core::model::verification::Verification;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{DisabledTransport, ExecuteOptions, ExecutorDeps, Generations, NoopFlow};
+use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_server::supervise::Pool;
 use serde::Serialize;
@@ -93,7 +94,7 @@ async fn drain(queue: &Queue, args: &Arguments) -> anyhow::Result<(Duration, u64
     let deps = ExecutorDeps {
         pack: queue.pack.clone(),
         options: ExecuteOptions { slots: args.workers, ..ExecuteOptions::default() },
-        store: queue.store.clone(),
+        service: WorkItemService::new(queue.store.clone()),
         generations,
         env: queue.env.clone(),
         transport: Arc::new(DisabledTransport),

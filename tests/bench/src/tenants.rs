@@ -16,6 +16,7 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{DisabledTransport, ExecuteOptions, ExecutorDeps, Flow, Generations};
+use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_server::supervise::Pool;
 use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
@@ -104,7 +105,7 @@ async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handl
     let deps = ExecutorDeps {
         pack: queue.pack.clone(),
         options: ExecuteOptions::default(),
-        store: store.clone(),
+        service: WorkItemService::new(store.clone()),
         generations,
         env: env.clone(),
         transport: Arc::new(DisabledTransport),

@@ -8,6 +8,7 @@ mod cluster;
 mod coalescing;
 mod console;
 mod crash;
+mod cutover;
 mod destinations;
 mod dev;
 mod examples;

@@ -115,7 +115,8 @@ pub enum Tick {
 
 impl CentralClaimScheduler {
     /// Creates a scheduler that feeds `executors`.
-    pub fn new(options: ClaimOptions, store: Store, executors: Executors, env: Env, handle: SchedulerHandle) -> Self {
+    pub fn new(options: ClaimOptions, executors: Executors, env: Env, handle: SchedulerHandle) -> Self {
+        let store = executors.service().repository.clone();
         let metrics = ClaimMetrics::new(executors.pack());
         let watcher = QueueWatcher::new(executors.pack().clone(), store.clone(), env.clone(), options.poll);
         let mut scheduler = Self {
@@ -295,7 +296,7 @@ impl CentralClaimScheduler {
         let (sent, sent_at) = (self.env.clock.monotonic(), request.now);
         self.executors.progress().record_claim();
         let request_copy = request.clone();
-        let result = timeout(self.options.timeout, self.store.claim(request)).await;
+        let result = timeout(self.options.timeout, self.executors.service().claims.claim(request)).await;
         let completed = self.env.clock.monotonic();
         self.metrics.claims.increment(1);
         self.metrics.duration.record(completed.saturating_sub(sent));

@@ -41,7 +41,7 @@ fn scheduler_with_handle(
     executors: &Executors,
     options: ClaimOptions,
 ) -> CentralClaimScheduler {
-    CentralClaimScheduler::new(options, harness.store.clone(), executors.clone(), harness.env.clone(), handle.clone())
+    CentralClaimScheduler::new(options, executors.clone(), harness.env.clone(), handle.clone())
 }
 
 // SCH-1

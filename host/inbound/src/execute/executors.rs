@@ -22,7 +22,7 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
-use forebay_store::{Disposition, Finish, NamespaceShares, Store, SuccessorLease};
+use forebay_store::{Disposition, Finish, NamespaceShares, SuccessorLease};
 use forebay_wasm::{Invocation, RunOutcome};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -44,6 +44,7 @@ use super::reads::{BatchReader, BatchTicket, EventReads, ReadBatcher, ReadTransp
 use super::run::{FOLLOWER_TIME_MAX, Run, RunLoader};
 use super::slots::{Reservation, Slot, Slots};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX};
+use crate::service::WorkItemService;
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
@@ -58,8 +59,8 @@ pub struct ExecutorDeps {
     pub pack: PackName,
     /// Executor configuration.
     pub options: ExecuteOptions,
-    /// The store that Events are loaded from and outcomes are written to.
-    pub store: Store,
+    /// The service that rows are claimed through, Events are loaded from and outcomes are written to.
+    pub service: WorkItemService,
     /// The loaded generations.
     pub generations: Generations,
     /// Clock and entropy source.
@@ -150,7 +151,7 @@ impl Executors {
         let batch_reader =
             Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), weights, deps.env.clone()));
         let leases = LeaseTable::default();
-        let inputs = InputLoader::new(deps.pack.clone(), deps.store.clone());
+        let inputs = InputLoader::new(deps.pack.clone(), deps.service.clone());
         Self {
             shared: Arc::new(Shared {
                 slots,
@@ -172,6 +173,10 @@ impl Executors {
     /// Returns the pack's name.
     pub fn pack(&self) -> &PackName {
         &self.shared.deps.pack
+    }
+
+    pub(crate) fn service(&self) -> &WorkItemService {
+        &self.shared.deps.service
     }
 
     /// Returns the total number of slots.
@@ -247,7 +252,7 @@ impl Executors {
     pub fn lease_renewer(&self) -> WorkLeaseRenewer {
         WorkLeaseRenewer {
             leases: self.shared.leases.clone(),
-            store: self.shared.deps.store.clone(),
+            store: self.shared.deps.service.repository.clone(),
             env: self.shared.deps.env.clone(),
             metrics: self.shared.metrics.clone(),
             lease_duration: self.lease_duration(),
@@ -749,7 +754,7 @@ impl Shared {
             now: self.deps.env.now(),
         };
         let deps = &self.deps;
-        finish::record(finish, &row.item, &row.lease, &deps.store, &deps.env, &self.metrics).await
+        finish::record(finish, &row.item, &row.lease, &deps.service.repository, &deps.env, &self.metrics).await
     }
 
     fn count_finish(&self, result: &RecordResult) {

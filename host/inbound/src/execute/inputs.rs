@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::event::Event;
@@ -14,6 +15,8 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env;
 use forebay_store::{Follower, Store, StoreError};
 use futures_util::FutureExt;
+
+use crate::service::{EventLoader, WorkItemService};
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
 pub(super) const SMALL_BODY_BYTES: u32 = 16 * 1_024;
@@ -41,11 +44,12 @@ pub(super) enum LoadError {
 pub(super) struct InputLoader {
     pack: PackName,
     store: Store,
+    events: Arc<dyn EventLoader>,
 }
 
 impl InputLoader {
-    pub(super) fn new(pack: PackName, store: Store) -> Self {
-        Self { pack, store }
+    pub(super) fn new(pack: PackName, service: WorkItemService) -> Self {
+        Self { pack, store: service.repository, events: service.loader }
     }
 
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
@@ -72,7 +76,7 @@ impl InputLoader {
     /// Loads only the Events whose bodies fit in `body_bytes_max`.
     pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
         let ids = event_ids(items);
-        let query = AssertUnwindSafe(self.store.load_small_events(&ids, body_bytes_max));
+        let query = AssertUnwindSafe(self.events.load(&ids, Some(body_bytes_max)));
         // Errors can be ignored: rows that are not loaded here fall back to the slow path.
         let events = query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default();
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
@@ -84,7 +88,7 @@ impl InputLoader {
         let (events, actions) = (event_ids(items), action_ids(items));
         let store = &self.store;
         let query = self.query_with_retry(|| async {
-            Ok((store.load_events(&events).await?, store.load_actions(&actions).await?))
+            Ok((self.events.load(&events, None).await?, store.load_actions(&actions).await?))
         });
         let (events, actions) = query.await?;
         Ok(Inputs { events: events.into_iter().map(|event| (event.id, event)).collect(), actions })

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use super::{
     ClaimTimes, DisabledTransport, ExecuteOptions, ExecutorDeps, Executors, Flow, Generations, SERVED_WORK_TYPES,
 };
+use crate::service::WorkItemService;
 
 /// A store, a generation catalog and a manual clock.
 pub struct Harness {
@@ -174,7 +175,7 @@ impl Harness {
         ExecutorDeps {
             pack: pack(),
             options,
-            store: self.store.clone(),
+            service: WorkItemService::new(self.store.clone()),
             generations: self.generations.clone(),
             env: self.env.clone(),
             transport: Arc::new(DisabledTransport),

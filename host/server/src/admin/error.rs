@@ -85,6 +85,9 @@ pub(super) enum ApiError {
     /// The Event was replayed in place under the legacy protocol, so its WorkItems cannot be replayed.
     #[error("the event was replayed under the legacy protocol at {0}, so its work items cannot be replayed again")]
     LegacyReplay(String),
+    /// A legacy worker does not hold the Event that it tried to update.
+    #[error("this worker does not hold the event: stop working on it")]
+    LeaseLost,
     /// A replay names no generation, and its pack is inactive.
     #[error("the pack has no active generation: activate one, or name the generation to replay on")]
     NoActiveGeneration,
@@ -141,6 +144,7 @@ impl ApiError {
             ApiError::NotFinished(_) => error_codes::NOT_FINISHED,
             ApiError::NotClaimable { .. } => error_codes::NOT_CLAIMABLE,
             ApiError::ClaimUnavailable(_) => error_codes::CLAIM_UNAVAILABLE,
+            ApiError::LeaseLost => error_codes::LEASE_LOST,
             ApiError::LegacyReplay(_) => error_codes::LEGACY_REPLAY,
             ApiError::MessagesPending(_) => error_codes::MESSAGES_PENDING,
             ApiError::VersionConflict(_) => error_codes::VERSION_CONFLICT,
@@ -185,6 +189,7 @@ impl ApiError {
             | ApiError::MethodNotAllowed
             | ApiError::TooLarge { .. }
             | ApiError::LegacyReplay(_)
+            | ApiError::LeaseLost
             | ApiError::MessagesPending(_)
             | ApiError::VersionConflict(_)
             | ApiError::TooManyDestinations

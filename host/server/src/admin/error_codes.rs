@@ -41,6 +41,7 @@ codes! {
     NOT_CLAIMABLE = 409 "not_claimable": "The work item cannot currently be claimed. See `message` for the cause.";
     LEGACY_REPLAY = 409 "legacy_replay":
         "The event was replayed in place under the legacy protocol, so its work items cannot be replayed again.";
+    LEASE_LOST = 409 "lease_lost": "The legacy worker does not hold the event. Nothing changed.";
     NO_GENERATION = 409 "no_generation": "The named generation does not exist, or none is named and none is active.";
     MESSAGES_PENDING = 409 "messages_pending":
         "The change would strand or reorder pending messages, and was not applied. See `message` for their number.";

@@ -139,8 +139,8 @@ async fn probe_store(store: &Store) -> Option<String> {
 
 /// Renders the Prometheus metrics, first refreshing the per-state gauges if the store is available.
 pub(super) async fn metrics(State(deps): State<AdminDeps>) -> Response {
-    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.stats()).await {
-        Ok(Ok(stats)) => record_stats(&stats),
+    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.cheap_stats(None, deps.env.now())).await {
+        Ok(Ok(stats)) => record_stats(&stats.counters),
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.oldest_uncertain()).await {

@@ -19,6 +19,7 @@
 
 mod access;
 mod batch;
+mod compat;
 mod connections;
 mod console;
 mod destinations;

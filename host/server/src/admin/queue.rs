@@ -20,10 +20,14 @@ pub(super) async fn stats(
     mut parameters: Parameters,
 ) -> Result<Json<wire::Stats>, ApiError> {
     let exact = parameters.take("exact")?.unwrap_or(false);
+    let pack: Option<PackName> = parameters.take("pack")?;
     parameters.finish()?;
+    if let Some(pack) = &pack {
+        check_installed(&deps, pack).await?;
+    }
     Ok(Json(match exact {
-        true => deps.store.exact_stats(deps.env.now()).await?.into(),
-        false => deps.store.stats().await?.into(),
+        true => deps.store.exact_stats(pack.as_ref(), deps.env.now()).await?.into(),
+        false => deps.store.cheap_stats(pack.as_ref(), deps.env.now()).await?.into(),
     }))
 }
 

@@ -15,8 +15,8 @@ use super::error_codes::{self as codes, Code};
 use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX};
 use super::{
-    destinations, diagnosis, events, health, lanes, messages, openapi, packs, queue, rejections, retention, shards,
-    wire, work_items,
+    compat, destinations, diagnosis, events, health, lanes, messages, openapi, packs, queue, rejections, retention,
+    shards, wire, work_items,
 };
 use crate::supervise::PREVIEW_EVENTS_MAX;
 
@@ -32,6 +32,7 @@ pub(super) fn operations() -> Vec<Operation> {
         lane_routes(),
         shard_routes(),
         pack_routes(),
+        compat_routes(),
     ]
     .into_iter()
     .flatten()
@@ -62,6 +63,8 @@ fn host_routes() -> Vec<Operation> {
             .raw_response("application/json", "The OpenAPI 3.1 document."),
         get("/api/v1/stats", "stats", queue::stats)
             .summary("Counts work items and messages by state")
+            .query_param("pack", "Count only this pack's work items. Messages are not filtered.", name_schema())
+            .errors(&[codes::NOT_FOUND])
             .query_param(
                 "exact",
                 "Count rows instead of reading the counters, and include additional statistics. The cost grows with the \
@@ -405,6 +408,44 @@ fn pack_routes() -> Vec<Operation> {
             )
             .response::<wire::Preview>("The differences, and the cost of the baseline and the candidate.")
             .errors(&[codes::TOO_LARGE]),
+    ]
+}
+
+fn compat_routes() -> Vec<Operation> {
+    let with_pack = |operation: Operation| operation.path_param("pack", "Pack name.", name_schema());
+    let query = |operation: Operation| with_pack(operation).errors(&[codes::NOT_FOUND]).errors(codes::STORE_ERRORS);
+    let limit = json!({"type": "integer", "minimum": 1, "maximum": PAGE_ROWS_MAX, "default": PAGE_ROWS_DEFAULT});
+    let claim =
+        |operation| mutation::<wire::LegacyClaim>(operation, "The claimed event, if any.").errors(&[codes::TOO_LARGE]);
+    vec![
+        query(get("/api/v1/packs/{pack}/cutover", "show_cutover", compat::status))
+            .summary("Returns the status of a pack's cutover from legacy workers")
+            .response::<wire::Cutover>("The status."),
+        with_pack(mutation::<wire::Cutover>(
+            post("/api/v1/packs/{pack}/cutover", "step_cutover", compat::step),
+            "The new status.",
+        ))
+        .summary("Takes a step of a cutover")
+        .description("A wrong or blocked step is `rejected`. Repeat `backfill` until the mode is `mixed`.")
+        .json_body::<wire::CutoverRequest>()
+        .errors(&[codes::TOO_LARGE]),
+        query(get("/api/v1/packs/{pack}/legacy-events", "list_legacy_events", compat::list))
+            .summary("Lists the unfinished events that only legacy workers can run")
+            .query_param(
+                "claimable",
+                "Return only events that can be claimed now.",
+                json!({"type": "boolean", "default": false}),
+            )
+            .query_param("limit", "Maximum number of events.", limit)
+            .response::<wire::LegacyEvents>("The oldest events."),
+        with_pack(claim(post("/api/v1/packs/{pack}/legacy-events/claim", "claim_legacy_event", compat::claim)))
+            .summary("Claims an event for a legacy worker")
+            .json_body::<wire::LegacyClaimRequest>(),
+        claim(post("/api/v1/events/{id}/legacy", "update_legacy_event", compat::update))
+            .summary("Renews, releases or finalizes a legacy worker's claim")
+            .path_param("id", "Event ID.", id_schema("evt"))
+            .json_body::<wire::LegacyUpdate>()
+            .errors(&[codes::LEASE_LOST]),
     ]
 }
 

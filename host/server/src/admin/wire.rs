@@ -6,6 +6,7 @@
 
 mod batch;
 mod body;
+mod compat;
 mod destinations;
 mod events;
 mod lanes;
@@ -23,6 +24,7 @@ mod work_items;
 
 pub use batch::*;
 pub use body::{BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
+pub use compat::*;
 pub use destinations::*;
 pub use events::*;
 use forebay_core::model::message::MessageState;

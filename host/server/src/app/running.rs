@@ -25,6 +25,7 @@ use crate::admin::{self, AdminDeps, AdminOptions, Stage};
 use crate::supervise::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps};
 use crate::telemetry;
 use forebay_delivery::destinations::DestinationRegistry;
+use forebay_inbound::service::WorkItemService;
 
 /// Handle to a running host. Created once the store is open; other components are added as they start.
 pub struct RunningApp {
@@ -214,7 +215,15 @@ impl RunningApp {
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::GuestRuntime)?;
         self.guest_runtime = Some(threads);
         let (store, env) = (self.store.clone(), self.env.clone());
-        let deps = SupervisorDeps { store, guests, routes, env, caller, guest_runtime };
+        let deps = SupervisorDeps {
+            service: WorkItemService::new(store.clone()),
+            store,
+            guests,
+            routes,
+            env,
+            caller,
+            guest_runtime,
+        };
         self.supervisor = Some(Supervisor::start(options, packs, deps).await?);
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Readiness gates that control whether a pack's worker pool may run.
 //!
-//! A pool starts only after the schema, this host's database privileges and the coverage of the pack's Events have been
-//! confirmed. A gap that is confirmed later stops the pool. An inconclusive check changes nothing.
+//! A pool starts only after the schema, this host's database privileges, its claim service and the coverage of the
+//! pack's Events have been confirmed. A gap that is confirmed later stops the pool.
+//! An inconclusive check changes nothing.
 //!
 //! | check result | running pool | pack without a pool |
 //! |---|---|---|
@@ -10,7 +11,8 @@
 //! | inconclusive (probe failed or scan incomplete) | keeps running | no pool starts |
 
 use forebay_core::model::names::PackName;
-use forebay_store::{ClaimBlocker, CoverageScan, Store};
+use forebay_inbound::service::WorkItemService;
+use forebay_store::{ClaimBlocker, ClaimBlockerKind, CoverageScan, Store};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
@@ -31,6 +33,8 @@ struct State {
     coverage: CoverageScan,
     /// Whether the latest coverage scan returned an error.
     scan_failed: bool,
+    /// Packs whose Events go to legacy workers, or `None` until that is known.
+    legacy_packs: Option<Vec<PackName>>,
 }
 
 /// Result of checking that the schema and privileges permit claims.
@@ -50,13 +54,20 @@ pub(super) enum Gate {
     Open,
     /// The pool must stop and may not start.
     Closed(ClaimBlocker),
+    /// Like `Closed`, but the host stays ready, because an operator gave the pack's Events to legacy workers.
+    Legacy,
     /// A running pool keeps running, but no pool may start.
     Undecided,
 }
 
 impl Gates {
     /// Runs the store checks and records their conclusive results.
-    pub(super) async fn check(&self, store: &Store) {
+    pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
+        if !service.honors_work_types() {
+            let message = "the claim service does not honour work types: use one that does".to_owned();
+            self.state().claims = ClaimCheck::Failed(ClaimBlocker { kind: ClaimBlockerKind::Capability, message });
+            return;
+        }
         match timeout(PROBE_TIMEOUT, store.check_claims()).await {
             Ok(Ok(None)) => self.state().claims = ClaimCheck::Passed,
             Ok(Ok(Some(gap))) => self.state().claims = ClaimCheck::Failed(gap),
@@ -64,6 +75,9 @@ impl Gates {
             Err(_) => tracing::debug!("claim prerequisite check timed out"),
         }
         let was_failing = std::mem::take(&mut self.state().scan_failed);
+        if let Ok(Ok(packs)) = timeout(PROBE_TIMEOUT, store.legacy_packs()).await {
+            self.state().legacy_packs = Some(packs);
+        }
         for _ in 0..COVERAGE_SCANS_MAX {
             let scan = self.state().coverage.clone();
             match timeout(PROBE_TIMEOUT, store.scan_coverage(&scan)).await {
@@ -93,11 +107,18 @@ impl Gates {
         if let ClaimCheck::Failed(gap) = &state.claims {
             return Gate::Closed(gap.clone());
         }
+        let is_legacy = state.legacy_packs.as_ref().map(|packs| packs.contains(pack));
         match (state.coverage.gap(pack), &state.claims) {
             (Some(gap), _) => Gate::Closed(gap),
-            (None, ClaimCheck::Passed) if state.coverage.is_complete() => Gate::Open,
+            (None, _) if is_legacy == Some(true) => Gate::Legacy,
+            (None, ClaimCheck::Passed) if state.coverage.is_complete() && is_legacy.is_some() => Gate::Open,
             (None, _) => Gate::Undecided,
         }
+    }
+
+    /// Returns the packs that were in `legacy` mode at the last check.
+    pub(super) fn legacy_packs(&self) -> Vec<PackName> {
+        self.state().legacy_packs.clone().unwrap_or_default()
     }
 
     /// Returns all confirmed gaps, without duplicates.
@@ -124,7 +145,6 @@ impl Gates {
 
 #[cfg(test)]
 mod tests {
-    use forebay_store::ClaimBlockerKind;
     use forebay_store::testing::{Fixture, RawConnection, pack};
 
     use super::*;
@@ -135,7 +155,7 @@ mod tests {
         fixture.deliver("d-1", None).await;
         RawConnection::open(&fixture).await.execute("DROP TABLE coverage_mark").await;
         let gates = Gates::default();
-        gates.check(&fixture.store).await;
+        gates.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
         assert_eq!((gates.gate_for(&pack()), gates.has_pending_scan()), (Gate::Undecided, false));
     }
 
@@ -148,7 +168,7 @@ mod tests {
         gates.state().claims = ClaimCheck::Passed;
         assert_eq!(gates.gate_for(&pack()), Gate::Undecided, "coverage has not been scanned yet");
         assert!(gates.has_pending_scan());
-        gates.check(&fixture.store).await;
+        gates.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
         assert_eq!(gates.gate_for(&pack()), Gate::Open);
         assert_eq!((gates.has_pending_scan(), gates.gaps()), (false, vec![]));
         gates.state().claims = ClaimCheck::Unknown;

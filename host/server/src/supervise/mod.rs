@@ -47,6 +47,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
 use forebay_inbound::intake::{RouteConflict, RouteTable};
+use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
@@ -131,6 +132,8 @@ impl Default for SuperviseOptions {
 pub struct SupervisorDeps {
     /// Database handle.
     pub store: Store,
+    /// The service that worker pools use.
+    pub service: WorkItemService,
     /// The guest engine.
     pub guests: GuestHost,
     /// Intake route table, which the supervisor keeps up to date.
@@ -341,6 +344,7 @@ impl Supervisor {
             self.check_gates().await;
             self.record_stale_rows().await;
             self.sweep().await;
+            self.record_legacy_completions().await;
         }
     }
 
@@ -349,6 +353,15 @@ impl Supervisor {
         self.shared.pools.check_gates().await;
         if self.shared.pools.gates().has_pending_scan() {
             self.shared.wakeup.notify_one();
+        }
+    }
+
+    async fn record_legacy_completions(&self) {
+        let SupervisorDeps { store, env, .. } = &self.shared.deps;
+        for pack in self.shared.pools.gates().legacy_packs() {
+            if let Ok(Err(error)) = timeout(PROBE_TIMEOUT, store.record_legacy_completions(&pack, env)).await {
+                tracing::debug!(%pack, %error, "failed to record the events that legacy workers completed");
+            }
         }
     }
 

@@ -10,7 +10,6 @@ use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, HostPressure, ManualClaimResult, SchedulerHandle};
 use forebay_inbound::execute::{ExecutorDeps, Executors};
 use forebay_platform::env::{self, Env};
-use forebay_store::Store;
 use metrics::counter;
 use strum::{IntoStaticStr, VariantArray};
 use tokio::sync::oneshot;
@@ -44,7 +43,6 @@ impl RebuildReason {
 /// Processes one pack's queue on this node.
 pub struct Pool {
     claim: ClaimOptions,
-    store: Store,
     env: Env,
     executors: Executors,
     handle: SchedulerHandle,
@@ -59,7 +57,7 @@ pub struct Pool {
 impl Pool {
     /// Starts a pool on the current Tokio runtime. Executions run on the runtime in `deps`.
     pub fn start(claim: ClaimOptions, deps: ExecutorDeps) -> Self {
-        let (store, env) = (deps.store.clone(), deps.env.clone());
+        let env = deps.env.clone();
         let executors = Executors::new(deps);
         let handle = SchedulerHandle::default();
         let (stop_claiming, stop_renewing) = (CancellationToken::new(), CancellationToken::new());
@@ -73,12 +71,11 @@ impl Pool {
         for reason in RebuildReason::ALL {
             counter!(REBUILDS, "pack" => executors.pack().to_string(), "reason" => reason.as_str()).increment(0);
         }
-        let scheduler =
-            CentralClaimScheduler::new(claim.clone(), store.clone(), executors.clone(), env.clone(), handle.clone());
+        let scheduler = CentralClaimScheduler::new(claim.clone(), executors.clone(), env.clone(), handle.clone());
         let stop_scheduler = stop_claiming.child_token();
         let scheduler = env::spawn("claim scheduler", scheduler.run(stop_scheduler.clone()));
         let renewer = env::spawn("lease renewer", executors.lease_renewer().run(stop_renewing.clone()));
-        Self { claim, store, env, executors, handle, scheduler, renewer, stop_scheduler, stop_claiming, stop_renewing }
+        Self { claim, env, executors, handle, scheduler, renewer, stop_scheduler, stop_claiming, stop_renewing }
     }
 
     /// Wakes the scheduler after a change that the queue does not signal, such as a newly loaded generation.
@@ -124,7 +121,6 @@ impl Pool {
             self.stop_scheduler = self.stop_claiming.child_token();
             let scheduler = CentralClaimScheduler::new(
                 self.claim.clone(),
-                self.store.clone(),
                 self.executors.clone(),
                 self.env.clone(),
                 self.handle.clone(),

@@ -64,7 +64,7 @@ impl Pools {
 
     /// Runs the store checks, then starts or stops pools according to the results.
     pub(super) async fn check_gates(&self) {
-        self.gates.check(&self.deps.store).await;
+        self.gates.check(&self.deps.store, &self.deps.service).await;
         self.apply_gates();
     }
 
@@ -141,10 +141,15 @@ impl Pools {
         gauge!("forebay_readiness_failed_checks").set(self.gates.gaps().len() as f64);
         let running: Vec<PackName> = state.pools.keys().cloned().collect();
         for pack in running {
-            let Gate::Closed(gap) = self.gates.gate_for(&pack) else { continue };
-            tracing::error!(%pack, reason = gap.message, "readiness check failed; stopping worker pool");
-            let labels = [("pack", pack.to_string()), ("reason", gap.kind.as_str().to_owned())];
-            counter!("forebay_pools_stopped_total", &labels).increment(1);
+            match self.gates.gate_for(&pack) {
+                Gate::Open | Gate::Undecided => continue,
+                Gate::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping worker pool"),
+                Gate::Closed(gap) => {
+                    tracing::error!(%pack, reason = gap.message, "readiness check failed; stopping worker pool");
+                    let labels = [("pack", pack.to_string()), ("reason", gap.kind.as_str().to_owned())];
+                    counter!("forebay_pools_stopped_total", &labels).increment(1);
+                }
+            }
             let Some(pool) = state.pools.remove(&pack) else { continue };
             let stopping = env::spawn("pool stop", pool.drain(self.options.drain_timeout));
             state.stopping.insert(pack, stopping);
@@ -167,7 +172,7 @@ impl Pools {
         ExecutorDeps {
             pack: pack.clone(),
             options: self.options.execute.clone(),
-            store: self.deps.store.clone(),
+            service: self.deps.service.clone(),
             generations: self.generations.clone(),
             env: self.deps.env.clone(),
             transport: Arc::clone(&self.deps.caller),

@@ -16,6 +16,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_inbound::execute::testing::{Harness, manifest};
 use forebay_inbound::execute::{DisabledTransport, NoopFlow};
 use forebay_inbound::intake::RouteTable;
+use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::{namespace, pack};
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, PackFile};
 use tokio::runtime::Handle;
@@ -38,6 +39,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
     };
     SupervisorDeps {
         store: harness.store.clone(),
+        service: WorkItemService::new(harness.store.clone()),
         guests: GuestHost::start(guests, harness.env.clone()).unwrap(),
         routes: RouteTable::empty(),
         env: harness.env.clone(),

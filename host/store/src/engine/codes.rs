@@ -104,6 +104,11 @@ const FRAGMENTS: &[(&str, &str)] = &[
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `materialize`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
+    // The Event was given to legacy workers, and has no WorkItem on purpose. See `compat`.
+    (
+        "awaits_backfill",
+        "EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal AND legacy_event.mirror = 'none')",
+    ),
 ];
 
 /// Expands `{name}` placeholders in an SQL string at compile time.

@@ -79,12 +79,14 @@ const BOUNDS: &str = "SELECT min(ordinal), max(ordinal) FROM event";
 const GAP: &str = sql!(
     "\
     SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item} \
-    WHERE event.ordinal >= ? AND event.ordinal < ? AND work_item.ordinal IS NULL ORDER BY event.ordinal"
+    WHERE event.ordinal >= ? AND event.ordinal < ? AND work_item.ordinal IS NULL AND NOT {awaits_backfill} \
+    ORDER BY event.ordinal"
 );
 
 const UNCOVERED: &str = sql!(
     "SELECT event.ordinal, event.id, event.namespace, event.source_key, receipt.pack, receipt.generation, \
-     event.route, receipt.delivery_lane FROM requested \
+     event.route, receipt.delivery_lane, \
+    EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) FROM requested \
      {join} event ON event.ordinal = requested.ordinal {join} receipt ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item ON work_item.ordinal = {original_item} WHERE work_item.ordinal IS NULL"
 );
@@ -104,6 +106,7 @@ pub(crate) struct UncoveredEvent {
     source_key: Option<String>,
     delivery_lane: Option<RouteName>,
     pub(crate) scope: Scope,
+    is_mirror: bool,
 }
 
 /// Scans all Events for missing WorkItems, one ordinal window per statement.
@@ -214,7 +217,7 @@ impl FromColumns for UncoveredEvent {
         let scope = Scope { pack: columns.next()?, work_type: WORK_TYPE, generation: columns.next()? };
         let (route, in_delivery_lane): (RouteName, bool) = columns.next()?;
         let delivery_lane = in_delivery_lane.then(|| route.clone());
-        Ok(Self { ordinal, id, namespace, route, source_key, delivery_lane, scope })
+        Ok(Self { ordinal, id, namespace, route, source_key, delivery_lane, scope, is_mirror: columns.next()? })
     }
 }
 
@@ -256,6 +259,7 @@ impl UncoveredEvent {
             created_at: now,
             replay_of: None,
             action: None,
+            is_mirror: self.is_mirror,
         }
     }
 }

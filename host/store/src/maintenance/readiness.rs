@@ -52,7 +52,7 @@ pub struct ClaimBlocker {
 pub enum ClaimBlockerKind {
     /// A required table, column or migration is missing.
     Schema,
-    /// This host lacks write access.
+    /// This host lacks write access, or its claim service ignores work types.
     Capability,
     /// An Event has no WorkItem.
     Coverage,
@@ -155,11 +155,12 @@ impl CoverageScan {
 }
 
 /// Empty queries over every column that claims, finishes and deliveries use.
-const COLUMNS: [&str; 7] = [
+const COLUMNS: [&str; 8] = [
+    "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms FROM legacy_event, cutover WHERE 1 = 0",
     "SELECT ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, source_lane_id, delivery_lane_id, blockers, \
      lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note, failure_class, \
      failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key, projection_active_key, \
-     waiting_source, waiting_delivery, ready_namespace FROM work_item WHERE ordinal IS NULL",
+     waiting_source, waiting_delivery, ready_namespace, mirror FROM work_item WHERE ordinal IS NULL",
     "SELECT id, namespace, pack, kind, `key`, head, last_ordinal FROM lane WHERE id IS NULL",
     "SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",
     "SELECT ordinal, id, receipt, namespace, route, delivery_key, source_key, event_type, anomalies, payload_digest, body_bytes, \

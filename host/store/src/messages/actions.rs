@@ -130,6 +130,7 @@ impl ActionRow {
             projection: None,
             created_at: at,
             replay_of: None,
+            is_mirror: false,
             action: Some(ActionRef { message: self.ordinal, event: self.event }),
         }
     }

@@ -1,9 +1,9 @@
 //! Read-only queries for operators and metrics. No state transition depends on them.
 
-pub(super) mod exact;
 pub(super) mod filter;
 pub(super) mod inspect;
 pub(super) mod listing;
+pub(super) mod live;
 pub(super) mod peek;
 pub(super) mod queue_mark;
 pub(super) mod scan;

@@ -1,7 +1,7 @@
 //! Statistics from incremental counters, whose cost is independent of the backlog.
 //!
 //! Like claims, they ignore unknown work types, and `ready` only includes lane heads and active projection items. See
-//! `exact` for statistics that account for due times and lease expiry.
+//! `live` for statistics that account for due times, lease expiry and legacy workers.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,7 @@ use forebay_core::model::retention::RetentionCutoffs;
 
 use super::items::{self, Item, decode_item, item_columns};
 use super::{DeletedRows, ReadMode, sorted_unique};
+use crate::compat::ownership;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
@@ -99,6 +100,7 @@ pub(super) async fn remove(
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
     BODIES.delete(&mut tx.connection, bodies).await?;
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
+    ownership::DELETE.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     DELETE_DUPLICATES.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let expected = ordinals.len();
     let events = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;

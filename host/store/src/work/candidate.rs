@@ -18,7 +18,7 @@ macro_rules! candidate_columns {
     () => {
         "delivery_lane_id, source_lane_id, (SELECT lane.last_ordinal - work_item.lane_ordinal FROM lane \
          WHERE lane.id = coalesce(work_item.delivery_lane_id, work_item.source_lane_id) \
-         AND lane.kind <> {projection_lane} AND work_item.coalesces IS NULL) AS distance_to_tail, \
+         AND lane.kind <> {projection_lane} AND work_item.coalesces IS NULL AND work_item.mirror = 0) AS distance_to_tail, mirror, \
          ordinal, id, event_id, namespace, pack, work_type, generation, queue_class, state, turn, run_after, created_at, \
          epoch, attempt, failures"
     };
@@ -89,10 +89,12 @@ pub(super) async fn fetch_each<T: FromColumns>(
 /// A row that may be claimable.
 #[derive(Clone)]
 pub(crate) struct Candidate {
-    /// The item's lanes, if it can be part of a run. Coalescing items and projections cannot.
+    /// The item's lanes, if it can be part of a run. Coalescing items, projections and mirrors cannot.
     pub(crate) run_lanes: Option<LaneIds>,
     /// Whether a later item was appended to its lane.
     pub(crate) is_followed: bool,
+    /// Whether its Event was offered to legacy workers (see `compat`).
+    pub(crate) is_mirror: bool,
     pub(crate) ordinal: i64,
     pub(crate) id: WorkItemId,
     pub(crate) event_id: EventId,
@@ -121,6 +123,7 @@ impl FromColumns for Candidate {
         Ok(Self {
             run_lanes: distance_to_tail.map(|_| lanes),
             is_followed: distance_to_tail > Some(0),
+            is_mirror: columns.next()?,
             ordinal: columns.next()?,
             id: columns.next()?,
             event_id: columns.next()?,

@@ -22,6 +22,7 @@ use super::candidate::{Candidate, Range, candidate_columns, fetch_each, from_ran
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
 use super::materialize::is_replay;
+use crate::compat::ownership;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
@@ -106,7 +107,10 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+pub(crate) async fn claim(
+    tx: &mut Transaction<'_>,
+    request: ClaimRequest,
+) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
     let grant = LeaseGrant { lease: request.lease, lease_duration: request.lease_duration, now: request.now };
     let candidates = match request.only {
         Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
@@ -245,6 +249,7 @@ pub(crate) async fn acquire(
     grant: LeaseGrant,
     candidates: Vec<Candidate>,
 ) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+    let candidates = ownership::arbitrate(tx, candidates, grant.now).await?;
     if candidates.is_empty() {
         return Ok(Vec::new());
     }

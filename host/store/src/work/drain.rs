@@ -18,6 +18,7 @@ use forebay_core::model::work_item::WorkState;
 use super::claim::lease_expired;
 use super::lane::LaneIds;
 use super::promotion;
+use crate::compat::ownership;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns, Sum};
@@ -141,7 +142,7 @@ const PENDING_ACTIONS: &str = "\
 pub(crate) static LOAD: Statement = Statement::lock(
     "(ordinal)",
     "SELECT work_item.ordinal, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
-     work_item.turn, work_item.delivery_lane_id, work_item.source_lane_id, work_item.epoch FROM requested \
+     work_item.turn, work_item.delivery_lane_id, work_item.source_lane_id, work_item.epoch, work_item.mirror FROM requested \
      {join} work_item ON work_item.ordinal = requested.ordinal",
     Lock::Update,
 );
@@ -174,6 +175,7 @@ struct DrainedItem {
     turn: i64,
     lanes: LaneIds,
     epoch: u32,
+    is_mirror: bool,
 }
 
 impl FromColumns for DrainedItem {
@@ -185,6 +187,7 @@ impl FromColumns for DrainedItem {
             turn: columns.next()?,
             lanes: columns.next()?,
             epoch: columns.next()?,
+            is_mirror: columns.next()?,
         })
     }
 }
@@ -211,6 +214,11 @@ async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem
     rows.retain(|row| {
         row.scope.pack == drain.pack && row.scope.generation == drain.from && is_drainable(row.state, row.turn, now)
     });
+    if drain.target == DrainTarget::DeadLetter {
+        let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.ordinal, row.epoch)).collect();
+        let verdicts = ownership::take(tx, mirrors, drain.now).await?;
+        rows.retain(|row| verdicts.grants(row.ordinal));
+    }
     rows.sort_unstable_by_key(|row| row.ordinal);
     Ok(rows)
 }

@@ -5,7 +5,7 @@
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
 //! - Only a contiguous run of items with the same route and generation is superseded. The first different item ends the
 //!   run and keeps its position.
-//! - A coalescing item is only in its source lane, because coalescing is incompatible with strict delivery order.
+//! - Under strict delivery order, the run is contiguous in the delivery lane too, so it overtakes no other source.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
@@ -20,6 +20,7 @@ use super::finish::SuccessorLease;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::supersede::{self, SupersededItem};
+use crate::compat::ownership::Verdicts;
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::ReadBatch;
@@ -48,17 +49,23 @@ pub(crate) struct PendingClaim {
 }
 
 /// Selects the first 64 blocked items of a source lane, which bounds how many are superseded at once. No row locks are
-/// needed: a coalescing item is only in this lane, so the lane lock protects it.
+/// needed: only items in the same lanes as the head are touched, and those lanes are locked.
 pub(crate) const WAITING: &str = sql!(concat!(
-    "SELECT lane_ordinal, coalesces, ",
+    "SELECT lane_ordinal, coalesces, delivery_lane_id, ",
     candidate_columns!(),
     " FROM work_item WHERE waiting_source = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
 ));
+
+/// Like [`WAITING`], but selects only the ordinals of a delivery lane.
+const WAITING_IN_DELIVERY_LANE: &str = sql!(
+    "SELECT ordinal FROM work_item WHERE waiting_delivery = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
+);
 
 /// A blocked item in a source lane.
 struct WaitingItem {
     candidate: Candidate,
     coalesces: Option<String>,
+    delivery_lane: Option<i64>,
 }
 
 /// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
@@ -70,19 +77,33 @@ pub(crate) async fn supersede(
     let mut successors = Vec::new();
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
     let mut reads = ReadBatch::new(tx.connection.engine());
-    let queues: Vec<_> =
-        handoffs.iter().map(|handoff| reads.push_sql(WAITING, values![handoff.lanes.source])).collect();
+    let read_queues = |Handoff { lanes, .. }: &Handoff| {
+        let delivery = lanes.delivery.map(|lane_id| reads.push_sql(WAITING_IN_DELIVERY_LANE, values![lane_id]));
+        (reads.push_sql(WAITING, values![lanes.source]), delivery)
+    };
+    let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
     let results = reads.fetch(&mut tx.connection).await?;
-    for (handoff, queue) in handoffs.into_iter().zip(queues) {
+    for (handoff, (queue, delivery_queue)) in handoffs.into_iter().zip(queues) {
         let mut waiting = results.decode(queue, WaitingItem::read)?;
+        if let Some(delivery_queue) = delivery_queue {
+            let next = results.decode(delivery_queue, i64::read)?;
+            waiting
+                .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
+        }
+        let mirrors = waiting.iter().filter_map(|waiting| waiting.candidate.as_mirror()).collect();
+        let verdicts = Verdicts::lock(tx, mirrors, handoff.now).await?;
         let can_coalesce = |waiting: &WaitingItem| {
-            waiting.coalesces.as_ref() == Some(&handoff.route) && waiting.candidate.scope == handoff.scope
+            waiting.coalesces.as_ref() == Some(&handoff.route)
+                && waiting.candidate.scope == handoff.scope
+                && waiting.delivery_lane == handoff.lanes.delivery
+                && verdicts.grants(waiting.candidate.ordinal)
         };
         let count = count_superseded(waiting.iter().map(can_coalesce));
         if !waiting.get(count).is_some_and(can_coalesce) {
             continue;
         }
         let WaitingItem { candidate, .. } = waiting.remove(count);
+        verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect()).await?;
         let superseded = waiting.drain(..count).map(|WaitingItem { candidate: older, .. }| SupersededItem {
             ordinal: older.ordinal,
             scope: older.scope,
@@ -117,9 +138,9 @@ pub(crate) async fn claim(
 
 impl FromColumns for WaitingItem {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (position, coalesces, mut candidate): (i64, _, Candidate) = columns.next()?;
+        let (position, coalesces, delivery_lane, mut candidate): (i64, _, _, Candidate) = columns.next()?;
         // The state in which the claim will find the row, once its lane has advanced.
         (candidate.state, candidate.turn) = (WorkState::Ready, position);
-        Ok(Self { candidate, coalesces })
+        Ok(Self { candidate, coalesces, delivery_lane })
     }
 }

@@ -28,6 +28,7 @@ use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, Lanes};
 use super::projection::{self, Projection, ProjectionRole};
 use crate::body::EncodedBody;
+use crate::compat::intake::Offers;
 use crate::engine::codes::Coded as _;
 use crate::engine::dialect::Conflict;
 use crate::engine::statement::{ReadBatch, Statement};
@@ -53,7 +54,7 @@ static INSERT_RECEIPTS: Statement = Statement::insert(
 static INSERT_WORK_ITEMS: Statement = Statement::insert(
     "work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, source_lane_id, \
      delivery_lane_id, blockers, lane_ordinal, run_after, created_at, epoch, attempt, failures, ignored, replay_of, \
-     replay_event, queue_class, coalesces, action, projection_key, projection_active_key)",
+     replay_event, queue_class, coalesces, action, projection_key, projection_active_key, mirror)",
     Conflict::Fail,
 );
 
@@ -86,6 +87,8 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) replay_of: Option<(WorkItemId, i64)>,
     /// The action that the item applies, if any.
     pub(crate) action: Option<ActionRef>,
+    /// Whether the Event was offered to legacy workers (see `compat`).
+    pub(crate) is_mirror: bool,
 }
 
 /// Rows to insert for a group of deliveries, apart from the Events.
@@ -94,6 +97,7 @@ struct Plan<'a> {
     receipts: Vec<(i64, &'a EncodedDelivery)>,
     bodies: Vec<(i64, EncodedBody)>,
     duplicates: Duplicates,
+    offers: Offers,
     work_items: Vec<PlannedWorkItem>,
 }
 
@@ -124,7 +128,7 @@ pub(crate) async fn apply(
     let lane_keys: Vec<Vec<LaneKey>> = deliveries.iter().copied().map(lane_keys).collect();
     // If all deliveries need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
-    let (mut owners, mut lanes) = look_up(tx, &deliveries, lane_keys.concat(), on_busy).await?;
+    let (mut owners, mut lanes, offers) = look_up(tx, &deliveries, lane_keys.concat(), on_busy).await?;
 
     let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (delivery, keys) in deliveries.into_iter().zip(lane_keys) {
@@ -134,7 +138,9 @@ pub(crate) async fn apply(
             let receipt = tx.sequences.receipt();
             admitted.push((results.len(), arrivals.len()..arrivals.len() + delivery.events.len()));
             arrivals.extend(delivery.events.iter().map(|event| Arrival::new(delivery, event, receipt)));
-            needed.extend(keys);
+            if offers.mode(delivery).creates_work_items() {
+                needed.extend(keys);
+            }
         }
         results.push(authorized.map(|()| None));
     }
@@ -142,7 +148,7 @@ pub(crate) async fn apply(
     let locks = lanes.lock(tx, &mut reads, needed);
     lanes.receive(&owners.resolve(tx, &mut arrivals, reads).await?, locks)?;
 
-    let mut plan = Plan::default();
+    let mut plan = Plan { offers, ..Plan::default() };
     for (index, range) in admitted {
         results[index] = Ok(Some(plan.add(group[index], &arrivals[range], &mut owners)));
     }
@@ -150,14 +156,15 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-/// Reads the owners of the delivery keys, and the lanes.
+/// Reads the owners of the delivery keys, the lanes and the packs' modes.
 async fn look_up(
     tx: &mut Transaction<'_>,
     deliveries: &[&Delivery],
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
-) -> Result<(Owners, Lanes), sqlx::Error> {
+) -> Result<(Owners, Lanes, Offers), sqlx::Error> {
     let (mut reads, mut lanes) = (ReadBatch::new(tx.connection.engine()), Lanes::default());
+    let modes = Offers::look_up(&mut reads, deliveries);
     let lane_lookup = lanes.look_up(tx, &mut reads, lane_keys, on_busy);
     let mut keys = Vec::new();
     for delivery in deliveries {
@@ -166,19 +173,21 @@ async fn look_up(
     let owners = Owners::look_up(&mut reads, keys);
     let results = reads.fetch(&mut tx.connection).await?;
     lanes.receive(&results, lane_lookup)?;
-    Ok((Owners::from_lookup(&results, owners)?, lanes))
+    Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?))
 }
 
 impl<'a> Plan<'a> {
     /// Adds the rows for a delivery whose arrivals are resolved.
     fn add(&mut self, encoded: &'a EncodedDelivery, arrivals: &[Arrival<'_>], owners: &mut Owners) -> EnqueueOutcome {
         let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
+        let mode = self.offers.mode(&encoded.delivery);
         for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {
             let owner = owners.get(arrival);
             events.push(owner.id);
             if arrival.inserted.is_some() {
                 arrival.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
                 self.bodies.push((owner.ordinal, body.clone()));
+                self.offers.add(owner.ordinal, arrival.delivery, arrival.event);
             } else {
                 let difference = owner.difference(arrival);
                 match difference {
@@ -187,8 +196,8 @@ impl<'a> Plan<'a> {
                 }
                 self.duplicates.add(owner.ordinal, arrival.event, body, difference, encoded.delivery.received_at);
             }
-            if !std::mem::replace(&mut owner.has_work_item, true) {
-                self.work_items.push(PlannedWorkItem::original(owner, arrival));
+            if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
+                self.work_items.push(PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy()));
             }
         }
         if let Some(arrival) = arrivals.iter().find(|arrival| arrival.inserted.is_some()) {
@@ -209,6 +218,7 @@ impl<'a> Plan<'a> {
             })
             .await?;
         BODIES.insert(&mut tx.connection, self.bodies).await?;
+        self.offers.store(&mut tx.connection).await?;
         self.duplicates.store(&mut tx.connection).await?;
         store_work_items(tx, lanes, self.work_items).await
     }
@@ -256,7 +266,8 @@ pub(crate) async fn store_work_items(
                 .push(item.coalesces.as_ref())
                 .push(item.action.map(|action| action.message))
                 .push(projection_key)
-                .push(active);
+                .push(active)
+                .push(item.is_mirror);
         })
         .await?;
     projection::supersede(tx, queued).await
@@ -264,7 +275,7 @@ pub(crate) async fn store_work_items(
 
 impl PlannedWorkItem {
     /// Plans the first WorkItem of the Event `owner`.
-    fn original(owner: &Owner, Arrival { delivery, event, .. }: &Arrival<'_>) -> Self {
+    fn original(owner: &Owner, Arrival { delivery, event, .. }: &Arrival<'_>, is_mirror: bool) -> Self {
         Self {
             ordinal: item_ordinal(owner.ordinal, WORK_TYPE),
             id: event.work_item_id,
@@ -279,6 +290,7 @@ impl PlannedWorkItem {
             created_at: delivery.received_at,
             replay_of: None,
             action: None,
+            is_mirror,
         }
     }
 

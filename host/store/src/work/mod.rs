@@ -9,7 +9,7 @@ pub(super) mod events;
 mod keys;
 pub(super) mod materialize;
 
-mod candidate;
+pub(super) mod candidate;
 pub(super) mod claim;
 pub(super) mod claiming;
 pub(super) mod fairness;

@@ -27,6 +27,7 @@ use forebay_core::model::time::Timestamp;
 
 use super::lane::LaneKey;
 use super::supersede::{self, SupersededItem};
+use crate::compat::ownership;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
@@ -65,7 +66,7 @@ pub(crate) fn lane_key(namespace: &Namespace, pack: &PackName, route: &RouteName
 pub(crate) static QUEUED: Statement = Statement::lock(
     "(lane_id)",
     "SELECT work_item.waiting_source, work_item.lane_ordinal, work_item.ordinal, work_item.id, work_item.pack, \
-     work_item.work_type, work_item.generation FROM requested {join} work_item {index:work_item_waiting_source} \
+     work_item.work_type, work_item.generation, work_item.mirror FROM requested {join} work_item {index:work_item_waiting_source} \
      ON work_item.waiting_source = requested.lane_id AND work_item.projection_key IS NOT NULL",
     Lock::Update,
 );
@@ -76,19 +77,22 @@ struct QueuedItem {
     ordinal: i64,
     id: WorkItemId,
     scope: Scope,
+    is_mirror: bool,
 }
 
 /// Supersedes all but the last queued item in each lane. `lanes` maps the id of each locked lane to the creation time
 /// of its last item.
 pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Timestamp>) -> Result<(), sqlx::Error> {
-    if lanes.is_empty() {
-        return Ok(());
-    }
+    let Some(&now) = lanes.values().max() else { return Ok(()) };
     let mut queued =
         QUEUED.fetch(&mut tx.connection, lanes.keys().copied().collect(), Values::bind_one, QueuedItem::read).await?;
     queued.sort_unstable_by_key(|queued| (queued.lane_id, queued.position));
     let last: BTreeMap<i64, WorkItemId> = queued.iter().map(|queued| (queued.lane_id, queued.id)).collect();
     queued.retain(|queued| last[&queued.lane_id] != queued.id);
+    // A queued item has never been claimed. If a legacy worker has its Event, it stays in the lane.
+    let mirrors = queued.iter().filter(|queued| queued.is_mirror).map(|queued| (queued.ordinal, 0)).collect();
+    let verdicts = ownership::take(tx, mirrors, now).await?;
+    queued.retain(|queued| verdicts.grants(queued.ordinal));
     let superseded = queued.into_iter().map(|queued| SupersededItem {
         ordinal: queued.ordinal,
         scope: queued.scope,
@@ -106,6 +110,7 @@ impl FromColumns for QueuedItem {
             ordinal: columns.next()?,
             id: columns.next()?,
             scope: columns.next()?,
+            is_mirror: columns.next()?,
         })
     }
 }

@@ -248,6 +248,7 @@ impl Plan {
             projection: is_projected.then(|| Projection { route: event.route.clone(), role: ProjectionRole::Replay }),
             created_at: request.now,
             replay_of: Some((request.parent, event.ordinal)),
+            is_mirror: false,
             action: parent.action.map(|message| ActionRef { message, event: Some(event.ordinal) }),
         });
         if parent.state == WorkState::Dead && !parent.lanes.is_empty() {

@@ -178,12 +178,14 @@ impl RawRoute {
             (Ordering::Source | Ordering::Delivery, Coalescing::SourceProjection) => {
                 invalid("coalescing", "defines its own ordering: remove `ordering` or set it to \"none\"")
             }
-            (Ordering::None | Ordering::Delivery, Coalescing::LatestBySource) => {
-                invalid("coalescing", "requires `ordering = \"source\"`")
+            (Ordering::None, Coalescing::LatestBySource) => {
+                invalid("coalescing", "requires `ordering = \"source\"` or `\"delivery\"`")
             }
             (Ordering::None, Coalescing::None) if self.source_key.is_some() => invalid("source_key", UNORDERED),
             (Ordering::None, Coalescing::None) if self.failed_head.is_some() => invalid("failed_head", UNORDERED),
-            (Ordering::Source, _) | (_, Coalescing::SourceProjection) if self.source_key.is_none() => {
+            (Ordering::Source, _) | (_, Coalescing::LatestBySource | Coalescing::SourceProjection)
+                if self.source_key.is_none() =>
+            {
                 invalid("source_key", "is missing: add e.g. `source_key = { pointer = \"/repository/full_name\" }`")
             }
             (_, Coalescing::SourceProjection) if retrying == HeadPolicy::Skip => invalid(

@@ -589,3 +589,12 @@ fn schedules_are_validated() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+// COA-2
+#[test]
+fn strictly_ordered_route_may_coalesce() {
+    let route = valid_route(
+        "verify = 'plain'\nordering = 'delivery'\ncoalescing = 'latest_by_source'\nsource_key = { pointer = '/id' }",
+    );
+    assert_eq!((route.coalescing, route.ordering), (Coalescing::LatestBySource, Ordering::Delivery));
+}

@@ -2,7 +2,7 @@
 
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
-use forebay_store::{self as store, ExactStats};
+use forebay_store::{self as store, CheapStats, ExactStats};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,6 +13,8 @@ pub struct Stats {
     pub work_items: WorkItemCounts,
     /// Messages by state.
     pub messages: MessageCounts,
+    /// Work that can be claimed now.
+    pub claimable: ClaimableCounts,
     /// Present only with `exact=true`, in which case the other counts also come from scanning rows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact: Option<ExactCounts>,
@@ -45,15 +47,20 @@ pub struct MessageCounts {
     pub handed_off: u64,
 }
 
-/// Statistics that require scanning rows.
+/// Work that can be claimed now. Without `exact=true`, `due` and `stale` stop at 10,000.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ExactCounts {
+pub struct ClaimableCounts {
     /// Ready lane heads that are waiting for a free worker.
     pub ready: u64,
     /// Delayed work items whose delay has elapsed.
     pub due: u64,
     /// Work items in `processing` whose lease has expired.
     pub stale: u64,
+}
+
+/// Statistics that require scanning rows.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExactCounts {
     /// Blocked work items that are queued behind the active item of their projection.
     pub queued: u64,
     /// Events that have no work item and therefore cannot be claimed.
@@ -62,12 +69,14 @@ pub struct ExactCounts {
     pub counters_agree: bool,
 }
 
-impl From<store::Stats> for Stats {
-    fn from(stats: store::Stats) -> Self {
+impl From<CheapStats> for Stats {
+    fn from(CheapStats { counters: stats, claimable }: CheapStats) -> Self {
+        let store::ClaimableCounts { ready, due, stale } = claimable;
         let work_items = |state| stats.work_items.get(&state).copied().unwrap_or(0);
         let messages = |state| stats.messages.get(&state).copied().unwrap_or(0);
         Self {
             exact: None,
+            claimable: ClaimableCounts { ready, due, stale },
             work_items: WorkItemCounts {
                 ready: work_items(WorkState::Ready),
                 delayed: work_items(WorkState::Delayed),
@@ -94,10 +103,8 @@ impl From<store::Stats> for Stats {
 impl From<ExactStats> for Stats {
     fn from(exact: ExactStats) -> Self {
         let counters_agree = exact.rows == exact.counters;
-        let claimable = exact.claimable;
-        let (ready, due, stale) = (claimable.ready, claimable.due, claimable.stale);
         let (queued, uncovered_events) = (exact.queued, exact.uncovered);
-        let details = ExactCounts { ready, due, stale, queued, uncovered_events, counters_agree };
-        Self { exact: Some(details), ..Stats::from(exact.rows) }
+        let details = ExactCounts { queued, uncovered_events, counters_agree };
+        Self { exact: Some(details), ..Stats::from(CheapStats { counters: exact.rows, claimable: exact.claimable }) }
     }
 }

@@ -1,17 +1,26 @@
 //! Tests for stopping and restarting pools through the readiness gates.
 
+use std::sync::atomic::{self, AtomicBool};
 use std::time::Duration;
 
+use forebay_core::compat::CutoverStep;
+use forebay_core::model::ids::NodeId;
 use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::ManualClaimResult;
+use forebay_inbound::compat::{LegacyParts, WorkItemClaims};
 use forebay_platform::env;
+use forebay_store::Store;
 use forebay_store::testing::RawConnection;
 
 use super::*;
 
 async fn start_supervisor(harness: &Harness) -> Supervisor {
+    start_with(harness, deps(harness)).await
+}
+
+async fn start_with(harness: &Harness, deps: SupervisorDeps) -> Supervisor {
     deactivate_placeholder(harness).await;
-    let supervisor = Supervisor::start(options(), Vec::new(), deps(harness)).await.unwrap();
+    let supervisor = Supervisor::start(options(), Vec::new(), deps).await.unwrap();
     supervisor.shared.reconciler.register_generation(
         &pack(),
         harness.generation,
@@ -131,5 +140,51 @@ async fn nothing_is_claimed_before_checks_pass() {
         tokio::task::yield_now().await;
     }
     assert_eq!(supervisor.run_next(&pack(), id, QueueClass::Default).await, Some(ManualClaimResult::NotClaimable));
+    supervisor.drain().await;
+}
+
+// RDY-1, RDY-3, OWN-10
+#[tokio::test]
+async fn legacy_mode_stops_the_pool_but_keeps_the_host_ready() {
+    let harness = Harness::new().await;
+    let supervisor = start_supervisor(&harness).await;
+    harness.store.cut_over(&pack(), CutoverStep::Start, None, &harness.env).await.unwrap();
+    harness.enqueue(["for a legacy worker"]).await;
+    supervisor.tick().await;
+    assert!(supervisor.shared.pools.packs().is_empty());
+    assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
+    harness.store.cut_over(&pack(), CutoverStep::Backfill, None, &harness.env).await.unwrap();
+    tick_until(&supervisor, "the pool to restart", |supervisor| supervisor.shared.pools.packs().len() == 1).await;
+    process_event(&harness, "after").await;
+    supervisor.drain().await;
+}
+
+struct CustomClaims {
+    store: Store,
+    is_scoped: AtomicBool,
+}
+
+impl WorkItemClaims for CustomClaims {
+    fn repository(&self) -> &Store {
+        &self.store
+    }
+
+    fn honors_work_types(&self) -> bool {
+        self.is_scoped.load(atomic::Ordering::Relaxed)
+    }
+}
+
+// RDY-1, OWN-9
+#[tokio::test]
+async fn service_that_ignores_work_types_stops_the_pool() {
+    let harness = Harness::new().await;
+    let claims = Arc::new(CustomClaims { store: harness.store.clone(), is_scoped: AtomicBool::new(true) });
+    let (repository, owner) = (harness.store.clone(), NodeId::from_bytes([1; 16]));
+    let parts = LegacyParts { claims: Arc::clone(&claims) as _, loader: None, repository, owner, distributed: false };
+    let supervisor = start_with(&harness, SupervisorDeps { service: parts.build().unwrap(), ..deps(&harness) }).await;
+    process_event(&harness, "under the scheduler lease").await;
+    claims.is_scoped.store(false, atomic::Ordering::Relaxed);
+    tick_until(&supervisor, "the pool to stop", |supervisor| supervisor.shared.pools.packs().is_empty()).await;
+    assert!(supervisor.readiness().reasons[0].contains("does not honour work types"));
     supervisor.drain().await;
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use forebay_core::model::names::PackName;
 use forebay_inbound::intake::RouteTable;
+use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::Fixture;
 use forebay_store::{Delivery, DrainTarget, EnqueueOutcome, NewEvent};
 use forebay_wasm::testing::example;
@@ -50,6 +51,7 @@ impl TestNode {
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();
         let deps = SupervisorDeps {
             store: fixture.store.clone(),
+            service: WorkItemService::new(fixture.store.clone()),
             guests: guests.clone(),
             routes: RouteTable::empty(),
             env: fixture.env.clone(),

@@ -18,7 +18,7 @@ async fn deliver_as(fixture: &Fixture, key: &str, queue_class: QueueClass) -> Wo
 }
 
 /// Completes `item` and requests its successor.
-async fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> FinishOutcome {
+pub(super) async fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> FinishOutcome {
     let lease = LeaseToken::new(fixture.now(), fixture.entropy());
     let successor = Some(SuccessorLease { lease, lease_duration: LEASE });
     fixture.store.finish(Finish { successor, ..fixture.finish_request(item, done(vec![])) }).await.unwrap()
@@ -178,5 +178,24 @@ async fn replays_and_other_classes_are_not_successors() {
     let item = fixture.claim(10).await.pop().unwrap();
     assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::Applied);
     assert_eq!(ids(&fixture.claim(10).await), [bulk]);
+    fixture.assert_counters_match().await;
+}
+
+// COA-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn strict_order_coalesces_only_up_to_another_source() {
+    let fixture = start().await;
+    let mut items = Vec::new();
+    for (key, source) in ["a", "a", "a", "b", "a"].into_iter().enumerate() {
+        let (id, delivery) = fixture.strict_delivery("strict", &key.to_string(), Some(source));
+        fixture.store.enqueue(Delivery { coalescing: Coalescing::LatestBySource, ..delivery }).await.unwrap();
+        items.push(id);
+    }
+    let first = fixture.claim(9).await.pop().unwrap();
+    let FinishOutcome::Continued(next) = finish_with_successor(&fixture, &first).await else { panic!("no successor") };
+    assert_eq!((next.id, fixture.claim(9).await), (items[2], vec![]));
+    assert_eq!(finish_with_successor(&fixture, &next).await, FinishOutcome::Applied);
+    assert_eq!(fixture.drain().await, items[3..]);
     fixture.assert_counters_match().await;
 }

@@ -10,6 +10,7 @@ mod checkpoints;
 mod claiming;
 mod classes;
 mod coalescing;
+mod compat;
 mod costs;
 mod coverage_repair;
 mod destination_lanes;

@@ -23,7 +23,7 @@ async fn peek_shows_claim_order_and_status() {
         peeked.next.iter().filter(|item| item.is_claimable()).map(|item| item.id).collect();
     let statuses: Vec<&str> = peeked.next.iter().map(|item| item.status.as_str()).collect();
     assert_eq!((statuses, peeked.blocked), (vec!["stale", "due", "ready", "delayed"], 1));
-    let exact = fixture.store.exact_stats(fixture.now()).await.unwrap();
+    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!(exact.claimable.total(), claimable.len() as u64);
     assert_eq!(exact.rows, exact.counters);
     let claimed = fixture.claim(10).await;

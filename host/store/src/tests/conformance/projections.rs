@@ -101,7 +101,7 @@ async fn queued_generation_blocks_no_other_route_or_source() {
     fixture.store.enqueue(Delivery { events: vec![event], ..delivery }).await.unwrap();
     assert_eq!(fixture.drain().await, [ordered, strict, other]);
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);
-    assert_eq!(fixture.store.exact_stats(fixture.now()).await.unwrap().claimable.total(), 0);
+    assert_eq!(fixture.store.exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
     fixture.assert_counters_match().await;
 }
 
@@ -168,7 +168,7 @@ async fn claim_skips_inactive_generation() {
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("UPDATE work_item SET projection_active_key = NULL").await;
     assert!(fixture.claim(10).await.is_empty());
-    assert_eq!(fixture.store.exact_stats(fixture.now()).await.unwrap().claimable.total(), 0);
+    assert_eq!(fixture.store.exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
     raw.execute("UPDATE work_item SET projection_active_key = projection_key").await;
     raw.close().await;
     assert_eq!(ids(&fixture.claim(10).await), [active]);

@@ -6,11 +6,11 @@ use forebay_core::model::retention::{DAY, RetentionPeriods};
 use super::publishing::{acquire, admit, record, shard};
 use super::*;
 
-const POLICY: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
+pub(super) const POLICY: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 const POLICY_WITH_DEAD: RetentionPeriods = RetentionPeriods::from_days(30, 30, Some(60));
 
 /// Runs a full retention pass over every category, then checks the counters.
-async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) -> DeletedRows {
+pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) -> DeletedRows {
     let mut removed = DeletedRows::default();
     for category in RetentionCategory::ALL {
         let mut cursor = None;
@@ -24,9 +24,9 @@ async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) -> DeletedR
         }
     }
     fixture.assert_counters_match().await;
-    let exact = fixture.store.exact_stats(fixture.now()).await.unwrap();
+    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.uncovered, &exact.rows), (0, &exact.counters));
-    assert_eq!(fixture.store.stats().await.unwrap(), exact.rows);
+    assert_eq!(fixture.store.cheap_stats(None, fixture.now()).await.unwrap().counters, exact.rows);
     removed
 }
 

@@ -211,8 +211,10 @@ impl Workload {
         let stats = store.stats().await.unwrap();
         assert_eq!(store.counter_mismatches().await.unwrap(), [], "step {step}");
         assert_eq!(stats, store.count_rows().await.unwrap(), "step {step}");
-        let exact = store.exact_stats(self.fixture.now()).await.unwrap();
+        let exact = store.exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, &exact.counters), (&stats, &stats), "step {step}");
+        let cheap = store.cheap_stats(Some(&pack()), self.fixture.now()).await.unwrap();
+        assert_eq!((&cheap.counters, cheap.claimable), (&stats, exact.claimable), "step {step}");
         assert_eq!(exact.uncovered, 0, "step {step}");
         let request =
             PeekRequest { rows_max: PEEK_ROWS_MAX, work_types: WORK_TYPES.to_vec(), ..self.fixture.peek_request() };
@@ -383,7 +385,7 @@ async fn covered_and_uncovered_events_are_counted_once() {
     let fixture = start().await;
     let (_, lost) = fixture.deliver("d-1", None).await;
     let (_, finished) = fixture.deliver("d-2", None).await;
-    let exact = fixture.store.exact_stats(fixture.now()).await.unwrap();
+    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.rows.work_items[&WorkState::Ready], exact.uncovered), (2, 0));
     let item = fixture.claim(10).await.into_iter().find(|item| item.id == finished).unwrap();
     fixture.finish(&item, done(vec![])).await;
@@ -393,7 +395,7 @@ async fn covered_and_uncovered_events_are_counted_once() {
     raw.execute("UPDATE work_item_counter SET count = 0 WHERE state = 3").await;
     raw.close().await;
     assert!(fixture.store.work_item(lost).await.unwrap().is_none());
-    let exact = fixture.store.exact_stats(fixture.now()).await.unwrap();
+    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     let counts = [WorkState::Ready, WorkState::Processing, WorkState::Done].map(|state| exact.rows.work_items[&state]);
     assert_eq!(
         (counts, exact.uncovered),
@@ -424,7 +426,7 @@ async fn stats_ignore_unknown_work_types() {
     )
     .await;
     raw.close().await;
-    let exact = fixture.store.exact_stats(fixture.now()).await.unwrap();
+    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.rows.work_items[&WorkState::Ready], exact.claimable.ready), (1, 1));
     assert_eq!(exact.rows, exact.counters);
     assert_eq!(fixture.store.stats().await.unwrap(), exact.counters);
@@ -440,8 +442,8 @@ async fn stats_propagate_database_errors() {
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("ALTER TABLE work_item_counter RENAME TO elsewhere").await;
-    assert!(fixture.store.stats().await.is_err());
-    assert!(fixture.store.exact_stats(fixture.now()).await.is_err());
+    assert!(fixture.store.cheap_stats(None, fixture.now()).await.is_err());
+    assert!(fixture.store.exact_stats(None, fixture.now()).await.is_err());
     raw.execute("ALTER TABLE elsewhere RENAME TO work_item_counter").await;
     raw.close().await;
     assert_eq!(fixture.store.stats().await.unwrap().work_items[&WorkState::Ready], 1);
@@ -475,4 +477,30 @@ async fn oldest_uncertain_tracks_unresolved_messages() {
     assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), Some(admitted_at));
     fixture.store.resolve(first, Resolution::Published, fixture.now()).await.unwrap();
     assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), Some(fixture.now()));
+}
+
+// STA-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn stats_apply_pack_due_time_and_lease_expiry() {
+    let fixture = start().await;
+    fixture.enqueue_for("acme", QueueClass::Bulk, 3).await;
+    fixture.finish_next(Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false }).await;
+    fixture.claim(1).await;
+    let expired = LEASE + Duration::from_millis(1);
+    for (pack, after, [ready, due, stale, total]) in [
+        ("github", Duration::ZERO, [1, 0, 0, 3]),
+        ("github", LEASE, [1, 1, 0, 3]),
+        ("github", expired, [1, 1, 1, 3]),
+        ("other", expired, [0; 4]),
+    ] {
+        let pack = pack.parse().unwrap();
+        let cheap = fixture.store.cheap_stats(Some(&pack), START + after).await.unwrap();
+        let exact = fixture.store.exact_stats(Some(&pack), START + after).await.unwrap();
+        assert_eq!(
+            (exact.claimable, exact.rows.work_items.values().sum()),
+            (ClaimableCounts { ready, due, stale }, total)
+        );
+        assert_eq!(cheap, CheapStats { counters: exact.rows, claimable: exact.claimable });
+    }
 }

@@ -159,7 +159,7 @@ impl Runner {
         // Later steps should only pick rows that still exist.
         self.items.retain(|id| items_left.contains_key(id));
         self.messages.retain(|id| messages_left.contains_key(id));
-        let exact = self.fixture.store.exact_stats(self.fixture.now()).await.unwrap();
+        let exact = self.fixture.store.exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((exact.uncovered, exact.rows), (0, exact.counters));
         format!("Purged {removed:?}")
     }
@@ -386,7 +386,7 @@ impl Runner {
             store.list_messages(&MessageFilter::default(), PageRequest { after: None, limit: 10 }).await;
         let mut results = vec![
             ("cheap statistics", format!("{:?}", store.stats().await)),
-            ("exact statistics", format!("{:?}", store.exact_stats(now).await)),
+            ("exact statistics", format!("{:?}", store.exact_stats(None, now).await)),
             ("peek", format!("{:?}", store.peek(&peek).await)),
             ("next claimable time", format!("{:?}", store.next_claimable_at(&pack(), now).await)),
             ("processing rows", format!("{:?}", store.processing_rows(&pack(), now).await)),

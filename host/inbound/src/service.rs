@@ -1,0 +1,71 @@
+//! The service through which a worker pool reaches the queue (RDY-4).
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use forebay_core::model::event::Event;
+use forebay_core::model::ids::EventId;
+use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_store::{ClaimRequest, Store, StoreError};
+
+/// Leases WorkItems to a pool.
+#[async_trait]
+pub(crate) trait Claims: Send + Sync {
+    /// See [`WorkItemService::honors_work_types`].
+    fn honors_work_types(&self) -> bool;
+
+    /// Makes a fresh, stale-only or targeted claim, as [`Store::claim`] does.
+    async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError>;
+}
+
+/// Loads the immutable input of claimed WorkItems.
+#[async_trait]
+pub trait EventLoader: Send + Sync {
+    /// Returns the Events in any order, omitting missing ones and those whose body exceeds `body_bytes_max`.
+    async fn load(&self, ids: &[EventId], body_bytes_max: Option<u32>) -> Result<Vec<Event>, StoreError>;
+}
+
+/// Everything that a worker pool needs from the queue. Clones share state.
+///
+/// [`WorkItemService::new`] builds the complete service, and [`LegacyParts`](crate::compat::LegacyParts) one with custom
+/// parts.
+#[derive(Clone)]
+pub struct WorkItemService {
+    pub(crate) claims: Arc<dyn Claims>,
+    pub(crate) loader: Arc<dyn EventLoader>,
+    /// The authority for leases, retries, outcomes and coalescing, and the source of queue notifications.
+    pub(crate) repository: Store,
+}
+
+impl WorkItemService {
+    /// Creates a service in which `store` does everything. Its claims are distributed.
+    pub fn new(store: Store) -> Self {
+        Self { claims: Arc::new(store.clone()), loader: Arc::new(store.clone()), repository: store }
+    }
+
+    /// Returns `true` if claims return only the requested work types. No supervised pool runs otherwise (RDY-1).
+    pub fn honors_work_types(&self) -> bool {
+        self.claims.honors_work_types()
+    }
+}
+
+#[async_trait]
+impl Claims for Store {
+    fn honors_work_types(&self) -> bool {
+        true
+    }
+
+    async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
+        Store::claim(self, request).await
+    }
+}
+
+#[async_trait]
+impl EventLoader for Store {
+    async fn load(&self, ids: &[EventId], body_bytes_max: Option<u32>) -> Result<Vec<Event>, StoreError> {
+        match body_bytes_max {
+            Some(bytes) => self.load_small_events(ids, bytes).await,
+            None => self.load_events(ids).await,
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Compatibility with legacy workers, which claim Events instead of WorkItems. See `docs/design/cutover.md`.
+//!
+//! An Event's executor fields are a row of `legacy_event`, which exists only if the Event was offered to legacy
+//! workers. The WorkItem of such an Event is its *mirror*. Other WorkItems never reach this module.
+//!
+//! Invariants:
+//! - A mirror is claimed, superseded or dead-lettered only while its Event is locked, and is fenced by the same commit.
+//! - Only the backfill waits for an Event's lock, so a frozen legacy worker cannot stall claims or intake.
+//! - Events without a WorkItem are created only in `legacy` mode, and the pack leaves that mode only if it has none.
+
+mod backfill;
+mod cutover;
+mod guard;
+pub(crate) mod intake;
+pub(crate) mod ownership;
+mod scheduler_lease;
+pub(crate) mod stats;
+mod worker;
+
+pub use cutover::CutoverStatus;
+use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyExecution, LegacyStatus};
+pub use scheduler_lease::SchedulerLease;
+pub use worker::{LegacyAction, LegacyEvent, LegacyLease, LegacyOutcome, LegacyScan, LegacySummary};
+
+use crate::Store;
+use crate::engine::row::{Column, Columns, FromColumns, corrupt};
+
+impl Store {
+    /// Returns `true` if both handles refer to the same open store.
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        std::sync::Arc::ptr_eq(&self.writer, &other.writer)
+    }
+}
+
+/// Decodes enums by name. They are stored as text, because other programs read and write them.
+macro_rules! text_columns {
+    ($($type:ty),+) => {$(
+        impl Column for $type {
+            type Stored<'r> = &'r str;
+
+            fn from_stored(name: Self::Stored<'_>) -> Result<Self, sqlx::Error> {
+                name.parse().map_err(|_| corrupt(stringify!($type), name))
+            }
+        }
+    )+};
+}
+
+text_columns!(ExecutionMode, ExecutionOwner, LegacyStatus);
+
+impl FromColumns for LegacyExecution {
+    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
+        Ok(Self { owner: columns.next()?, status: columns.next()?, claimed_at: columns.next()? })
+    }
+}

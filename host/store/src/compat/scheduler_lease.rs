@@ -1,0 +1,109 @@
+//! One lease per pack, for claimers that expect to be the only one (OWN-9).
+//!
+//! [`Store::claim`] is *distributed*: the row's compare-and-swap decides, and this lease is never read.
+
+use std::time::Duration;
+
+use forebay_core::model::ids::NodeId;
+use forebay_core::model::names::PackName;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::ClaimedWorkItem;
+
+use crate::engine::dialect::Conflict;
+use crate::engine::statement::Statement;
+use crate::engine::values::{Values, values};
+use crate::transaction::Transaction;
+use crate::work::claiming;
+use crate::{ClaimRequest, Store, StoreError};
+
+static CREATE: Statement =
+    Statement::insert("scheduler_lease (pack, owner, fence, lease_until)", Conflict::Ignore("pack"));
+
+const ACQUIRE: &str = "UPDATE scheduler_lease SET owner = ?, fence = fence + 1, lease_until = ? \
+    WHERE pack = ? AND (lease_until < ? OR owner = ?)";
+
+const LOCK: &str = "SELECT fence FROM scheduler_lease WHERE pack = ? {for_update}";
+
+/// Matches a live lease, and sets its expiry unless the new value is NULL.
+const TOUCH: &str = "UPDATE scheduler_lease SET lease_until = coalesce(?, lease_until) \
+    WHERE pack = ? AND owner = ? AND fence = ? AND lease_until >= ?";
+
+/// The right to make unmarked claims on a pack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SchedulerLease {
+    /// The leased pack.
+    pub pack: PackName,
+    /// The holder.
+    pub owner: NodeId,
+    /// Incremented by every acquisition.
+    pub fence: u64,
+}
+
+impl Store {
+    /// Acquires the pack's lease with a new fence. Returns `None` if another owner's lease is live.
+    pub async fn acquire_scheduler_lease(
+        &self,
+        pack: &PackName,
+        owner: NodeId,
+        duration: Duration,
+        now: Timestamp,
+    ) -> Result<Option<SchedulerLease>, StoreError> {
+        self.write((pack.clone(), owner, duration, now), |tx, request| Box::pin(acquire(tx, request))).await
+    }
+
+    /// Makes the lease expire after `duration`, so zero releases it. Returns `false` if it has been lost.
+    pub async fn renew_scheduler_lease(
+        &self,
+        lease: SchedulerLease,
+        duration: Duration,
+        now: Timestamp,
+    ) -> Result<bool, StoreError> {
+        let request = (lease, Some(duration), now);
+        self.write(request, |tx, (lease, duration, now)| Box::pin(touch(tx, lease, duration, now))).await
+    }
+
+    /// Like [`Store::claim`], but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
+    pub async fn claim_unmarked(
+        &self,
+        request: ClaimRequest,
+        lease: SchedulerLease,
+    ) -> Result<Vec<ClaimedWorkItem>, StoreError> {
+        self.write((request, lease), |tx, (request, lease)| Box::pin(claim(tx, request, lease))).await
+    }
+}
+
+async fn acquire(
+    tx: &mut Transaction<'_>,
+    (pack, owner, duration, now): (PackName, NodeId, Duration, Timestamp),
+) -> Result<Option<SchedulerLease>, sqlx::Error> {
+    CREATE.write(&mut tx.connection, vec![values![&pack, owner, 0_u32, 0_u32]], Values::append).await?;
+    let fence: u64 = tx.connection.read_one(LOCK, values![&pack]).await?;
+    let now = tx.time(now);
+    if tx.connection.execute(ACQUIRE, values![owner, now + duration, &pack, now, owner]).await? == 0 {
+        return Ok(None);
+    }
+    Ok(Some(SchedulerLease { pack, owner, fence: fence + 1 }))
+}
+
+async fn touch(
+    tx: &mut Transaction<'_>,
+    SchedulerLease { pack, owner, fence }: SchedulerLease,
+    duration: Option<Duration>,
+    now: Timestamp,
+) -> Result<bool, sqlx::Error> {
+    tx.connection.fetch_all(LOCK, values![&pack]).await?;
+    let now = tx.time(now);
+    let until = duration.map(|duration| now + duration);
+    Ok(tx.connection.execute(TOUCH, values![until, &pack, owner, fence, now]).await? == 1)
+}
+
+async fn claim(
+    tx: &mut Transaction<'_>,
+    request: ClaimRequest,
+    lease: SchedulerLease,
+) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+    if lease.pack != request.pack || !touch(tx, lease, None, request.now).await? {
+        return Ok(Vec::new());
+    }
+    claiming::claim(tx, request).await
+}

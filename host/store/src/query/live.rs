@@ -1,0 +1,218 @@
+//! Live statistics. Claimability follows the same rules as a claim: due time, lease expiry, lane heads and projection
+//! activation. Exact statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//!
+//! An Event is covered only by its original WorkItem, and uncovered Events are counted separately. Each replay counts
+//! as a separate WorkItem.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::names::PackName;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+
+use super::stats::Stats;
+use crate::engine::codes::sql;
+use crate::engine::connection::database_now;
+use crate::engine::row::{Column, Columns, Sum, corrupt};
+use crate::engine::values::values;
+use crate::{Store, StoreError, compat};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Precision {
+    Cheap,
+    Exact,
+}
+
+/// Counter values and claimable work from a single snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheapStats {
+    /// Counts by state.
+    pub counters: Stats,
+    /// WorkItems that are claimable now. `due` and `stale` stop at 10,000.
+    pub claimable: ClaimableCounts,
+}
+
+/// Row counts and counter values from a single snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExactStats {
+    /// Actual row counts by state.
+    pub rows: Stats,
+    /// Counter values. Any difference from `rows` indicates a bug or a manual edit.
+    pub counters: Stats,
+    /// WorkItems that are claimable now.
+    pub claimable: ClaimableCounts,
+    /// Number of blocked WorkItems queued behind the active item of their projection.
+    pub queued: u64,
+    /// Number of Events without a WorkItem, except those that are counted by their legacy status.
+    pub uncovered: u64,
+}
+
+/// Counts of claimable WorkItems, by reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ClaimableCounts {
+    /// Ready rows.
+    pub ready: u64,
+    /// Delayed rows that are due.
+    pub due: u64,
+    /// Processing rows with an expired lease.
+    pub stale: u64,
+}
+
+// Tags in the first column of `EXACT` and `CHEAP`.
+const WORK_ITEMS: i64 = 0;
+const MESSAGES: i64 = 1;
+const WORK_ITEM_COUNTERS: i64 = 2;
+const MESSAGE_COUNTERS: i64 = 3;
+const QUEUED: i64 = 4;
+const UNCOVERED: i64 = 5;
+const CLAIMABLE: i64 = 6;
+
+/// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
+///
+/// The `turn` column holds the due time of a delayed row and the lease expiry of a processing row.
+const EXACT: &str = sql!(
+    "SELECT 0 AS tag, state, claimable, count(*) AS total FROM (\
+    SELECT state, CASE WHEN state IN ({blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND turn > ? THEN 0 WHEN state = {processing} AND turn >= ? THEN 0 \
+    WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0 \
+    WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.delivery_lane_id) \
+    AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack)) AS classified GROUP BY state, claimable \
+    UNION ALL SELECT 1, state, 0, count(*) FROM message GROUP BY state \
+    UNION ALL SELECT 2, state, 0, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) \
+    GROUP BY state \
+    UNION ALL SELECT 3, state, 0, sum(count) FROM message_counter GROUP BY state \
+    UNION ALL SELECT 4, {blocked}, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = {blocked} \
+    AND projection_key IS NOT NULL AND projection_active_key IS NULL \
+    UNION ALL SELECT 5, 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item} \
+    WHERE work_item.ordinal IS NULL AND NOT {awaits_backfill} \
+    AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(?, pack))"
+);
+
+/// Counts the rows in `$state` whose turn is before a given time, with one range of the claim index per scope and class.
+macro_rules! overdue {
+    ($state:literal) => {
+        concat!(
+            " UNION ALL SELECT 6, ",
+            $state,
+            ", 0, count(*) FROM (SELECT 1 AS one FROM (SELECT DISTINCT pack, work_type, generation, state, class.code \
+             FROM work_item_counter, (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class \
+             WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = ",
+            $state,
+            ") AS scope {join} work_item ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
+             AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = scope.state \
+             AND work_item.queue_class = scope.code AND work_item.ready_namespace = '' AND work_item.turn < ? LIMIT 10000) AS overdue"
+        )
+    };
+}
+
+/// Has the same columns as [`EXACT`]. Only lane heads and active projection items are `ready`.
+const CHEAP: &str = sql!(concat!(
+    "SELECT 2 AS tag, state, 0 AS claimable, sum(count) AS total FROM work_item_counter \
+     WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) GROUP BY state \
+     UNION ALL SELECT 3, state, 0, sum(count) FROM message_counter GROUP BY state \
+     UNION ALL SELECT 6, state, 0, sum(count) FROM work_item_counter \
+     WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = {ready} GROUP BY state",
+    overdue!("{delayed}"),
+    overdue!("{processing}")
+));
+
+impl Store {
+    /// Computes exact statistics as of `now`, or as of the database's time if leases use its clock.
+    ///
+    /// `pack` restricts all counts except those of messages, which do not belong to a pack.
+    pub async fn exact_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<ExactStats, StoreError> {
+        self.live_stats(pack, Precision::Exact, now).await
+    }
+
+    /// Like [`Store::exact_stats`], but without scanning the tables.
+    pub async fn cheap_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<CheapStats, StoreError> {
+        let ExactStats { counters, claimable, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
+        Ok(CheapStats { counters, claimable })
+    }
+
+    async fn live_stats(
+        &self,
+        pack: Option<&PackName>,
+        precision: Precision,
+        now: Timestamp,
+    ) -> Result<ExactStats, StoreError> {
+        let mut reader = self.reader().await?;
+        let mut connection = reader.connection();
+        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
+        let query = match precision {
+            Precision::Exact => (EXACT, values![now, now, pack, pack, pack, pack]),
+            Precision::Cheap => (CHEAP, values![pack, pack, pack, now.as_millis() + 1, pack, now]),
+        };
+        Ok(compat::stats::read(&mut connection, query, pack, precision, now).await?)
+    }
+}
+
+impl ExactStats {
+    pub(crate) fn zero() -> Self {
+        Self {
+            rows: Stats::zero(),
+            counters: Stats::zero(),
+            claimable: ClaimableCounts::default(),
+            queued: 0,
+            uncovered: 0,
+        }
+    }
+
+    /// Accumulates a row of [`EXACT`]: tag, state, claimable flag and count.
+    pub(crate) fn add(&mut self, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
+        match columns.next()? {
+            WORK_ITEMS => {
+                let (state, claimable, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
+                *self.rows.work_items.entry(state).or_default() += count;
+                if claimable == 1 {
+                    self.claimable.add(state, count);
+                }
+            }
+            MESSAGES => add(&mut self.rows.messages, columns)?,
+            WORK_ITEM_COUNTERS => add(&mut self.counters.work_items, columns)?,
+            MESSAGE_COUNTERS => add(&mut self.counters.messages, columns)?,
+            CLAIMABLE => {
+                let (state, _, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
+                self.claimable.add(state, count);
+            }
+            QUEUED => self.queued = count(columns)?,
+            UNCOVERED => self.uncovered = count(columns)?,
+            kind => return Err(corrupt("count tag", kind)),
+        }
+        Ok(())
+    }
+}
+
+/// Inserts the row's state and count into `counts`.
+fn add<S: Column + Ord>(counts: &mut BTreeMap<S, u64>, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
+    let state = columns.next()?;
+    columns.skip(1);
+    counts.insert(state, columns.next::<Sum>()?.0);
+    Ok(())
+}
+
+fn count(columns: &mut Columns<'_>) -> Result<u64, sqlx::Error> {
+    columns.skip(2);
+    Ok(columns.next::<Sum>()?.0)
+}
+
+impl ClaimableCounts {
+    /// Returns the total number of claimable WorkItems.
+    pub const fn total(self) -> u64 {
+        self.ready + self.due + self.stale
+    }
+
+    fn add(&mut self, state: WorkState, count: u64) {
+        if let Some(total) = self.get_mut(state) {
+            *total += count;
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, state: WorkState) -> Option<&mut u64> {
+        match state {
+            WorkState::Ready => Some(&mut self.ready),
+            WorkState::Delayed => Some(&mut self.due),
+            WorkState::Processing => Some(&mut self.stale),
+            _ => None,
+        }
+    }
+}
