@@ -60,8 +60,8 @@ pub use maintenance::doctor::{
 };
 pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
 pub use maintenance::resize::resize_shards;
-pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
 pub use maintenance::settings::{SettingProblem, SettingRisk};
+pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
@@ -311,6 +311,7 @@ impl Store {
     /// would otherwise block the caller until TCP gives up.
     async fn read_with_timeout<T>(
         &self,
+        operation: &'static str,
         read: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let query = async {
@@ -319,16 +320,19 @@ impl Store {
         };
         let on_timeout = |_| Err(StoreError::Unavailable("database read timed out".to_owned()));
         // Allow one timeout for acquiring the connection and one for the query.
-        timeout_at(env::deadline(2 * self.readers.timeout()), query).await.unwrap_or_else(on_timeout)
+        let result = timeout_at(env::deadline(2 * self.readers.timeout()), query).await.unwrap_or_else(on_timeout);
+        self.writer.health.record(operation, result.as_ref().err());
+        result
     }
 
     /// Like [`Store::read_with_timeout`], but also waits until the data is durable. An index built from unsynced
     /// commits could be ahead of the store after a power failure.
     async fn read_durable<T>(
         &self,
+        operation: &'static str,
         read: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let result = self.read_with_timeout(read).await?;
+        let result = self.read_with_timeout(operation, read).await?;
         self.writer.wait_durable().await?;
         Ok(result)
     }

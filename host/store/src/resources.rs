@@ -128,8 +128,9 @@ impl Store {
     /// Returns the changes after version `after`. With 0, returns all resources.
     pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
         // The head is read first, so that the later snapshots contain every change up to it.
-        let (version, purged): (u64, u64) =
-            self.read_with_timeout(async |connection| Ok(connection.read_one(HEAD, values![]).await?)).await?;
+        let (version, purged): (u64, u64) = self
+            .read_with_timeout("resources_since", async |connection| Ok(connection.read_one(HEAD, values![]).await?))
+            .await?;
         let mut delta = ResourceDelta { version, ..ResourceDelta::default() };
         // A version from the future means that the database was restored from a backup.
         let is_restored = after > version;
@@ -137,14 +138,17 @@ impl Store {
         while let Some(from) = cursor {
             // Resources cause external side effects, so they must be durable before they are used.
             let page: Vec<Resource> = self
-                .read_durable(async |connection| Ok(connection.read_all(CHANGED, values![from, PAGE_ROWS]).await?))
+                .read_durable("resources_since", async |connection| {
+                    Ok(connection.read_all(CHANGED, values![from, PAGE_ROWS]).await?)
+                })
                 .await?;
             cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
             delta.changed.extend(page);
         }
         if purged > after || is_restored {
-            let keys: Vec<ResourceKey> =
-                self.read_durable(async |connection| Ok(connection.read_all(KEYS, values![]).await?)).await?;
+            let keys: Vec<ResourceKey> = self
+                .read_durable("resources_since", async |connection| Ok(connection.read_all(KEYS, values![]).await?))
+                .await?;
             delta.remaining = Some(keys.into_iter().collect());
         }
         Ok(delta)

@@ -67,17 +67,22 @@ struct SessionPool {
     options: Arc<SessionOptions>,
     closed: AtomicBool,
     idle: Mutex<Vec<(Session, Instant)>>,
+    /// Incremented, while `idle` is locked, to retire the sessions that are in use.
+    epoch: AtomicU64,
 }
 
 impl SessionPool {
     async fn acquire(self: &Arc<Self>) -> Result<PooledSession, sqlx::Error> {
-        if self.closed.load(Ordering::Relaxed) { return Err(sqlx::Error::PoolClosed); }
+        if self.closed.load(Ordering::Relaxed) {
+            return Err(sqlx::Error::PoolClosed);
+        }
+        let epoch = self.epoch.load(Ordering::Relaxed);
         let idle = self.idle.lock().pop().filter(|(_, expires_at)| !env::has_passed(*expires_at));
         let (session, expires_at) = match idle {
             Some(idle) => idle,
             None => (Session::connect(Arc::clone(&self.options)).await?, env::deadline(SESSION_LIFETIME)),
         };
-        Ok(PooledSession { session: Some(session), expires_at, pool: Arc::clone(self) })
+        Ok(PooledSession { session: Some(session), expires_at, epoch, pool: Arc::clone(self) })
     }
 
     async fn close(&self) {
@@ -92,6 +97,7 @@ impl SessionPool {
 struct PooledSession {
     session: Option<Session>,
     expires_at: Instant,
+    epoch: u64,
     pool: Arc<SessionPool>,
 }
 
@@ -99,6 +105,7 @@ impl Drop for PooledSession {
     fn drop(&mut self) {
         let mut idle = self.pool.idle.lock();
         match self.session.take() {
+            _ if self.epoch != self.pool.epoch.load(Ordering::Relaxed) => {}
             Some(session) if session.is_reusable() && !self.pool.closed.load(Ordering::Relaxed) => {
                 idle.push((session, self.expires_at));
             }
@@ -109,7 +116,10 @@ impl Drop for PooledSession {
 }
 
 /// A pooled connection. Returns to the pool on drop, unless a request to a server was cancelled.
-pub(crate) struct Reader { connection: PooledConnection, _permit: QuotaPermit }
+pub(crate) struct Reader {
+    connection: PooledConnection,
+    _permit: QuotaPermit,
+}
 
 enum PooledConnection {
     File(PoolConnection<Sqlite>),
@@ -135,10 +145,11 @@ impl ReaderPool {
     pub(crate) fn for_server(server: &Arc<Server>, connections: u32, timeout: Duration, env: Env) -> Self {
         let pool = Pool::Server(Arc::new(SessionPool {
             options: Arc::new(server.reader_options()),
-closed: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
             idle: Mutex::default(),
-}));
-Self::new(pool, connections, timeout, env)
+            epoch: AtomicU64::new(0),
+        }));
+        Self::new(pool, connections, timeout, env)
     }
 
     fn new(pool: Pool, connections: u32, timeout: Duration, env: Env) -> Self {
@@ -207,6 +218,14 @@ Self::new(pool, connections, timeout, env)
                 Ok(PooledConnection::Server(session))
             }
         }
+    }
+
+    /// Makes later reads use new connections to the server.
+    pub(crate) fn reconnect(&self) {
+        let Pool::Server(pool) = &self.pool else { return };
+        let mut idle = pool.idle.lock();
+        idle.clear();
+        pool.epoch.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Replaces the pool if the writer has reconnected to a different file.

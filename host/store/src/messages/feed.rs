@@ -118,7 +118,7 @@ impl Store {
         {
             return Ok(FeedPage { entries: segment.entries, end: segment.end, has_gap: false });
         }
-        self.read_durable(async |connection| {
+        self.read_durable("feed", async |connection| {
             let engine = connection.engine();
             let query = if nonterminal_only { engine.unless_mysql(FEED_OPEN, FEED_OPEN_MYSQL) } else { FEED };
             let mut reads = ReadBatch::new(engine);
@@ -143,8 +143,9 @@ impl Store {
     ///
     /// Returns `true` if a shard that has a subscriber has messages in the outbox.
     pub async fn poll_feeds(&self) -> Result<bool, StoreError> {
-        let positions: Vec<(ShardId, u64, Option<i64>)> =
-            self.read_with_timeout(async |connection| Ok(connection.read_all(POSITIONS, values![]).await?)).await?;
+        let positions: Vec<(ShardId, u64, Option<i64>)> = self
+            .read_with_timeout("poll_feeds", async |connection| Ok(connection.read_all(POSITIONS, values![]).await?))
+            .await?;
         let mut has_work = false;
         for (shard, end, outbox) in positions {
             let update = if outbox.is_some() { FeedUpdate::Changed } else { FeedUpdate::ends_at(end) };
@@ -155,14 +156,15 @@ impl Store {
 
     /// Returns the last sequence number allocated in a shard.
     pub async fn feed_end(&self, shard: ShardId) -> Result<u64, StoreError> {
-        let end = self.read_durable(async |connection| Ok(connection.read_optional(END, values![shard]).await?));
+        let end =
+            self.read_durable("feed_end", async |connection| Ok(connection.read_optional(END, values![shard]).await?));
         end.await?.ok_or_else(|| shard.not_found())
     }
 
     /// Returns the highest sequence number deleted from a shard's feed, or 0 if there is none. An index that is behind
     /// it may still contain terminal messages.
     pub async fn feed_trimmed(&self, shard: ShardId) -> Result<u64, StoreError> {
-        self.read_with_timeout(async |connection| {
+        self.read_with_timeout("feed_trimmed", async |connection| {
             Ok(connection.read_optional(TRIMMED, values![shard]).await?.unwrap_or(0))
         })
         .await

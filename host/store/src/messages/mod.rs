@@ -142,7 +142,7 @@ pub enum RescheduleOutcome {
 impl Store {
     /// Returns the current entries for `ids`. Missing messages are omitted.
     pub async fn message_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
-        self.read_durable(async |connection| {
+        self.read_durable("message_entries", async |connection| {
             Ok(ENTRIES.fetch(connection, ids.to_vec(), Values::bind_one, FromColumns::read).await?)
         })
         .await
@@ -157,7 +157,7 @@ impl Store {
         rows_max: u32,
     ) -> Result<Vec<MessageEntry>, StoreError> {
         let after = after.as_ref().map_or(&[][..], |id| id.as_bytes());
-        self.read_durable(async |connection| {
+        self.read_durable("publishing_entries", async |connection| {
             Ok(connection.read_all(PUBLISHING, values![shard, after, rows_max]).await?)
         })
         .await
@@ -165,7 +165,7 @@ impl Store {
 
     /// Returns the payloads for `ids`. Missing messages are omitted.
     pub async fn payloads(&self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
-        self.read_with_timeout(async |connection| {
+        self.read_with_timeout("payloads", async |connection| {
             Ok(PAYLOADS.fetch(connection, ids.to_vec(), Values::bind_one, FromColumns::read).await?)
         })
         .await

@@ -36,7 +36,7 @@ impl Store {
             let now = database_now(connection, self.lease_clock).await?;
             Ok((sent_at, now, clock.monotonic()))
         };
-        let (sent_at, now, received_at) = self.read_with_timeout(read).await?;
+        let (sent_at, now, received_at) = self.read_with_timeout("database_time", read).await?;
         let now = now.ok_or_else(|| StoreError::Rejected("the store does not use the database clock".to_owned()))?;
         Ok(DatabaseTime { now, sent_at, received_at })
     }

@@ -72,7 +72,7 @@ impl Store {
     /// Returns all destinations, including tombstones.
     pub async fn destinations(&self) -> Result<Vec<DestinationRow>, StoreError> {
         // These settings cause external side effects, so they must be durable before they are used.
-        self.read_durable(async |connection| Ok(load_all(connection).await?)).await
+        self.read_durable("destinations", async |connection| Ok(load_all(connection).await?)).await
     }
 
     /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal

@@ -58,7 +58,8 @@ pub struct GateChange {
 impl Store {
     /// Returns all paused and closed gates.
     pub async fn gates(&self) -> Result<Vec<GateRow>, StoreError> {
-        self.read_with_timeout(async |connection| Ok(connection.read_all(GATES, values![GATES_MAX]).await?)).await
+        self.read_with_timeout("gates", async |connection| Ok(connection.read_all(GATES, values![GATES_MAX]).await?))
+            .await
     }
 }
 

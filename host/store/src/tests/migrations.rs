@@ -144,7 +144,7 @@ async fn failed_migration_can_be_repeated() {
 async fn host_survives_expansion_and_notices_contraction() {
     let fixture = start().await;
     fixture.emit(vec![fixture.message("sink", START)]).await;
-    let expand = "ALTER TABLE work_item ADD COLUMN later BIGINT;\nALTER TABLE event ADD COLUMN later BIGINT;\n";
+    let expand = "ALTER TABLE work_item ADD COLUMN later INTEGER;\nALTER TABLE event ADD COLUMN later INTEGER;\n";
     upgrade(&fixture, migration(100, expand)).await.unwrap();
     fixture.emit(vec![fixture.message("sink", START)]).await;
     let fixture = fixture.into_reopened().await;

@@ -89,7 +89,6 @@ impl Backend {
         CURRENT.set(self);
         let result = std::panic::catch_unwind(test);
         CURRENT.set(Self::Sqlite);
-        // The test's runtime is gone, and with it all connections.
         for (backend, name) in DATABASES.take() {
             let server = backend.server();
             let released = if result.is_ok() { server.release(name) } else { server.drop_database(&name) };

@@ -52,6 +52,8 @@ pub(super) struct Home {
 impl Home {
     pub(super) fn new(parent: &Path) -> anyhow::Result<Self> {
         let path = TempDir::with_prefix_in("forebay-database-", parent)?.keep();
+        // The superuser needs no password on the socket in here.
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700))?;
         let mut remove = Command::new("sh");
         let cleanup = Guard::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
         Ok(Self { path, user: None, _cleanup: cleanup })

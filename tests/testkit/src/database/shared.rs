@@ -15,6 +15,9 @@ use super::{block_on, execute, is_postgres, parse};
 /// A database with more rows is not reused, because its statistics would affect the next test's query plans.
 const REUSED_ROWS_MAX: u64 = 500;
 
+/// How often, 5 ms apart, to check whether a test's connections have ended.
+const CLOSE_POLLS_MAX: u32 = 20;
+
 pub(super) struct SharedServer {
     /// `None` for an external server, where databases are never reused and no template is left behind.
     pub(super) server: Option<DatabaseServer>,
@@ -99,11 +102,9 @@ impl SharedServer {
     fn reset(&self, name: &str, template: &Template) -> anyhow::Result<bool> {
         block_on(async || {
             let mut connection = MySqlConnection::connect(&self.url(name)).await?;
-            // The server may still be executing a request from a connection that the test has closed.
-            let sessions = "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE()";
             let reset = sqlx::raw_sql(AssertSqlSafe(template.reset.as_str()));
             Ok(objects(&mut connection).await? == template.objects
-                && sqlx::query_scalar::<_, i64>(sessions).fetch_one(&mut connection).await? == 1
+                && becomes_unused(&mut connection).await?
                 && reset.execute(&mut connection).await?.rows_affected() <= REUSED_ROWS_MAX)
         })
     }
@@ -135,4 +136,16 @@ async fn objects(connection: &mut MySqlConnection) -> sqlx::Result<Vec<String>> 
          WHERE table_schema = DATABASE() UNION ALL SELECT CAST(trigger_name AS CHAR) FROM information_schema.triggers \
          WHERE event_object_schema = DATABASE() ORDER BY 1";
     sqlx::query_scalar(sql).fetch_all(connection).await
+}
+
+/// Waits briefly for the other sessions on the current database to end. They may still be executing a request.
+async fn becomes_unused(connection: &mut MySqlConnection) -> sqlx::Result<bool> {
+    let sessions = "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE()";
+    for _ in 0..CLOSE_POLLS_MAX {
+        if sqlx::query_scalar::<_, i64>(sessions).fetch_one(&mut *connection).await? == 1 {
+            return Ok(true);
+        }
+        forebay_platform::env::sleep(std::time::Duration::from_millis(5)).await;
+    }
+    Ok(false)
 }

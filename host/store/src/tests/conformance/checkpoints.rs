@@ -46,7 +46,10 @@ async fn checkpoints_are_pruned_and_fenced_by_lease() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn store_identity_is_stable_and_unique() {
-    let (first, second) = (start().await, start().await);
+    // Fixtures on a server are copies of one template, so migrate the second database from scratch.
+    let empty = |_| Backend::current().create_database().parse().unwrap();
+    let first = start().await;
+    let second = Fixture::with(|options| options.database_url = first.options.database_url.as_ref().map(empty)).await;
     let identity = first.store.identity().await.unwrap();
     assert_eq!(first.store.identity().await.unwrap(), identity);
     assert_ne!(second.store.identity().await.unwrap(), identity);
