@@ -128,7 +128,8 @@ async fn with_namespaces(namespaces: u32, rows: u32) -> Fixture {
 #[apply(all_engines)]
 #[tokio::test]
 async fn claim_cost_is_independent_of_namespaces_and_their_backlogs() {
-    for sizes in [[(500, 2), (10_000, 2)], [(3, 300), (3, 5_000)]] {
+    // Ten claims search about 650 namespaces. With fewer, the search ends early and costs less than its bound.
+    for sizes in [[(1_000, 2), (10_000, 2)], [(3, 300), (3, 5_000)]] {
         let mut costs = Vec::new();
         for (namespaces, rows) in sizes {
             costs.push(with_namespaces(namespaces, rows).await.highest_claim_cost(10).await);

@@ -366,3 +366,17 @@ async fn empty_queue_accepts_oversized_delivery() {
     let result = fixture.store.enqueue(fixture.delivery(vec![event])).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Stored { .. }));
 }
+
+// MAT-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn same_key_for_another_pack_is_new_event() {
+    let fixture = start().await;
+    let (first, _) = fixture.deliver("d-1", None).await;
+    let (pack, manifest) = ("other".parse().unwrap(), "[pack]".to_owned());
+    fixture.store.install_pack(&pack, [9; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
+    let delivery = Delivery { pack, ..fixture.delivery(vec![fixture.event("d-1", None, "d-1")]) };
+    let stored = fixture.store.enqueue(delivery.clone()).await.unwrap();
+    assert!(matches!(stored, EnqueueOutcome::Stored { events, .. } if events != [first]));
+    assert!(matches!(fixture.store.enqueue(delivery).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+}
