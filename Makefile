@@ -76,6 +76,10 @@ test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database s
 	@[ -n "$$TEST_DATABASE_URL" ] || { echo "usage: make test-database URL=postgres://user:password@host/database" >&2; exit 2; }
 	cargo test --locked --workspace --tests --no-fail-fast -- --ignored --test-threads=2 ::on_external
 
+.PHONY: test-gitea
+test-gitea: test-setup pack-pr-bot pack-comment-poller ## Run the bot and the poller against Gitea, with 40 kills
+	FOREBAY_PULL_REQUESTS=20 cargo test --locked --workspace --test it gitea::bot_and_poller
+
 .PHONY: fmt
 fmt: ## Format the code
 	cargo fmt --all

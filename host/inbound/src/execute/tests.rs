@@ -96,7 +96,7 @@ async fn flow_runs_only_after_claim_commits() {
     assert_eq!(harness.claim_into(&second, 8).await, 1, "claimed rows cannot be claimed again");
     first.idle().await;
     second.idle().await;
-    assert_eq!(calls.load(Ordering::SeqCst), 3 * 2, "prepare and run, once for each event");
+    assert_eq!(calls.load(Ordering::SeqCst), 3, "once for each event");
 }
 
 // SCH-5

@@ -8,7 +8,7 @@ use http::header::{HeaderName, HeaderValue};
 use wasmtime::Store;
 use wasmtime::component::{HasSelf, Linker};
 
-use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types};
+use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types, utf8};
 pub(super) use self::bindings::{Connector, ConnectorPre};
 use super::raw::{self, GuestResult};
 use crate::imports::{CallState, LogLevel};
@@ -28,6 +28,7 @@ mod bindings {
 pub(super) fn add_imports(linker: &mut Linker<CallState>, declared: &[ImportName]) -> wasmtime::Result<()> {
     types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     steps::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    utf8::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     for import in declared {
         match import {
@@ -261,6 +262,16 @@ impl clock::Host for CallState {
 impl random::Host for CallState {
     fn next(&mut self) -> u64 {
         self.next_random()
+    }
+}
+
+impl utf8::Host for CallState {
+    fn decode(&mut self, bytes: Vec<u8>) -> String {
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    fn encode(&mut self, text: String) -> Vec<u8> {
+        text.into_bytes()
     }
 }
 

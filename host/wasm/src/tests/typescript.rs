@@ -71,8 +71,9 @@ async fn typescript_pack_has_the_whole_guest_interface() {
 
 async fn check_globals(generation: &LoadedGeneration) {
     let globals = note(&case(generation, "globals", b"\xc3\xa9%41\xff\xf0\x9f\x98\x80")).await;
-    assert_eq!(globals, "0 true,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
+    assert_eq!(globals, "0 true ü,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
     assert_eq!(note(&case(generation, "promises", b"")).await, "rejected,4,5");
+    assert_eq!(note(&case(generation, "length", &[b'x'; 200_000])).await, "200000", "decoding should take little fuel");
     let mut random = case(generation, "random", b"");
     let first = note(&random).await;
     assert_eq!(note(&random).await, first);

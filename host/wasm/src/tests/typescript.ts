@@ -2,7 +2,7 @@
 import { type Context, Failure, config, connector } from "forebay-sdk";
 import shout from "shout";
 
-const built = `${Date.now()} ${Math.random() < 1}`;
+const built = `${Date.now()} ${Math.random() < 1} ${new TextDecoder().decode(new TextEncoder().encode("ü"))}`;
 
 const cases: Record<string, (ctx: Context) => unknown> = {
   async throws(ctx) {
@@ -33,6 +33,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     ctx.cancelTimer("b");
     ctx.send("sink", { form: { a: "b c" }, due: 7 });
   },
+  length: (ctx) => ctx.event.text().length,
   random: () => Math.random(),
   unawaited: () => void Promise.reject(Failure.reject("lost")),
   stuck: () => new Promise(() => {}),

@@ -42,7 +42,7 @@ fn rejects_non_components() {
     let valid = wat::parse_str(format!("(component {STUB_FLOW})")).unwrap();
     bytes(
         &valid[..valid.len() / 2],
-        expect!["the component is truncated: unexpected end at byte 121. Copy or rebuild it"],
+        expect!["the component is truncated: unexpected end at byte 117. Copy or rebuild it"],
     );
     let mut corrupt = valid;
     corrupt[20] ^= 0xff;

@@ -95,7 +95,7 @@ async fn component_is_checked_against_its_own_version() {
     let renamed = replace_bytes(&NOOP_GUEST.component(), b"@0.1.0", b"@0.2.0");
     let manifest = Arc::new(example("hostile").manifest);
     let error = TestEngine::start().host.load(GenerationNumber(1), manifest, renamed.into()).await.unwrap_err();
-    expect!["the component is incompatible with forebay:connector@0.2.0: failed to convert function to given type: type mismatch with parameters: expected 2-tuple, found 1-tuple. Rebuild it against a supported contract version"].assert_eq(&error.to_string());
+    expect!["the component is incompatible with forebay:connector@0.2.0: failed to convert function to given type: type mismatch with parameters: expected record of 9 fields, found 12 fields. Rebuild it against a supported contract version"].assert_eq(&error.to_string());
 }
 
 fn replace_bytes(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {

@@ -4,6 +4,7 @@ import clock from "host:clock";
 import config from "host:config";
 import log from "host:log";
 import random from "host:random";
+import utf8 from "host:utf8";
 
 import { QueuedPromise, queueMicrotask } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
@@ -39,9 +40,10 @@ for (const level of ["trace", "debug", "info", "warn", "error"]) {
 }
 console.log = console.info;
 
-// Both conversions are chains of built-in functions, because the engine interprets loops.
+// The engine has no UTF-8 codec. Its URI functions can stand in for the host's, but cost 800 units of fuel per byte.
 class TextEncoder {
   encode(text = "") {
+    if (!building) return utf8.encode(toText(text));
     return Uint8Array.fromBase64(btoa(unescape(encodeURIComponent(toText(text)))));
   }
 }
@@ -54,22 +56,17 @@ class TextDecoder {
 
   decode(input, options) {
     if (options?.stream) throw new RangeError("streaming is not supported");
-    const binary = atob(new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength).toBase64());
-    let text = fromUtf8(binary);
-    if (text === undefined && this.fatal) throw new TypeError("the data is not UTF-8");
-    text ??= binary.replace(SEQUENCE, (sequence) => fromUtf8(sequence) ?? "\ufffd");
+    const bytes = new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength);
+    const text = building || this.fatal ? decodeStrictly(bytes) : utf8.decode(bytes);
     return text[0] === "\ufeff" ? text.slice(1) : text;
   }
 }
 
-/** Matches a possibly incomplete multi-byte sequence, or a stray byte. */
-const SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{1,2}|[\xf0-\xf4][\x80-\xbf]{1,3}|[\x80-\xff]/g;
-
-function fromUtf8(binary) {
+function decodeStrictly(bytes) {
   try {
-    return decodeURIComponent(escape(binary));
+    return decodeURIComponent(escape(atob(bytes.toBase64())));
   } catch (error) {
-    if (!(error instanceof URIError)) throw error;
+    throw error instanceof URIError ? new TypeError("the data is not UTF-8") : error;
   }
 }
 
