@@ -106,7 +106,7 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 check: lint test deny ## Run everything that CI runs
 
 .PHONY: bench
-bench: test-setup pack-github pack-hostile ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
+bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
 	@for bench in "intake --baseline" "intake" "slow-clients"; do \
 	  $(BENCH) $$bench --seconds $(SECONDS) --pack $(PACKS)/github.fpk; done
@@ -114,6 +114,7 @@ bench: test-setup pack-github pack-hostile ## Run the benchmarks (SECONDS=10 eac
 	  "--deliver --database mariadb --round-trip-ms 4.6"; do \
 	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
 	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --namespaces 64 --hosts 1,4
+	@$(BENCH) steps --pack $(PACKS)/scripted.fpk
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants

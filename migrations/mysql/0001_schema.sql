@@ -138,6 +138,7 @@ CREATE TABLE work_item (
     projection_key        VARCHAR(512),
     projection_active_key VARCHAR(512),
     action                BIGINT,
+    journal_bytes         BIGINT NOT NULL DEFAULT 0,
     ready_namespace       VARCHAR(63) AS (CASE WHEN state = 1 THEN namespace ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_delivery      BIGINT AS (CASE WHEN state = 0 THEN delivery_lane_id END) VIRTUAL,
@@ -168,6 +169,64 @@ CREATE TABLE work_item_read (
     bytes   BIGINT NOT NULL,
     records LONGBLOB NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE step (
+    work_item_id     BINARY(16) NOT NULL,
+    number           BIGINT NOT NULL,
+    round_start      BIGINT NOT NULL,
+    message_id       BINARY(16) NOT NULL,
+    idempotency_key  BINARY(16) NOT NULL,
+    retries          BIGINT NOT NULL,
+    inherited        BIGINT NOT NULL,
+    destination      VARCHAR(63) NOT NULL,
+    method           TEXT NOT NULL,
+    path             TEXT NOT NULL,
+    report_uncertain BIGINT NOT NULL,
+    finished_at      BIGINT,
+    error_kind       VARCHAR(63),
+    error            TEXT,
+    status           BIGINT,
+    content_type     TEXT NOT NULL,
+    request_headers  LONGBLOB NOT NULL,
+    request_body     LONGBLOB NOT NULL,
+    response_headers LONGBLOB,
+    response_body    LONGBLOB,
+    PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE flow_input (
+    work_item_id BINARY(16) NOT NULL,
+    started_at   BIGINT NOT NULL,
+    settings     LONGBLOB,
+    document     LONGBLOB,
+    PRIMARY KEY (work_item_id) /*T![clustered_index] NONCLUSTERED */
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE source_state (
+    namespace  VARCHAR(63) NOT NULL,
+    pack       VARCHAR(63) NOT NULL,
+    source_key VARCHAR(512) NOT NULL,
+    updated_at BIGINT NOT NULL,
+    expire_at  BIGINT,
+    document   LONGBLOB NOT NULL,
+    PRIMARY KEY (namespace, pack, source_key),
+    KEY source_state_expiry (expire_at)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE timer (
+    id         BINARY(32) NOT NULL,
+    message_id BINARY(16) NOT NULL,
+    PRIMARY KEY (id),
+    KEY timer_message (message_id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE schedule_tick (
+    namespace VARCHAR(63) NOT NULL,
+    pack      VARCHAR(63) NOT NULL,
+    name      VARCHAR(63) NOT NULL,
+    tick      BIGINT NOT NULL,
+    PRIMARY KEY (namespace, pack, name)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE work_item_counter (
     pack       VARCHAR(63) NOT NULL,
@@ -220,6 +279,7 @@ CREATE TABLE message (
     action_pack         VARCHAR(63),
     action_generation   BIGINT,
     queue_class         BIGINT,
+    step                BIGINT,
     open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     open_seq            BIGINT AS (CASE WHEN state < 4 THEN seq END) VIRTUAL,
     attention           BIGINT AS (CASE WHEN state IN (3, 7) THEN state END) VIRTUAL,
@@ -251,6 +311,9 @@ CREATE TABLE message_attempt (
 CREATE TABLE message_payload (
     ordinal         BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     idempotency_key TEXT NOT NULL,
+    method          TEXT,
+    path            TEXT,
+    response_max    BIGINT,
     content_type    TEXT NOT NULL,
     headers         MEDIUMBLOB NOT NULL,
     body            LONGBLOB NOT NULL

@@ -139,6 +139,7 @@ CREATE TABLE work_item (
     projection_key        TEXT COLLATE "C",
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
+    journal_bytes         BIGINT NOT NULL DEFAULT 0,
     ready_namespace       TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN namespace ELSE '' END
     ) STORED,
@@ -174,6 +175,66 @@ CREATE TABLE work_item_read (
     total   BIGINT NOT NULL,
     bytes   BIGINT NOT NULL,
     records BYTEA NOT NULL
+);
+
+CREATE TABLE step (
+    work_item_id     BYTEA NOT NULL,
+    number           BIGINT NOT NULL,
+    round_start      BIGINT NOT NULL,
+    message_id       BYTEA NOT NULL,
+    idempotency_key  BYTEA NOT NULL,
+    retries          BIGINT NOT NULL,
+    inherited        BIGINT NOT NULL,
+    destination      TEXT COLLATE "C" NOT NULL,
+    method           TEXT NOT NULL,
+    path             TEXT NOT NULL,
+    report_uncertain BIGINT NOT NULL,
+    finished_at      BIGINT,
+    error_kind       TEXT COLLATE "C",
+    error            TEXT,
+    status           BIGINT,
+    content_type     TEXT NOT NULL,
+    request_headers  BYTEA NOT NULL,
+    request_body     BYTEA NOT NULL,
+    response_headers BYTEA,
+    response_body    BYTEA,
+    PRIMARY KEY (work_item_id, number)
+);
+
+CREATE TABLE flow_input (
+    work_item_id BYTEA NOT NULL,
+    started_at   BIGINT NOT NULL,
+    settings     BYTEA,
+    document     BYTEA,
+    PRIMARY KEY (work_item_id)
+);
+
+CREATE TABLE source_state (
+    namespace  TEXT COLLATE "C" NOT NULL,
+    pack       TEXT COLLATE "C" NOT NULL,
+    source_key TEXT COLLATE "C" NOT NULL,
+    updated_at BIGINT NOT NULL,
+    expire_at  BIGINT,
+    document   BYTEA NOT NULL,
+    PRIMARY KEY (namespace, pack, source_key)
+);
+
+CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
+
+CREATE TABLE timer (
+    id         BYTEA NOT NULL,
+    message_id BYTEA NOT NULL,
+    PRIMARY KEY (id)
+);
+
+CREATE INDEX timer_message ON timer (message_id);
+
+CREATE TABLE schedule_tick (
+    namespace TEXT COLLATE "C" NOT NULL,
+    pack      TEXT COLLATE "C" NOT NULL,
+    name      TEXT COLLATE "C" NOT NULL,
+    tick      BIGINT NOT NULL,
+    PRIMARY KEY (namespace, pack, name)
 );
 
 CREATE TABLE work_item_counter (
@@ -227,6 +288,7 @@ CREATE TABLE message (
     action_pack         TEXT COLLATE "C",
     action_generation   BIGINT,
     queue_class         BIGINT,
+    step                BIGINT,
     open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
     retention_key       BIGINT GENERATED ALWAYS AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
@@ -257,6 +319,9 @@ CREATE TABLE message_attempt (
 CREATE TABLE message_payload (
     ordinal         BIGINT PRIMARY KEY,
     idempotency_key TEXT NOT NULL,
+    method          TEXT,
+    path            TEXT,
+    response_max    BIGINT,
     content_type    TEXT NOT NULL,
     headers         BYTEA NOT NULL,
     body            BYTEA NOT NULL

@@ -136,11 +136,12 @@ CREATE TABLE work_item (
     namespace             TEXT NOT NULL,
     pack                  TEXT NOT NULL,
     generation            INTEGER NOT NULL,
-    -- 0 blocked, 1 ready, 2 delayed, 3 processing, 4 done, 5 dead.
-    state                 INTEGER NOT NULL CHECK (state BETWEEN 0 AND 5),
+    -- -1 waiting, 0 blocked, 1 ready, 2 delayed, 3 processing, 4 done, 5 dead.
+    state                 INTEGER NOT NULL CHECK (state BETWEEN -1 AND 5),
     -- 0 interactive, 1 default, 2 bulk.
     queue_class           INTEGER NOT NULL DEFAULT 1 CHECK (queue_class BETWEEN 0 AND 2),
     -- Sort key for claims: `lane_ordinal` when ready, `run_after` when delayed, the lease expiry when processing.
+    -- When waiting, the number of outstanding steps.
     turn                  INTEGER NOT NULL,
     -- An item can be in two lanes, at the same position in each. It is blocked until it is the head of both.
     source_lane_id        INTEGER,
@@ -175,6 +176,8 @@ CREATE TABLE work_item (
     projection_active_key TEXT,
     -- Ordinal of the action message that the item applies.
     action                INTEGER,
+    -- Size of the item's steps, or 0 if it has none.
+    journal_bytes         INTEGER NOT NULL DEFAULT 0,
     -- Groups ready rows by namespace in the claim index. Delayed and processing rows stay in time order.
     ready_namespace       TEXT AS (CASE WHEN state = 1 THEN namespace ELSE '' END) VIRTUAL,
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
@@ -222,6 +225,73 @@ CREATE TABLE work_item_read (
     -- In the order in which the run received them. Empty if too large to retain.
     records BLOB NOT NULL
 ) STRICT;
+
+-- The journal: the requests that a WorkItem's flow has awaited, and their outcomes.
+CREATE TABLE step (
+    work_item_id     BLOB NOT NULL,
+    number           INTEGER NOT NULL,
+    -- Number of the first step that was awaited together with this one.
+    round_start      INTEGER NOT NULL,
+    message_id       BLOB NOT NULL,
+    idempotency_key  BLOB NOT NULL,
+    retries          INTEGER NOT NULL,
+    inherited        INTEGER NOT NULL,
+    destination      TEXT NOT NULL,
+    method           TEXT NOT NULL,
+    path             TEXT NOT NULL,
+    report_uncertain INTEGER NOT NULL,
+    -- NULL while the step is outstanding. Afterwards it has either an error or a response.
+    finished_at      INTEGER,
+    error_kind       TEXT,
+    error            TEXT,
+    status           INTEGER,
+    content_type     TEXT NOT NULL,
+    request_headers  BLOB NOT NULL,
+    request_body     BLOB NOT NULL,
+    response_headers BLOB,
+    response_body    BLOB,
+    PRIMARY KEY (work_item_id, number)
+) STRICT;
+
+-- The source state and settings that a WorkItem's flow saw.
+CREATE TABLE flow_input (
+    work_item_id BLOB NOT NULL,
+    started_at   INTEGER NOT NULL,
+    settings     BLOB,
+    document     BLOB,
+    PRIMARY KEY (work_item_id)
+) STRICT;
+
+-- What a pack remembers about a source.
+CREATE TABLE source_state (
+    namespace  TEXT NOT NULL,
+    pack       TEXT NOT NULL,
+    source_key TEXT NOT NULL,
+    updated_at INTEGER NOT NULL,
+    expire_at  INTEGER,
+    document   BLOB NOT NULL,
+    PRIMARY KEY (namespace, pack, source_key)
+) STRICT;
+
+CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
+
+-- The action that a timer currently stands for. `id` is a digest of its source and name.
+CREATE TABLE timer (
+    id         BLOB NOT NULL,
+    message_id BLOB NOT NULL,
+    PRIMARY KEY (id)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX timer_message ON timer (message_id);
+
+-- The last tick of each schedule.
+CREATE TABLE schedule_tick (
+    namespace TEXT NOT NULL,
+    pack      TEXT NOT NULL,
+    name      TEXT NOT NULL,
+    tick      INTEGER NOT NULL,
+    PRIMARY KEY (namespace, pack, name)
+) STRICT, WITHOUT ROWID;
 
 -- Row counts by state, updated by every transaction that changes a state. A count is the sum over all stripes, so
 -- that concurrent writers update different rows.
@@ -287,6 +357,8 @@ CREATE TABLE message (
     action_pack         TEXT,
     action_generation   INTEGER,
     queue_class         INTEGER,
+    -- For a step: its number * 4, plus 1 if it reports uncertainty, plus 2 if it throttles its lane.
+    step                INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     -- The finish time, negated for dead messages.
@@ -328,6 +400,10 @@ CREATE TABLE message_attempt (
 CREATE TABLE message_payload (
     ordinal         INTEGER PRIMARY KEY,
     idempotency_key TEXT NOT NULL,
+    -- Only set for steps.
+    method          TEXT,
+    path            TEXT,
+    response_max    INTEGER,
     content_type    TEXT NOT NULL,
     headers         BLOB NOT NULL,
     body            BLOB NOT NULL

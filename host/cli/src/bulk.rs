@@ -16,6 +16,7 @@ use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{print, print_json, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
+use super::work_item::ReplayOptions;
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
 const TARGETS_MAX: usize = 5_000_000;
@@ -56,11 +57,11 @@ impl<'a> Bulk<'a> {
     pub(super) async fn replay(
         &self,
         mut filter: EventFilter,
-        generation: Option<u32>,
+        options: ReplayOptions,
         resume: Option<WorkItemId>,
     ) -> Result<(), CliError> {
         check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead", "done"])?;
-        if generation.is_some() && filter.pack.is_none() {
+        if options.generation.is_some() && filter.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }
         let work_items = |wire::EventSummary { position, work_item_ids, .. }| {
@@ -73,7 +74,7 @@ impl<'a> Bulk<'a> {
         if let Some(newest) = targets.iter().map(|target| &target.id).max().filter(|_| !self.dry_run) {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
-        let path = Query::new("/api/v1/work-items/replay").param("generation", generation);
+        let path = options.query("/api/v1/work-items/replay");
         self.apply(path.as_str(), &targets, "work items", "replayed").await
     }
 

@@ -278,6 +278,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("retry_max_ms", Some(settings.retry_max_ms.to_string())),
             ("attempts_max", Some(settings.attempts_max.to_string())),
             ("uncertain", Some(settings.uncertain.clone())),
+            ("idempotency_header", Some(settings.idempotency_header.clone())),
             ("permanent_statuses", Some(settings.permanent_statuses.join(", ")).filter(|list| !list.is_empty())),
             ("in_flight_messages", Some(settings.in_flight_messages.to_string())),
             ("in_flight_mib", Some(settings.in_flight_mib.to_string())),

@@ -14,12 +14,12 @@ use super::exit::CliError;
 use super::message::message_table;
 use super::output::{NONE, Table, format_fields, format_generation, sanitize_multiline};
 use super::search::{self, EventFilter};
-use super::work_item::{format_work_item, replay};
+use super::work_item::{ReplayOptions, format_work_item, replay};
 
 pub(super) const HELP: &str = "\
 Examples:
   forebay event list --state dead       list failed events, newest first
-  forebay event show evt_019a…          show its last failure, reads and messages
+  forebay event show evt_019a…          show its last failure, steps and messages
   forebay event replay evt_019a…        replay it after fixing the cause
   forebay event verify --last 100       check that re-running gives the same output";
 
@@ -107,9 +107,8 @@ pub(super) struct ReplayArguments {
     /// Count the matches without changing anything
     #[arg(long, conflicts_with = "id")]
     dry_run: bool,
-    /// Run on this generation instead of the active one
-    #[arg(long, value_name = "N")]
-    generation: Option<u32>,
+    #[command(flatten)]
+    options: ReplayOptions,
     /// Continue an interrupted run, using the token that it printed
     #[arg(long, value_name = "TOKEN", conflicts_with = "id")]
     resume: Option<WorkItemId>,
@@ -124,11 +123,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         }
         Command::Show(args) => show(args).await,
         Command::Run(args) => run_next(args).await,
-        Command::Replay(ReplayArguments { id: Some(id), generation, host, .. }) => {
-            replay_last(id, generation, host).await
-        }
-        Command::Replay(ReplayArguments { id: None, filter, dry_run, generation, resume, host }) => {
-            Bulk::new(&host, dry_run)?.replay(filter, generation, resume).await
+        Command::Replay(ReplayArguments { id: Some(id), options, host, .. }) => replay_last(id, options, host).await,
+        Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
+            Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
         }
         Command::Verify(args) => verify::verify(args).await,
     }
@@ -139,11 +136,11 @@ async fn run_next(ShowArguments { id, host }: ShowArguments) -> Result<(), CliEr
     response.print(&host, |item: wire::WorkItem| format_work_item(&item))
 }
 
-async fn replay_last(id: EventId, generation: Option<u32>, host: HostArguments) -> Result<(), CliError> {
+async fn replay_last(id: EventId, options: ReplayOptions, host: HostArguments) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let event: wire::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
     match event.work_items.iter().rfind(|item| item.replayed_at.is_none()) {
-        Some(last) => replay(&last.id, generation, &host).await,
+        Some(last) => replay(&last.id, options, &host).await,
         None => {
             let text = format!("event {id} has no work item yet: `forebay doctor` lists such events");
             Err(CliError::NotFound(text))

@@ -25,6 +25,7 @@ mod retention;
 mod search;
 mod serve;
 mod shard;
+mod state;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -75,6 +76,9 @@ enum Command {
     /// Inspect, skip and replay work items
     #[command(subcommand, after_help = work_item::HELP)]
     WorkItem(work_item::Command),
+    /// View and delete the state that packs keep per source
+    #[command(subcommand, after_help = state::HELP)]
+    State(state::Command),
     /// Inspect a pack's queue
     #[command(subcommand, after_help = queue::HELP)]
     Queue(queue::Command),
@@ -134,6 +138,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Event(command) => event::run(command).await,
         Command::Rejections(args) => rejections::run(args).await,
         Command::WorkItem(command) => work_item::run(command).await,
+        Command::State(command) => state::run(command).await,
         Command::Queue(command) => queue::run(command).await,
         Command::Message(command) => message::run(command).await,
         Command::Destination(command) => destination::run(command).await,

@@ -73,7 +73,7 @@ pub(super) fn format_generation(pack: &str, number: u32) -> String {
 
 /// Returns a pagination hint, or an empty string on the last page.
 pub(super) fn next_page_hint(next: Option<&str>) -> String {
-    next.map(|next| format!("\nmore: add --after {next}\n")).unwrap_or_default()
+    next.map(|next| format!("\nmore: add --after {}\n", sanitize(next))).unwrap_or_default()
 }
 
 /// Replaces control characters with U+FFFD.

@@ -40,6 +40,7 @@ fn format_stats(stats: &wire::Stats) -> String {
         ("work items", "delayed", work_items.delayed),
         ("work items", "blocked", work_items.blocked),
         ("work items", "processing", work_items.processing),
+        ("work items", "waiting", work_items.waiting),
         ("work items", "done", work_items.done),
         ("work items", "dead", work_items.dead),
         ("messages", "scheduled", messages.scheduled),

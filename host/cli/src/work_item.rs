@@ -6,7 +6,7 @@ use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{format_fields, format_generation};
+use super::output::{format_fields, format_generation, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -29,9 +29,8 @@ pub(super) enum Command {
     Replay {
         #[command(flatten)]
         target: Arguments,
-        /// Run on this generation instead of the active one
-        #[arg(long, value_name = "N")]
-        generation: Option<u32>,
+        #[command(flatten)]
+        options: ReplayOptions,
     },
 }
 
@@ -53,6 +52,22 @@ pub(super) struct Arguments {
     host: HostArguments,
 }
 
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct ReplayOptions {
+    /// Run on this generation instead of the active one
+    #[arg(long, value_name = "N")]
+    pub(super) generation: Option<u32>,
+    /// Send every step again, instead of reusing those that the dead work item completed
+    #[arg(long)]
+    from_start: bool,
+}
+
+impl ReplayOptions {
+    pub(super) fn query(self, path: &str) -> Query {
+        Query::new(path).param("generation", self.generation).param("from_start", self.from_start.then_some(true))
+    }
+}
+
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     let (response, host) = match command {
         Command::Show(Arguments { id, host }) => {
@@ -61,16 +76,16 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Skip(Arguments { id, host }) => {
             (Client::new(&host)?.post(&format!("/api/v1/work-items/{id}/skip")).await?, host)
         }
-        Command::Replay { target: Arguments { id, host }, generation } => {
-            return replay(&id.to_string(), generation, &host).await;
+        Command::Replay { target: Arguments { id, host }, options } => {
+            return replay(&id.to_string(), options, &host).await;
         }
     };
     response.print(&host, |item: wire::WorkItem| format_work_item(&item))
 }
 
 /// Replays a work item and prints the new one.
-pub(super) async fn replay(id: &str, generation: Option<u32>, host: &HostArguments) -> Result<(), CliError> {
-    let path = Query::new(format!("/api/v1/work-items/{id}/replay")).param("generation", generation);
+pub(super) async fn replay(id: &str, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
+    let path = options.query(&format!("/api/v1/work-items/{id}/replay"));
     let response = Client::new(host)?.post(path.as_str()).await?;
     response.print(host, |wire::Replay { already_replayed, work_item }: wire::Replay| {
         let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
@@ -93,7 +108,7 @@ fn format_reads(reads: &wire::Reads) -> String {
 /// Formats a work item as name-value pairs.
 pub(super) fn format_work_item(item: &wire::WorkItem) -> String {
     let failure = item.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
-    format_fields(&[
+    let fields = format_fields(&[
         ("work item", Some(&item.id)),
         ("event", Some(&item.event_id)),
         ("type", Some(&item.work_type)),
@@ -116,5 +131,22 @@ pub(super) fn format_work_item(item: &wire::WorkItem) -> String {
         ("replayed", item.replayed_at.as_deref()),
         ("output", item.output_sha256.as_deref()),
         ("read", item.reads.as_ref().map(format_reads).as_deref()),
-    ])
+    ]);
+    fields + &item.steps.iter().map(format_step).collect::<String>()
+}
+
+/// Formats a step's request and, on a second line, its result or what it is waiting for.
+fn format_step(step: &wire::Step) -> String {
+    let result = match (step.status, &step.error, &step.waiting) {
+        (Some(status), ..) => format!("HTTP {status}"),
+        (_, Some(error), _) => format!("{}: {}", error.kind, error.message),
+        (.., Some(wire::StepProgress { state, eligible_at, last_error })) => {
+            let error = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+            format!("waiting: {state}, due {eligible_at}{error}; see `forebay message why {}`", step.message_id)
+        }
+        (None, None, None) => "no outcome".to_owned(),
+    };
+    let wire::Step { number, destination, method, path, .. } = step;
+    let reused = if step.reused { " (reused)" } else { "" };
+    format!("step {number:<3} {method} {destination} {}{reused}\n         {}\n", sanitize(path), sanitize(&result))
 }

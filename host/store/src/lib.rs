@@ -18,6 +18,7 @@ mod gauges;
 mod health;
 
 mod compat;
+mod flows;
 mod messages;
 mod packs;
 mod rate_limits;
@@ -52,6 +53,9 @@ pub use engine::schema::is_missing;
 pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
 pub use error::StoreError;
+pub use flows::state::StateSummary;
+pub use flows::summary::StepSummary;
+pub use flows::{FlowQuery, LoadedFlows, ScheduleId};
 use forebay_platform::env::{self, Env};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageGap, CoverageRepair, GAP_EVENTS_SHOWN_MAX, RouteRules, RouteRulesParser};

@@ -16,6 +16,7 @@ mod outbound;
 mod queue;
 mod report;
 mod slow_clients;
+mod steps;
 mod tenants;
 mod timeline;
 
@@ -33,6 +34,7 @@ const HELP: &str = "\
 Examples:
   forebay-bench intake --pack github.fpk --seconds 30
   forebay-bench flow --pack github.fpk
+  forebay-bench steps --pack scripted.fpk
   forebay-bench drain --items 100000
   forebay-bench claim --json
   forebay-bench tenants
@@ -57,6 +59,8 @@ enum Benchmark {
     SlowClients(slow_clients::Arguments),
     /// Measure end-to-end throughput: intake, guest execution and, optionally, delivery
     Flow(flow::Arguments),
+    /// Compare the cost of a step with that of a delivered event, and measure the memory of waiting flows
+    Steps(steps::Arguments),
     /// Measure queue throughput with a native no-op flow
     Drain(drain::Arguments),
     /// Measure claim, renewal, finish and promotion latency under a large backlog
@@ -110,6 +114,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Intake(args) => intake::run(args, env).await,
         Benchmark::SlowClients(args) => slow_clients::run(args, env).await,
         Benchmark::Flow(args) => flow::run(args, env).await,
+        Benchmark::Steps(args) => steps::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,

@@ -129,6 +129,7 @@ pub(super) fn message(destination: &DestinationName, due_at: Timestamp, body: &B
         due_after: None,
         expire_at: None,
         action: None,
+        step: None,
     }
 }
 
@@ -194,6 +195,7 @@ impl TimelineHarness {
                             ignored: false,
                             messages,
                             record: RunRecord::empty(),
+                            changes: None,
                         },
                         followers: Vec::new(),
                         successor: None,

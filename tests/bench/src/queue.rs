@@ -218,7 +218,7 @@ impl Queue {
 
 /// Returns a successful disposition with no messages.
 pub(super) fn done() -> Disposition {
-    Disposition::Done { note: None, ignored: false, messages: Vec::new(), record: RunRecord::empty() }
+    Disposition::Done { note: None, ignored: false, messages: Vec::new(), record: RunRecord::empty(), changes: None }
 }
 
 /// Starts a server if the engine needs one.

@@ -96,8 +96,13 @@ impl IntakeStats {
 
 /// Returns the largest resident set size that a running host has had.
 pub(super) fn peak_memory_mib(host: &HostProcess) -> anyhow::Result<u64> {
+    memory_mib(host, "VmHWM")
+}
+
+/// Returns a memory figure from the `status` file of a running host.
+pub(super) fn memory_mib(host: &HostProcess, name: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", host.pid()?.as_raw_nonzero()))?;
-    Ok(field(&status, "VmHWM").trim_end_matches(" kB").parse::<u64>()? / 1_024)
+    Ok(field(&status, name).trim_end_matches(" kB").parse::<u64>()? / 1_024)
 }
 
 fn read(path: &str) -> String {

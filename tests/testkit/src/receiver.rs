@@ -27,6 +27,10 @@ const BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub struct ReceivedRequest {
     /// `webhook-id`: the same on every attempt.
     pub id: String,
+    /// Request method.
+    pub method: http::Method,
+    /// Query string, without the `?`.
+    pub query: Option<String>,
     /// Request path.
     pub path: String,
     /// Request headers.
@@ -112,9 +116,18 @@ async fn handle_request(
         Err(_) => (StatusCode::BAD_REQUEST, HeaderMap::new(), Bytes::new()),
         Ok(body) => {
             let id = head.headers.get("webhook-id").and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
+            let (method, query) = (head.method, head.uri.query().map(str::to_owned));
             let path = head.uri.path().to_owned();
             let received_at = Env::system().now();
-            match handler(ReceivedRequest { id, path, headers: head.headers, body: body.to_bytes(), received_at }) {
+            match handler(ReceivedRequest {
+                id,
+                method,
+                query,
+                path,
+                headers: head.headers,
+                body: body.to_bytes(),
+                received_at,
+            }) {
                 Reply::Status(status) => (status, HeaderMap::new(), Bytes::new()),
                 Reply::Custom { status, headers, body } => (status, headers, body),
                 Reply::Delayed(delay) => {

@@ -94,7 +94,7 @@ async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
     for event in &keyed {
         keyed_items += action_items(&harness.admin().event(event).await?).len();
     }
-    assert_eq!(keyed_items, 1, "a second action with the same key is not stored");
+    assert_eq!(keyed_items, 2, "without a source key, a timer's name is scoped to its event");
 
     let dead = harness.admin().get("/api/v1/events?state=dead").await?;
     assert_eq!(dead["items"][0]["id"], json!(rejected), "{dead}");

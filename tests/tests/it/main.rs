@@ -12,6 +12,7 @@ mod cutover;
 mod destinations;
 mod dev;
 mod examples;
+mod flows;
 mod full_disk;
 mod gitea;
 mod https;

@@ -91,6 +91,9 @@ impl FromIterator<Destination> for Destinations {
     }
 }
 
+/// The header name that Stripe and the IETF draft use.
+pub const DEFAULT_IDEMPOTENCY_HEADER: &str = "idempotency-key";
+
 /// An HTTP receiver of outbound messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Destination {
@@ -110,6 +113,8 @@ pub struct Destination {
     pub uncertain: UncertainPolicy,
     /// HTTP statuses that make a message dead at once. All other failures are retried.
     pub permanent_statuses: Vec<u16>,
+    /// Header that carries a step's idempotency key.
+    pub idempotency_header: http::HeaderName,
     /// Ordering guarantee.
     pub ordering: Ordering,
     /// In-flight limits for the destination's lanes.
@@ -201,6 +206,7 @@ impl Destination {
             retry,
             uncertain,
             permanent_statuses,
+            idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),
             ordering,
             limits,
             weight,

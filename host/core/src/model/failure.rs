@@ -52,6 +52,8 @@ pub enum FailureClass {
     },
     /// A batch read failed permanently: the provider rejected the request, or the host does not allow it.
     ReadRejected,
+    /// The flow exceeded its maximum age or journal size. Permanent.
+    FlowLimit,
     /// Internal host error.
     Host,
     /// The execution never started because no capacity became available in time. Not stored, and not counted against
@@ -79,6 +81,7 @@ impl FailureClass {
     pub const fn is_permanent(self) -> bool {
         match self {
             FailureClass::Rejected
+            | FailureClass::FlowLimit
             | FailureClass::InvalidInput
             | FailureClass::NonDeterministic
             | FailureClass::ReadRejected => true,

@@ -178,7 +178,7 @@ pub const fn releases_lanes(state: WorkState, leaves_lanes: bool) -> bool {
     match state {
         WorkState::Done => true,
         WorkState::Delayed | WorkState::Dead => leaves_lanes,
-        WorkState::Blocked | WorkState::Ready | WorkState::Processing => false,
+        WorkState::Blocked | WorkState::Ready | WorkState::Processing | WorkState::Waiting => false,
     }
 }
 

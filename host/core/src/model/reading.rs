@@ -55,7 +55,7 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    /// Returns a record with a zero digest and no reads.
+    /// Returns the record of an item that finished without running its flow. It is not stored.
     pub fn empty() -> Self {
         Self { output_digest: [0; 32], reads: RecordedReads::NONE }
     }

@@ -88,7 +88,9 @@ impl RetentionCutoffs {
             WorkState::Dead if item.is_in_lane => None,
             WorkState::Dead if item.is_replayed => Some(self.events),
             WorkState::Dead => self.failed,
-            WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Processing => None,
+            WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Processing | WorkState::Waiting => {
+                None
+            }
         };
         finished_before(item.finished_at, cutoff)
     }

@@ -10,6 +10,8 @@
 //!                           done <┘      └> dead ──skip──> (lane advances)
 //! ```
 //!
+//! A flow that awaits steps moves from `processing` to `waiting`, and to `ready` once they have finished.
+//!
 //! A *claim* can also take over a `processing` row whose lease has expired. Every claim increments the ownership epoch,
 //! and every transition out of `processing` checks both lease token and epoch.
 
@@ -55,6 +57,8 @@ pub enum WorkState {
     Delayed,
     /// Claimed, under a lease.
     Processing,
+    /// Suspended until its steps finish. Keeps its place in its lanes, but has no lease.
+    Waiting,
     /// Completed: `run` succeeded, or `prepare` ignored the event.
     Done,
     /// Failed permanently or exhausted its failure budget.
@@ -63,11 +67,12 @@ pub enum WorkState {
 
 impl WorkState {
     /// All variants, in the order used by statistics.
-    pub const ALL: [WorkState; 6] = [
+    pub const ALL: [WorkState; 7] = [
         WorkState::Ready,
         WorkState::Delayed,
         WorkState::Blocked,
         WorkState::Processing,
+        WorkState::Waiting,
         WorkState::Done,
         WorkState::Dead,
     ];
@@ -81,7 +86,9 @@ impl WorkState {
     pub const fn is_terminal(self) -> bool {
         match self {
             WorkState::Done | WorkState::Dead => true,
-            WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Processing => false,
+            WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Processing | WorkState::Waiting => {
+                false
+            }
         }
     }
 }
@@ -113,6 +120,8 @@ pub struct ClaimedWorkItem {
     pub reclaimed: bool,
     /// Whether the item replays another one, in which case its messages are emitted again.
     pub replay: bool,
+    /// Size of the item's journal, or 0 if it has no steps.
+    pub journal_bytes: u64,
     /// Set if items wait behind this one, and its executor may run them too.
     pub backlog: Option<Backlog>,
 }

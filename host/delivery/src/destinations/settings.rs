@@ -8,10 +8,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use forebay_core::model::destination::{
-    AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DESTINATION_SHARE_DIVISOR, Destination, LaneLimits,
+    AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER, DESTINATION_SHARE_DIVISOR,
+    Destination, LaneLimits,
 };
 use forebay_core::model::destination_lane::Ordering;
-use forebay_core::model::message::UncertainPolicy;
+use forebay_core::model::message::{UncertainPolicy, is_reserved_header};
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retry::RetryPolicy;
@@ -75,6 +76,8 @@ section! {
         /// HTTP statuses that make a message `dead` at once, such as `["400", "422"]`. Accepts 300 to 599. All other
         /// failures are retried.
         permanent_statuses: Vec<String> = Vec::new(),
+        /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
+        idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
         /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max` or
         /// `timeline.claimed_max`; all lanes of the destination share that half.
         #[schemars(range(min = 1, max = 32_768))]
@@ -140,6 +143,11 @@ impl RawDestination {
                 format_args!("contains `{}`: expected a status from 300 to 599", quotable(&text)),
             )
         });
+        let idempotency_header =
+            self.idempotency_header.parse::<http::HeaderName>().ok().filter(|name| !is_reserved_header(name.as_str()));
+        if idempotency_header.is_none() {
+            report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
+        }
         if let Err(reason) = check_message_share(self.in_flight_messages, limits.messages) {
             report.reject(&path("in_flight_messages"), reason);
         }
@@ -162,6 +170,7 @@ impl RawDestination {
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
             uncertain: self.uncertain,
             permanent_statuses: permanent_statuses.ok()?,
+            idempotency_header: idempotency_header?,
             ordering: match self.ordering {
                 RawOrdering::None => Ordering::None,
                 RawOrdering::Exact => Ordering::Exact,

@@ -18,13 +18,15 @@
 //! The message itself may cause the results marked `*`, so they count only on its first attempt. Otherwise the retries
 //! of a few poison messages would open the circuit of a healthy destination.
 //!
-//! Only the response head matters. A slow, truncated or endless body does not change the result.
+//! Only the response head matters. A slow, truncated or endless body does not change the result. Steps differ; see
+//! `step`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::lanes;
 use forebay_core::model::failure;
+use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::Outcome;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
@@ -42,11 +44,13 @@ const GONE: u16 = 410;
 pub(super) struct AttemptReport {
     pub(super) result: AttemptResult,
     pub(super) response: Bytes,
+    /// Set if the attempt completed a step.
+    pub(super) step_outcome: Option<StepOutcome>,
 }
 
 impl From<AttemptResult> for AttemptReport {
     fn from(result: AttemptResult) -> Self {
-        Self { result, response: Bytes::new() }
+        Self { result, response: Bytes::new(), step_outcome: None }
     }
 }
 

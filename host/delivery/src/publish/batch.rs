@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::{MessageEntry, MessageState, Outcome, after_attempt};
+use forebay_core::model::message::{MessageEntry, MessageState, Outcome, UncertainPolicy, after_attempt};
 use forebay_platform::env::{self, Env};
 use forebay_store::{
     Admission, AdmissionRequest, AttemptTrace, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store,
@@ -242,7 +242,11 @@ impl Engine {
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
-        let AttemptReport { result, response } = match send_deadline.remaining() {
+        let mut policy = claim.route.policy;
+        if payload.as_ref().is_some_and(Payload::reports_uncertain) {
+            policy.uncertain = UncertainPolicy::End;
+        }
+        let AttemptReport { result, response, step_outcome } = match send_deadline.remaining() {
             Ok(_) => claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline).await,
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
@@ -252,7 +256,7 @@ impl Engine {
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(&result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let (message, policy) = (&claim.message, claim.route.policy);
+        let message = &claim.message;
         if result == AttemptResult::Gone {
             self.pause(lease, message).await;
         }
@@ -283,6 +287,7 @@ impl Engine {
             status: result.status(),
             error: result.error(),
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
+            step_outcome,
         };
         self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at }).await;
     }

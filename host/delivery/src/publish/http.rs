@@ -32,8 +32,8 @@ use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
 use super::attempt_result::{AttemptReport, AttemptResult};
-use super::request;
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
+use super::{request, step};
 
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
@@ -86,19 +86,19 @@ impl HttpAdapter {
     ) -> AttemptReport {
         let deadline = env::deadline(destination.deadline);
         let (url, is_first_attempt) = (access.base_url(destination), payload.failed_attempts == 0);
-        let mut request = match request::build(url, namespace, payload, secrets, self.env.now()) {
-            Ok(request) => request,
-            Err(error) => return AttemptResult::from_build_error(&error).into(),
-        };
+        let (step, reports_uncertain) = (payload.step.clone(), payload.reports_uncertain());
+        let mut request =
+            match request::build(url, &destination.idempotency_header, namespace, payload, secrets, self.env.now()) {
+                Ok(request) => request,
+                Err(error) => return AttemptResult::from_build_error(&error).into(),
+            };
         if let Err(error) = access.authenticate(request.headers_mut()) {
             return AttemptResult::Permanent { status: None, error }.into();
         }
         let mut request = request.map(|body| DeadlineBody::new(body, send_deadline.clone()));
         let connection = capture_connection(&mut request);
-        let pool = match destination.uncertain {
-            UncertainPolicy::Retry => &self.keep_alive,
-            UncertainPolicy::Hold | UncertainPolicy::End => &self.single_use,
-        };
+        let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !reports_uncertain;
+        let pool = if retries_uncertain { &self.keep_alive } else { &self.single_use };
         let response_future = with_send_deadline(pool.request(request), send_deadline, || was_sent(&connection));
         let result = match timeout_at(deadline, response_future).await {
             Ok(Ok(Ok(mut response))) => {
@@ -107,11 +107,15 @@ impl HttpAdapter {
                 if response.status() == StatusCode::UNAUTHORIZED && access.report_unauthorized() && is_first_attempt {
                     return AttemptResult::Busy { status: 401, retry_after: Some(Duration::ZERO) }.into();
                 }
+                if let Some(call) = step.filter(|_| step::is_final(response.status(), destination)) {
+                    return step::read(response, &call, access, deadline).await;
+                }
                 let (status, headers) = (response.status(), response.headers());
                 let result =
                     AttemptResult::from_response(status, headers, &destination.permanent_statuses, self.env.now());
+                let result = if reports_uncertain { step::doubt_server_error(result) } else { result };
                 let response = drain(response.into_body(), self.response_bytes_max, deadline).await;
-                return AttemptReport { result, response: access.mask(mask_url(response, url)) };
+                return AttemptReport { result, response: access.mask(mask_url(response, url)), step_outcome: None };
             }
             Ok(Ok(Err(error))) => classify_error(&error, &connection),
             Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason),

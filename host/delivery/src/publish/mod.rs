@@ -24,6 +24,7 @@ mod http;
 mod request;
 mod send_deadline;
 mod sign;
+mod step;
 
 mod metrics;
 

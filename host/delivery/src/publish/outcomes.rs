@@ -19,6 +19,8 @@ use super::store_retry::StoreRetry;
 
 /// Maximum number of outcomes per store call.
 const OUTCOMES_PER_CALL_MAX: usize = 256;
+/// Total size of step responses at which a batch is closed.
+const BYTES_PER_CALL_MAX: usize = 4 << 20;
 
 /// A finished attempt whose outcome is not recorded yet.
 pub(super) struct FinishedAttempt {
@@ -57,7 +59,13 @@ impl Queue {
 /// Removes the next batch. All of its outcomes share one epoch, because a call is fenced by a single lease.
 fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAttempt>> {
     let epoch = pending.front()?.lease.epoch;
-    let count = pending.iter().take(OUTCOMES_PER_CALL_MAX).take_while(|next| next.lease.epoch == epoch).count();
+    let mut bytes = 0;
+    let fits = |next: &&FinishedAttempt| {
+        let has_room = bytes < BYTES_PER_CALL_MAX;
+        bytes += next.record.journal_bytes();
+        has_room && next.lease.epoch == epoch
+    };
+    let count = pending.iter().take(OUTCOMES_PER_CALL_MAX).take_while(fits).count();
     Some(pending.drain(..count).collect())
 }
 

@@ -7,9 +7,10 @@ use forebay_core::model::event::Header;
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::url::join;
 use forebay_platform::secrets::Secret;
 use forebay_store::Payload;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::{Method, Request, Uri};
 use http_body_util::Full;
 
@@ -36,9 +37,10 @@ pub(super) enum BuildRequestError {
     Secret(#[from] InvalidSecret),
 }
 
-/// Builds a `POST` of `payload` to `url`, signed at `now`. The request is unsigned if `secrets` is empty.
+/// Builds the request for `payload`, signed at `now`. It is unsigned if `secrets` is empty.
 pub(super) fn build(
     url: &Uri,
+    idempotency_header: &HeaderName,
     namespace: &Namespace,
     payload: Payload,
     secrets: &[Secret],
@@ -62,14 +64,26 @@ pub(super) fn build(
     if !secrets.is_empty() {
         headers.insert(WEBHOOK_SIGNATURE, sign(secrets, &payload.idempotency_key, seconds, &payload.body)?);
     }
-    headers.insert(WEBHOOK_ID, webhook_id(payload.idempotency_key)?);
+    let key = webhook_id(payload.idempotency_key)?;
     for header in payload.headers {
         let (name, value) = guest_header(header)?;
         headers.append(name, value);
     }
+    let (method, url) = match payload.step {
+        None => (Method::POST, url.clone()),
+        Some(step) => {
+            headers.entry(idempotency_header).or_insert_with(|| key.clone());
+            (step.method, join(url, &step.path).map_err(|error| invalid_message(format!("invalid path: {error}")))?)
+        }
+    };
+    headers.insert(WEBHOOK_ID, key);
+    // hyper omits the length of an empty body, which some servers reject with 411.
+    if payload.body.is_empty() && [Method::POST, Method::PUT, Method::PATCH].contains(&method) {
+        headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+    }
     let mut request = Request::new(Full::new(payload.body));
-    *request.method_mut() = Method::POST;
-    *request.uri_mut() = url.clone();
+    *request.method_mut() = method;
+    *request.uri_mut() = url;
     *request.headers_mut() = headers;
     Ok(request)
 }

@@ -189,6 +189,7 @@ mod tests {
             bytes: 1 << 20,
             ordering_key: Some("k".repeat(key_bytes)),
             position: 1,
+            step: None,
         }
     }
 

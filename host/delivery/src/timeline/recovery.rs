@@ -57,6 +57,7 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         Some(destination) => (destination.retry, destination.uncertain),
         None => (NO_RETRY, UncertainPolicy::Hold),
     };
+    let policy = if row.step.is_some_and(|step| step.report_uncertain) { UncertainPolicy::End } else { policy };
     let uncertain = !row.destination.is_flow();
     let outcome = if uncertain { Outcome::Unknown } else { Outcome::Retriable { retry_after: None } };
     let attempt = row.attempt.max(1);
@@ -73,5 +74,6 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         status: None,
         error,
         trace: None,
+        step_outcome: None,
     }
 }

@@ -23,7 +23,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{Disposition, Finish, NamespaceShares, SuccessorLease};
-use forebay_wasm::{Invocation, RunOutcome};
+use forebay_wasm::TimerChange;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::body_budget::{BodyBudget, BodyPermit};
 use super::catalog::Generations;
+use super::durable::Execution;
 use super::finish::{self, RecordResult};
 use super::flow::Flow;
 use super::heartbeat::WorkLeaseRenewer;
@@ -151,7 +152,8 @@ impl Executors {
         let batch_reader =
             Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), weights, deps.env.clone()));
         let leases = LeaseTable::default();
-        let inputs = InputLoader::new(deps.pack.clone(), deps.service.clone());
+        let inputs =
+            InputLoader::new(deps.pack.clone(), deps.service.clone(), deps.generations.clone(), deps.env.clone());
         Self {
             shared: Arc::new(Shared {
                 slots,
@@ -327,7 +329,10 @@ impl Shared {
         for row in rows {
             // Actions take the slow path because they have a body in addition to the Event's.
             let is_event = row.item.work_type == WorkType::ConnectorEvent;
-            match is_event.then(|| self.body_budget.try_acquire(u64::from(SMALL_BODY_BYTES))).flatten() {
+            match is_event
+                .then(|| self.body_budget.try_acquire(u64::from(SMALL_BODY_BYTES) + row.item.journal_bytes))
+                .flatten()
+            {
                 Some(permit) => ready.push(ClaimedRow { body_permit: Some(permit), ..row }),
                 None => remaining.push(row),
             }
@@ -339,7 +344,7 @@ impl Shared {
         let (small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
         let shrink_permit = |mut row: ClaimedRow| {
-            let bytes = inputs.body_bytes(&row.item).unwrap_or(0);
+            let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + row.item.journal_bytes;
             row.body_permit = row.body_permit.map(|permit| self.body_budget.shrink(permit, bytes));
             row
         };
@@ -543,8 +548,9 @@ impl Shared {
             return Err(ExecutionOutcome::Released);
         };
         if item.work_type == WorkType::WorkflowActionApply {
-            // Actions belong to the pack rather than to a route, and have no lane.
-            return Ok((flow, RouteLanePolicy::DEFAULT));
+            // A timer outlives its route, and never coalesces.
+            let policy = RouteLanePolicy::for_event(flow.manifest(), event).unwrap_or(RouteLanePolicy::DEFAULT);
+            return Ok((flow, RouteLanePolicy { coalescing: Coalescing::None, ..policy }));
         }
         match RouteLanePolicy::for_event(flow.manifest(), event) {
             Some(policy) => Ok((flow, policy)),
@@ -588,27 +594,30 @@ impl Shared {
         ticket: BatchTicket,
         times: &mut StageTimes,
     ) -> ExecutionOutcome {
+        if input.is_obsolete {
+            return ExecutionOutcome::ObsoleteTimer;
+        }
         let event = &input.event;
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
         let deadline = env::deadline(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let invocation = Invocation { timer: input.action.as_ref(), ..Invocation::new(event, item.attempt) };
-            let reads = flow.prepare(invocation, deadline).await;
-            let prepared_at = self.monotonic();
-            times.prepare = prepared_at.saturating_sub(prepare_start);
-            let readings = self.read(flow, item, event, ticket, reads?, deadline).await?;
+            let execution = Execution::new(item, input, flow.manifest(), self.deps.env.now())?;
+            let readings = if execution.is_resumed() {
+                drop(ticket);
+                input.journal.readings.clone()
+            } else {
+                let reads = flow.prepare(execution.invocation(), deadline).await;
+                let prepared_at = self.monotonic();
+                times.prepare = prepared_at.saturating_sub(prepare_start);
+                let readings = self.read(flow, item, event, ticket, reads?, deadline).await?;
+                times.read = (!readings.is_empty()).then(|| self.monotonic().saturating_sub(prepared_at));
+                readings
+            };
             let run_start = self.monotonic();
-            times.read = (!readings.is_empty()).then(|| run_start.saturating_sub(prepared_at));
-            let output = flow.run(invocation, &readings, deadline).await;
+            let output = flow.run(execution.invocation(), &readings, deadline).await;
             times.run = self.monotonic().saturating_sub(run_start);
-            match output? {
-                RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored { reason }),
-                RunOutcome::Completed(output) => Ok(ExecutionOutcome::completed(output, readings)),
-                RunOutcome::Suspended { .. } | RunOutcome::RetryStep { .. } => {
-                    Err(Failure::new(FailureClass::Host, "steps are not supported"))
-                }
-            }
+            execution.conclude(output?, readings, self.deps.env.now())
         };
         match timeout_at(deadline + DEADLINE_GRACE, execution).await {
             // Host overload is not the event's fault, so it does not consume an attempt.
@@ -647,10 +656,15 @@ impl Shared {
 
     fn count_outcome(&self, outcome: &ExecutionOutcome) {
         match outcome {
-            ExecutionOutcome::Ignored { .. } => self.metrics.ignored.increment(1),
-            ExecutionOutcome::Completed { messages, actions, .. } => {
+            ExecutionOutcome::Suspended { messages, .. } => {
+                self.metrics.suspended.increment(1);
+                self.metrics.messages.increment(messages.len() as u64);
+            }
+            ExecutionOutcome::Ignored { .. } | ExecutionOutcome::ObsoleteTimer => self.metrics.ignored.increment(1),
+            ExecutionOutcome::Completed { messages, timers, .. } => {
                 self.metrics.done.increment(1);
-                self.metrics.messages.increment((messages.len() + actions.len()) as u64);
+                let actions = timers.iter().filter(|timer| matches!(timer, TimerChange::Set { .. })).count();
+                self.metrics.messages.increment((messages.len() + actions) as u64);
             }
             ExecutionOutcome::Failed(failure) => self.metrics.record_failure(failure.class),
             ExecutionOutcome::Released => self.metrics.released.increment(1),

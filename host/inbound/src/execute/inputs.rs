@@ -1,4 +1,4 @@
-//! Reads the Events and actions of claimed work items from the store, retrying transient failures.
+//! Reads the Events, actions, journals and state of claimed work items, retrying transient failures.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -6,16 +6,21 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use forebay_core::model::event::Event;
+use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::journal::Journal;
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::PackName;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::env;
-use forebay_store::{Follower, Store, StoreError};
+use forebay_platform::env::{self, Env};
+use forebay_store::{FlowQuery, Follower, LoadedFlows, Store, StoreError};
 use futures_util::FutureExt;
 
+use super::catalog::Generations;
+use super::durable::check_journal_size;
 use crate::service::{EventLoader, WorkItemService};
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
@@ -30,6 +35,11 @@ pub(super) struct Input {
     pub(super) event: Event,
     /// Set if the WorkItem applies an action.
     pub(super) action: Option<DueAction>,
+    /// Whether the action's timer was cancelled or replaced before its flow started.
+    pub(super) is_obsolete: bool,
+    /// Current state of the Event's source.
+    pub(super) state: Option<Bytes>,
+    pub(super) journal: Journal,
 }
 
 /// Error loading execution inputs.
@@ -45,11 +55,13 @@ pub(super) struct InputLoader {
     pack: PackName,
     store: Store,
     events: Arc<dyn EventLoader>,
+    generations: Generations,
+    env: Env,
 }
 
 impl InputLoader {
-    pub(super) fn new(pack: PackName, service: WorkItemService) -> Self {
-        Self { pack, store: service.repository, events: service.loader }
+    pub(super) fn new(pack: PackName, service: WorkItemService, generations: Generations, env: Env) -> Self {
+        Self { pack, store: service.repository, events: service.loader, generations, env }
     }
 
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
@@ -62,7 +74,7 @@ impl InputLoader {
         let (events, actions) = sizes.await?;
         let size = |item: &ClaimedWorkItem| {
             let action = actions.get(&item.id).copied().unwrap_or(0);
-            events.get(&item.event_id).copied().unwrap_or(0) + action
+            events.get(&item.event_id).copied().unwrap_or(0) + action + item.journal_bytes
         };
         Ok(items.iter().copied().map(size).collect())
     }
@@ -76,22 +88,51 @@ impl InputLoader {
     /// Loads only the Events whose bodies fit in `body_bytes_max`.
     pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
         let ids = event_ids(items);
-        let query = AssertUnwindSafe(self.events.load(&ids, Some(body_bytes_max)));
+        let query = AssertUnwindSafe(async {
+            let events = self.events.load(&ids, Some(body_bytes_max)).await?;
+            self.load_flows(items, events, HashMap::new()).await
+        });
         // Errors can be ignored: rows that are not loaded here fall back to the slow path.
-        let events = query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default();
-        let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
-        Inputs { events, actions: HashMap::new() }
+        query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Loads the inputs of all items.
     pub(super) async fn load(&self, items: &[&ClaimedWorkItem]) -> Result<Inputs, LoadError> {
         let (events, actions) = (event_ids(items), action_ids(items));
         let store = &self.store;
-        let query = self.query_with_retry(|| async {
-            Ok((self.events.load(&events, None).await?, store.load_actions(&actions).await?))
-        });
-        let (events, actions) = query.await?;
-        Ok(Inputs { events: events.into_iter().map(|event| (event.id, event)).collect(), actions })
+        self.query_with_retry(|| async {
+            self.load_flows(items, self.events.load(&events, None).await?, store.load_actions(&actions).await?).await
+        })
+        .await
+    }
+
+    /// Completes the inputs with journals, state and timers. Makes no query if no item has any.
+    async fn load_flows(
+        &self,
+        items: &[&ClaimedWorkItem],
+        events: Vec<Event>,
+        actions: HashMap<WorkItemId, DueAction>,
+    ) -> Result<Inputs, StoreError> {
+        let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
+        let mut query =
+            FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
+        for item in items {
+            let Some(event) = events.get(&item.event_id) else { continue };
+            // A generation that is missing now may be loaded by the time the item runs.
+            let flow = self.generations.get(&self.pack, item.generation);
+            let manifest = flow.as_ref().map(|flow| flow.manifest());
+            if manifest.is_none_or(|manifest| manifest.state.is_some()) {
+                query.sources.extend(SourceId::of(event));
+            }
+            if item.journal_bytes > 0
+                && manifest.is_none_or(|manifest| check_journal_size(item.journal_bytes, manifest).is_ok())
+            {
+                query.journals.push(item.id);
+            }
+        }
+        query.sources.sort_unstable();
+        query.sources.dedup();
+        Ok(Inputs { events, actions, flows: self.store.load_flows(query, self.env.now()).await? })
     }
 
     /// Runs a store query, retrying transient errors with exponential backoff.
@@ -117,10 +158,12 @@ impl InputLoader {
     }
 }
 
-/// The Events and actions loaded for a batch.
+/// The inputs loaded for a batch.
+#[derive(Default)]
 pub(super) struct Inputs {
     events: HashMap<EventId, Event>,
     actions: HashMap<WorkItemId, DueAction>,
+    flows: LoadedFlows,
 }
 
 impl Inputs {
@@ -139,7 +182,13 @@ impl Inputs {
                 Some(self.actions.remove(&item.id).ok_or("action not found in the store")?)
             }
         };
-        Ok(Input { event, action })
+        let LoadedFlows { journals, states, current_timers } = &mut self.flows;
+        let journal = journals.remove(&item.id).unwrap_or_default();
+        let is_obsolete =
+            journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
+        let source = if states.is_empty() { None } else { SourceId::of(&event) };
+        let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
+        Ok(Input { event, action, is_obsolete, state, journal })
     }
 }
 

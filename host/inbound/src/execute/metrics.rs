@@ -37,6 +37,7 @@ pub(super) struct ExecutorMetrics {
     pub(super) body_budget_waits: Counter,
     pub(super) done: Counter,
     pub(super) ignored: Counter,
+    pub(super) suspended: Counter,
     pub(super) released: Counter,
     pub(super) messages: Counter,
     stages: Arc<StageHistograms>,
@@ -91,6 +92,7 @@ impl ExecutorMetrics {
             body_budget_waits: counter!("forebay_body_budget_waits_total", "pack" => name()),
             done: executions("done"),
             ignored: executions("ignored"),
+            suspended: executions("suspended"),
             released: executions("released"),
             messages: counter!("forebay_messages_emitted_total", "pack" => name()),
             stages: Arc::new(StageHistograms {

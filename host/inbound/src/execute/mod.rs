@@ -20,6 +20,7 @@
 
 mod body_budget;
 mod catalog;
+mod durable;
 mod executors;
 mod finish;
 mod flow;

@@ -6,51 +6,42 @@ use std::time::Duration;
 
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, truncate_message};
+use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{NewAction, NewMessage};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
-use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
+use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{AfterFailure, ClaimedWorkItem, after_failure};
 use forebay_store::Disposition;
-use forebay_wasm::{Due, EmittedMessage, FlowOutput, TimerChange, ignored_digest};
+use forebay_wasm::{Due, EmittedMessage, TimerChange, ignored_digest};
 use sha2::{Digest, Sha256};
 
 /// Outcome of one execution.
 #[derive(Debug)]
 pub(super) enum ExecutionOutcome {
-    /// `prepare` ignored the event.
-    Ignored {
-        /// Human-readable reason.
-        reason: String,
-    },
-    /// `run` or `apply` succeeded.
+    /// The flow ignored the event.
+    Ignored { reason: String, reads: RecordedReads, changes: FlowChanges },
+    /// The flow succeeded. `changes` does not include `timers` yet.
     Completed {
-        /// Human-readable note from the flow.
         note: Option<String>,
-        /// Emitted messages.
         messages: Vec<EmittedMessage>,
-        /// Output digest and reads, used to compare runs.
+        timers: Vec<TimerChange>,
         record: Box<RunRecord>,
-        /// Emitted deferred actions.
-        actions: Vec<TimerChange>,
+        changes: FlowChanges,
     },
+    /// The flow awaits these steps.
+    Suspended { messages: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
+    /// The item's timer was cancelled or replaced, so the flow did not run.
+    ObsoleteTimer,
     /// The execution failed.
     Failed(Failure),
     /// The host skipped or interrupted the execution. The row is released without consuming an attempt.
     Released,
     /// The lease was lost, so nothing may be recorded.
     LeaseLost,
-}
-
-impl ExecutionOutcome {
-    /// Builds a successful outcome from a flow's output and the readings it was given.
-    pub(super) fn completed(output: FlowOutput, readings: Vec<Reading>) -> Self {
-        let record = Box::new(RunRecord { output_digest: output.digest(), reads: RecordedReads::new(readings) });
-        ExecutionOutcome::Completed { note: output.note, messages: output.messages, actions: output.timers, record }
-    }
 }
 
 /// Returns the disposition to record, or `None` if the lease was lost.
@@ -63,16 +54,28 @@ pub(super) fn disposition(
     now: Timestamp,
 ) -> Option<Disposition> {
     Some(match outcome {
-        ExecutionOutcome::Ignored { reason } => {
-            let record = RunRecord { output_digest: ignored_digest(&reason), reads: RecordedReads::NONE };
-            Disposition::Done { note: Some(truncate_message(reason)), ignored: true, messages: Vec::new(), record }
+        ExecutionOutcome::Ignored { reason, reads, changes } => {
+            let record = RunRecord { output_digest: ignored_digest(&reason), reads };
+            let (note, changes) = (Some(truncate_message(reason)), changes.boxed());
+            Disposition::Done { note, ignored: true, messages: Vec::new(), record, changes }
         }
-        ExecutionOutcome::Completed { note, messages, actions, record } => {
+        ExecutionOutcome::ObsoleteTimer => {
+            let note = Some("the timer was cancelled or replaced".to_owned());
+            Disposition::Done { note, ignored: true, messages: Vec::new(), record: RunRecord::empty(), changes: None }
+        }
+        ExecutionOutcome::Completed { note, messages, timers, record, mut changes } => {
             let emitter = Emitter { event, generation: item.generation, id_salt: id_salt(item) };
             let mut messages = emitter.messages(messages, now);
-            let message_count = messages.len();
-            messages.extend(emitter.actions(actions, message_count, now));
-            Disposition::Done { note: note.map(truncate_message), ignored: false, messages, record: *record }
+            for timer in timers {
+                let (key, action) = emitter.timer(timer, messages.len(), now);
+                changes.timers.push((key, action.as_ref().map(|action| action.id)));
+                messages.extend(action);
+            }
+            let (note, changes) = (note.map(truncate_message), changes.boxed());
+            Disposition::Done { note, ignored: false, messages, record: *record, changes }
+        }
+        ExecutionOutcome::Suspended { messages, reads, changes } => {
+            Disposition::Wait { messages, reads, changes: Box::new(changes) }
         }
         ExecutionOutcome::Failed(failure) => failure_disposition(failure, item, failed_head, retry, now),
         ExecutionOutcome::Released => Disposition::Release,
@@ -108,6 +111,9 @@ impl RouteLanePolicy {
 
     /// Returns the policy of the event's route, or `None` if the manifest does not declare the route.
     pub(super) fn for_event(manifest: &Manifest, event: &Event) -> Option<Self> {
+        if manifest.schedules.iter().any(|schedule| schedule.name == event.route) {
+            return Some(Self { coalescing: Coalescing::LatestBySource, ..Self::DEFAULT });
+        }
         let route = manifest.routes.iter().find(|route| route.path == event.route)?;
         Some(Self { failed_head: route.failed_head, coalescing: route.coalescing })
     }
@@ -143,34 +149,31 @@ impl Emitter<'_> {
                 due_after: due_after(message.due),
                 expire_at: message.expire_at,
                 action: None,
+                step: None,
             })
             .collect()
     }
 
-    /// Converts actions into messages to the pack's own flow. Their positions start at `message_count`.
-    fn actions(&self, actions: Vec<TimerChange>, message_count: usize, now: Timestamp) -> Vec<NewMessage> {
-        let pack = &self.event.pack;
-        let first = u32::try_from(message_count).expect("a flow emits a bounded number of messages");
-        let with_position = (first..).zip(actions);
-        with_position
-            .filter_map(|(position, timer)| match timer {
-                TimerChange::Set { name, body, due } => Some((position, name, body, due)),
-                TimerChange::Cancel { .. } => None,
-            })
-            .map(|(position, name, body, due)| NewMessage {
-                id: self.id(position),
-                destination: DestinationName::for_flow(pack),
-                body,
-                content_type: String::new(),
-                headers: Vec::new(),
-                ordering_key: None,
-                idempotency_key: None,
-                due_at: due_at(due, now),
-                due_after: due_after(due),
-                expire_at: None,
-                action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
-            })
-            .collect()
+    /// Returns a timer's key and, unless it is cancelled, the message to the pack's own flow that will fire it.
+    fn timer(&self, timer: TimerChange, position: usize, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
+        let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
+        let (key, pack) = (TimerKey::new(self.event, name), &self.event.pack);
+        let TimerChange::Set { name, body, due } = timer else { return (key, None) };
+        let action = NewMessage {
+            id: self.id(u32::try_from(position).expect("a flow emits a bounded number of messages")),
+            destination: DestinationName::for_flow(pack),
+            body,
+            content_type: String::new(),
+            headers: Vec::new(),
+            ordering_key: None,
+            idempotency_key: None,
+            due_at: due_at(due, now),
+            due_after: due_after(due),
+            expire_at: None,
+            action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
+            step: None,
+        };
+        (key, Some(action))
     }
 
     /// Returns the id of the message at `position`.
@@ -263,9 +266,7 @@ mod tests {
     #[test]
     fn action_targets_emitting_pack_and_generation() {
         let event = event(1);
-        let [action] = &emitter(&event, None).actions(vec![timer()], 0, RECEIVED)[..] else {
-            panic!("expected one action")
-        };
+        let action = emitter(&event, None).timer(timer(), 0, RECEIVED).1.unwrap();
         assert_eq!(action.destination.as_str(), "flow:github");
         let NewAction { name, pack, generation } = action.action.clone().unwrap();
         assert_eq!((name.as_str(), pack.as_str(), generation), ("remind", "github", GenerationNumber(5)));

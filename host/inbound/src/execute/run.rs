@@ -4,12 +4,14 @@
 //! of a lane's head therefore goes on to the head's *followers*. They stay blocked in the store, so an unrecorded run
 //! leaves no trace, and guests have no side effects, so a discarded execution is harmless.
 //!
-//! A run ends at the first item that is not done, or when it has delayed the head's commit for long enough.
+//! A run ends at the first item that is not done or changes a timer, or when
+//! it has delayed the head's commit for long enough.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::Disposition;
@@ -50,7 +52,21 @@ impl Run {
     pub(super) fn next(&mut self, head: &Disposition, elapsed: Duration) -> Option<(ClaimedWorkItem, Input)> {
         let previous = self.results.last().map_or(head, |(_, disposition)| disposition);
         self.messages += previous.messages().len();
+        self.output_bytes += previous.changes().map_or(0, FlowChanges::bytes);
         self.output_bytes += previous.messages().iter().map(|message| message.body.len()).sum::<usize>();
+        if let Some(changes) = previous.changes() {
+            if !changes.timers.is_empty() {
+                return None;
+            }
+            // The followers loaded their state before this item changed it.
+            if let Some((source, state)) = &changes.state {
+                for (_, input) in
+                    self.pending.iter_mut().filter(|(_, input)| input.event.source_key.as_ref() == Some(&source.key))
+                {
+                    input.state = state.as_ref().map(|state| state.value.clone());
+                }
+            }
+        }
         let has_room =
             elapsed < RUN_TIME_MAX && self.messages < RUN_MESSAGES_MAX && self.output_bytes < RUN_OUTPUT_BYTES_MAX;
         if has_room && matches!(previous, Disposition::Done { .. }) { self.pending.pop_front() } else { None }

@@ -7,6 +7,7 @@ const TONES = {
   delayed: "warn",
   blocked: "muted",
   processing: "busy",
+  waiting: "info",
   done: "good",
   dead: "bad",
   stale: "warn",
@@ -53,7 +54,7 @@ const TONES = {
 };
 
 /** Work item and message states, in display order. */
-export const WORK_STATES = ["ready", "delayed", "blocked", "processing", "done", "dead"];
+export const WORK_STATES = ["ready", "delayed", "blocked", "processing", "waiting", "done", "dead"];
 export const MESSAGE_STATES = [
   "scheduled",
   "publishing",

@@ -95,6 +95,7 @@ const FILES: &[File] = files![
     "js/views/queue.js",
     "js/views/rejections.js",
     "js/views/shards.js",
+    "js/views/steps.js",
     "js/views/work-item.js",
 ];
 

@@ -40,6 +40,7 @@ mod rejections;
 mod retention;
 mod routes;
 mod shards;
+mod state;
 mod tenants;
 #[cfg(test)]
 mod tests;

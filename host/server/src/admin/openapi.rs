@@ -65,7 +65,7 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
                 json!({
                     "name": parameter.name,
                     "in": if in_path { "path" } else { "query" },
-                    "required": in_path,
+                    "required": parameter.required,
                     "description": parameter.description,
                     "schema": parameter.schema,
                 })

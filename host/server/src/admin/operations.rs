@@ -57,6 +57,7 @@ pub(super) struct Parameter {
     pub(super) name: &'static str,
     pub(super) description: &'static str,
     pub(super) schema: Value,
+    pub(super) required: bool,
 }
 
 /// Content of a request or response body.
@@ -153,12 +154,18 @@ impl Operation {
 
     /// Adds a path parameter.
     pub(super) fn path_param(self, name: &'static str, description: &'static str, schema: Value) -> Self {
-        self.query_param(name, description, schema)
+        self.required_param(name, description, schema)
+    }
+
+    /// Adds a required query parameter.
+    pub(super) fn required_param(mut self, name: &'static str, description: &'static str, schema: Value) -> Self {
+        self.parameters.push(Parameter { name, description, schema, required: true });
+        self
     }
 
     /// Adds a query parameter.
     pub(super) fn query_param(mut self, name: &'static str, description: &'static str, schema: Value) -> Self {
-        self.parameters.push(Parameter { name, description, schema });
+        self.parameters.push(Parameter { name, description, schema, required: false });
         self
     }
 

@@ -50,6 +50,11 @@ impl Parameters {
         self.take_with(name, |text| text.parse().map_err(|error: T::Err| error.to_string()))
     }
 
+    /// Like [`Self::take`], but the parameter must be present.
+    pub(super) fn require<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<T, ApiError> {
+        self.take(name)?.ok_or_else(|| ApiError::Invalid(format!("missing parameter `{name}`")))
+    }
+
     /// Removes a parameter whose value must name one of `variants`.
     pub(super) fn take_enum<T: Copy>(
         &mut self,

@@ -16,7 +16,7 @@ use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX};
 use super::{
     compat, destinations, diagnosis, events, health, lanes, messages, openapi, packs, queue, rejections, retention,
-    shards, wire, work_items,
+    shards, state, wire, work_items,
 };
 use crate::supervise::PREVIEW_EVENTS_MAX;
 
@@ -26,6 +26,7 @@ pub(super) fn operations() -> Vec<Operation> {
         host_routes(),
         event_routes(),
         work_item_routes(),
+        state_routes(),
         message_routes(),
         destination_routes(),
         super::tenants::operations(),
@@ -145,15 +146,25 @@ fn event_routes() -> Vec<Operation> {
 }
 
 fn work_item_routes() -> Vec<Operation> {
-    let with_generation = |operation: Operation| {
+    let with_replay_options = |operation: Operation| {
         let description = "Pack generation that runs the replay. Defaults to the active one.";
-        operation.query_param("generation", description, json!({"type": "integer", "minimum": 1}))
+        operation.query_param("generation", description, json!({"type": "integer", "minimum": 1})).query_param(
+            "from_start",
+            "Send every step again instead of reusing those that a dead work item completed.",
+            json!({"type": "boolean", "default": false}),
+        )
     };
     vec![
         get("/api/v1/work-items/{id}", "show_work_item", work_items::show)
             .summary("Returns a work item")
             .path_param("id", "Work item ID.", id_schema("wi"))
             .response::<wire::WorkItem>("The work item.")
+            .errors(&[codes::NOT_FOUND])
+            .errors(codes::STORE_ERRORS),
+        get("/api/v1/work-items/{id}/journal", "show_journal", work_items::journal)
+            .summary("Returns the state that a work item saw, and the requests and responses of its steps")
+            .path_param("id", "Work item ID.", id_schema("wi"))
+            .response::<wire::Journal>("The journal.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         mutation::<wire::WorkItem>(
@@ -164,15 +175,42 @@ fn work_item_routes() -> Vec<Operation> {
         .path_param("id", "Work item ID.", id_schema("wi"))
         .errors(&[codes::NOT_SKIPPABLE]),
         mutation::<wire::Replay>(
-            with_generation(post("/api/v1/work-items/{id}/replay", "replay_work_item", work_items::replay)),
+            with_replay_options(post("/api/v1/work-items/{id}/replay", "replay_work_item", work_items::replay)),
             "The replay work item, and whether it already existed.",
         )
         .summary("Replays a finished work item as a new work item, at most once")
         .path_param("id", "Work item ID.", id_schema("wi"))
         .errors(&[codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
-        with_generation(batch(post("/api/v1/work-items/replay", "replay_work_items", work_items::replay_batch)))
+        with_replay_options(batch(post("/api/v1/work-items/replay", "replay_work_items", work_items::replay_batch)))
             .summary("Replays a batch of work items in the given order, each at most once")
             .description("For source order, sort the events of a search by `position` and send their `work_item_ids`."),
+    ]
+}
+
+fn state_routes() -> Vec<Operation> {
+    let with_owner = |operation: Operation| {
+        operation
+            .required_param("namespace", "Namespace name.", name_schema())
+            .required_param("pack", "Pack name.", name_schema())
+            .errors(&[codes::NOT_FOUND])
+            .errors(codes::STORE_ERRORS)
+    };
+    let with_key = |operation: Operation| {
+        with_owner(operation).required_param("key", "Source key or schedule name.", json!({"type": "string"}))
+    };
+    vec![
+        with_owner(get("/api/v1/states", "list_states", state::list))
+            .summary("Lists the sources that have state, ordered by key")
+            .paginated(json!({"type": "string"}))
+            .page_response::<wire::StateSummary>("A page of sources."),
+        with_key(get("/api/v1/state", "show_state", state::show))
+            .summary("Returns the state of a source")
+            .response::<wire::StateDetail>("The state."),
+        with_key(delete("/api/v1/state", "delete_state", state::delete))
+            .summary("Deletes the state of a source")
+            .description("A flow that has already started keeps the state that it saw, and may write it again.")
+            .response::<wire::StateDetail>("The deleted state.")
+            .errors(&[codes::STORE_UNKNOWN]),
     ]
 }
 

@@ -19,6 +19,14 @@ pub(super) async fn show(
     Ok(Json(find(&deps, id).await?.into()))
 }
 
+pub(super) async fn journal(
+    State(deps): State<AdminDeps>,
+    PathId(id): PathId<WorkItemId>,
+) -> Result<Json<wire::Journal>, ApiError> {
+    find(&deps, id).await?;
+    Ok(Json(deps.store.journal(id).await?.into()))
+}
+
 /// Skips a dead WorkItem to unblock its lane.
 pub(super) async fn skip(
     State(deps): State<AdminDeps>,
@@ -39,8 +47,8 @@ pub(super) async fn replay(
     PathId(id): PathId<WorkItemId>,
     parameters: Parameters,
 ) -> Result<Json<wire::Replay>, ApiError> {
-    let generation = parse_generation(parameters)?;
-    let outcome = submit_replays(&deps, &[id], generation).await?.pop().unwrap_or(ReplayOutcome::NotFound);
+    let (generation, from_start) = parse_replay_options(parameters)?;
+    let outcome = submit_replays(&deps, &[id], generation, from_start).await?.pop().unwrap_or(ReplayOutcome::NotFound);
     let child = check_replay(&deps, id, generation, outcome)?;
     let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(child);
     if !already_replayed {
@@ -54,26 +62,33 @@ pub(super) async fn replay_batch(
     parameters: Parameters,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::BatchResult>, ApiError> {
-    let generation = parse_generation(parameters)?;
+    let (generation, from_start) = parse_replay_options(parameters)?;
     let ids = batch::parse_ids(body)?;
-    let outcomes = submit_replays(&deps, &ids, generation).await?;
+    let outcomes = submit_replays(&deps, &ids, generation, from_start).await?;
     Ok(Json(batch::summarize("replay", &ids, outcomes, |id, outcome| check_replay(&deps, id, generation, outcome))))
 }
 
-fn parse_generation(mut parameters: Parameters) -> Result<Option<GenerationNumber>, ApiError> {
+fn parse_replay_options(mut parameters: Parameters) -> Result<(Option<GenerationNumber>, bool), ApiError> {
     let generation = parameters.take("generation")?.map(GenerationNumber);
+    let from_start = parameters.take("from_start")?.unwrap_or(false);
     parameters.finish()?;
-    Ok(generation)
+    Ok((generation, from_start))
 }
 
 async fn submit_replays(
     deps: &AdminDeps,
     parents: &[WorkItemId],
     generation: Option<GenerationNumber>,
+    from_start: bool,
 ) -> Result<Vec<ReplayOutcome>, ApiError> {
     let now = deps.env.now();
-    let request =
-        |&parent: &WorkItemId| Replay { parent, child: WorkItemId::new(now, deps.env.id_entropy()), generation, now };
+    let request = |&parent: &WorkItemId| Replay {
+        parent,
+        child: WorkItemId::new(now, deps.env.id_entropy()),
+        generation,
+        from_start,
+        now,
+    };
     let outcomes = deps.store.replay(parents.iter().map(request).collect()).await?;
     // A named generation may have retired. One request suffices, because it triggers a full reconciliation.
     let stage = deps.stage.borrow().clone();

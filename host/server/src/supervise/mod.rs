@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `Loader` | the limit on concurrent generation loads |
 //! | `Routes` | the intake route table |
+//! | `ScheduleRunner` | the ticks of manifest schedules |
 //! | `Pools` | the worker pools and their readiness gates |
 //! | `Reconciler` | the set of loaded generations |
 //! | [`Rollouts`] | installation, activation and the upload limit |
@@ -28,6 +29,7 @@ mod reconciler;
 mod retention;
 mod rollout;
 mod routes;
+mod schedules;
 mod start;
 mod sweeper;
 mod tasks;
@@ -70,6 +72,7 @@ use self::pools::Pools;
 use self::readiness::StallLog;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
+use self::schedules::ScheduleRunner;
 use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
@@ -212,6 +215,7 @@ impl Supervisor {
         supervisor.check_gates().await;
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", supervisor.clone().run()));
+        tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
         if !staged.is_empty() {
             tasks.track(env::spawn("startup activation", supervisor.clone().activate_staged(staged)));
         }
@@ -306,6 +310,18 @@ impl Supervisor {
                 () = self.shared.wakeup.notified() => {}
             }
             self.tick().await;
+        }
+    }
+
+    async fn run_schedules(self) {
+        let Shared { options, deps, routes, .. } = &*self.shared;
+        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone());
+        loop {
+            if let Err(error) = runner.poll(&routes.scheduled(), &options.namespaces).await {
+                tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
+                env::sleep(options.reconcile_interval).await;
+            }
+            env::sleep(schedules::POLL_INTERVAL).await;
         }
     }
 

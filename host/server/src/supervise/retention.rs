@@ -22,7 +22,9 @@ use std::time::Duration;
 use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_store::{DeletedRows, PurgePage, RetentionCategory, RetentionCursor, RetentionStats, Store, StoreError};
+use forebay_store::{
+    DeletedRows, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor, RetentionStats, Store, StoreError,
+};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::{Mutex, MutexGuard};
 use strum::IntoStaticStr;
@@ -171,11 +173,10 @@ impl RetentionTask {
             Ok(position) => position,
             Err(pause) => return pause,
         };
-        let now = self.shared.env.now();
-        match self.shared.store.purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await {
+        match self.purge(category, cursor).await {
             Ok(page) => {
                 let elapsed = self.shared.env.clock.monotonic().saturating_sub(monotonic);
-                if self.record_page(category, &page) {
+                if page.is_some_and(|page| self.record_page(category, &page)) {
                     self.record_oldest_ages().await;
                     return PASS_INTERVAL;
                 }
@@ -187,6 +188,19 @@ impl RetentionTask {
                 RETRY_DELAY
             }
         }
+    }
+
+    /// Deletes one page. A pass begins with expired source state, and this returns `None` while more of that remains.
+    async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
+        let (store, now) = (&self.shared.store, self.shared.env.now());
+        if (category, cursor) == (0, None) {
+            let states = store.purge_states(now).await?;
+            counter!(REMOVED, "kind" => "states").increment(states as u64);
+            if states == PURGE_PAGE_MAX as usize {
+                return Ok(None);
+            }
+        }
+        store.purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await.map(Some)
     }
 
     /// Returns the current phase and counters.

@@ -20,6 +20,8 @@ pub(super) struct Routes {
 struct State {
     /// Active generations from which the route table was last built.
     routed: Vec<GenerationKey>,
+    /// The subset whose routes are open.
+    open: Vec<ActiveGeneration>,
     /// Errors for active generations whose routes could not be opened.
     route_errors: Vec<String>,
 }
@@ -64,7 +66,7 @@ impl Routes {
             tracing::error!(reason, "failed to open routes");
         }
         let mut state = self.state();
-        (state.routed, state.route_errors) = (active, route_errors);
+        (state.routed, state.open, state.route_errors) = (active, routable, route_errors);
         Ok(())
     }
 
@@ -76,6 +78,11 @@ impl Routes {
     /// Returns the active generations from which the table was last built.
     pub(super) fn routed(&self) -> Vec<GenerationKey> {
         self.state().routed.clone()
+    }
+
+    /// Returns the generations with open routes that declare schedules.
+    pub(super) fn scheduled(&self) -> Vec<ActiveGeneration> {
+        self.state().open.iter().filter(|generation| !generation.manifest.schedules.is_empty()).cloned().collect()
     }
 
     /// Returns a reason for each active generation whose routes could not be opened.

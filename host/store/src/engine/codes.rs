@@ -57,6 +57,8 @@ macro_rules! codes {
 
 codes! {
     WorkState, "work item state" {
+        // Negative, so that `state < {done}` selects all unfinished items.
+        Waiting, "waiting" = -1;
         Blocked, "blocked" = 0;
         Ready, "ready" = 1;
         Delayed, "delayed" = 2;

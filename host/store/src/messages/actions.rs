@@ -6,12 +6,13 @@
 //! - An action is handed off as exactly one WorkItem. The compare-and-swap on the message ensures this, backed by a
 //!   unique index.
 //! - An action runs on the generation that emitted it, unless an operator has drained that generation.
+//! - Its WorkItem joins the lane of its Event's source, where no later event can supersede it.
 
 use std::collections::HashMap;
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::{Namespace, RouteName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
@@ -24,6 +25,7 @@ use crate::engine::values::Values;
 use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
+use crate::work::projection::{Projection, ProjectionRole};
 use crate::work::replay;
 use crate::{Store, StoreError};
 
@@ -45,17 +47,20 @@ struct ActionRow {
     scope: Scope,
     event: Option<i64>,
     queue_class: QueueClass,
+    source_key: Option<String>,
+    /// The route, if the source has a projection lane instead of a source lane.
+    projected_route: Option<RouteName>,
 }
 
-/// The WorkItem inherits the queue class of the emitting WorkItem. Older action rows do not record the class, so fall
-/// back to the emitter's row and then to `default`.
+/// The WorkItem inherits the queue class of the emitting WorkItem.
 static LOAD: Statement = Statement::select(
     "(ordinal)",
     sql!(
         "SELECT message.ordinal, message.id, message.generation, message.event_id, message.namespace, message.action_pack, \
-     message.action_generation, event.ordinal, coalesce(message.queue_class, emitter.queue_class, {default}) FROM requested \
+     message.action_generation, event.ordinal, message.queue_class, event.source_key, \
+     CASE WHEN origin.projection_key IS NOT NULL THEN event.route END FROM requested \
      {join} message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
-     LEFT JOIN work_item AS emitter ON emitter.id = message.work_item_id"
+     LEFT JOIN work_item AS origin ON origin.ordinal = {original_item}"
     ),
 );
 
@@ -123,11 +128,11 @@ impl ActionRow {
             event_id: self.event_id,
             namespace: self.namespace,
             scope: self.scope,
-            source_key: None,
+            source_key: self.source_key,
             delivery_lane: None,
             queue_class: self.queue_class,
             coalesces: None,
-            projection: None,
+            projection: self.projected_route.map(|route| Projection { route, role: ProjectionRole::Replay }),
             created_at: at,
             replay_of: None,
             is_mirror: false,
@@ -160,6 +165,8 @@ impl FromColumns for ActionRow {
             },
             event: columns.next()?,
             queue_class: columns.next()?,
+            source_key: columns.next()?,
+            projected_route: columns.next()?,
         })
     }
 }

@@ -10,6 +10,7 @@ pub(super) mod transitions;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::journal::{StepCall, StepOutcome};
 pub use forebay_core::model::message::Resolution;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, TooLate};
 use forebay_core::model::time::Timestamp;
@@ -19,6 +20,7 @@ use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::flows::columns::decode_call;
 use crate::{ShardId, Store, StoreError};
 
 /// A request for Publish Admission, decided by compare-and-swap.
@@ -66,6 +68,8 @@ pub struct OutcomeRecord {
     pub error: Option<String>,
     /// Details for the attempt log, or `None` if the attempt is being recovered.
     pub trace: Option<AttemptTrace>,
+    /// What the flow receives, if the destination responded to a step.
+    pub step_outcome: Option<StepOutcome>,
 }
 
 /// The payload of a message.
@@ -83,6 +87,22 @@ pub struct Payload {
     pub body: Bytes,
     /// Number of unsuccessful attempts so far, including refunded ones and earlier generations.
     pub failed_attempts: u32,
+    /// Set if a flow is waiting for the response.
+    pub step: Option<StepCall>,
+}
+
+impl Payload {
+    /// Returns `true` if an uncertain attempt goes to the flow, whatever the destination's policy.
+    pub fn reports_uncertain(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.tag.report_uncertain)
+    }
+}
+
+impl OutcomeRecord {
+    /// Returns the size of the response to record in a journal.
+    pub fn journal_bytes(&self) -> usize {
+        self.step_outcome.iter().flatten().map(|response| response.body.len()).sum()
+    }
 }
 
 /// Result of [`Store::cancel`].
@@ -177,7 +197,7 @@ macro_rules! entry_columns {
     () => {
         "message.id, message.seq, message.event_id, message.work_item_id, message.namespace, message.destination, \
          message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
-         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq)"
+         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq), message.step"
     };
 }
 pub(super) use entry_columns;
@@ -196,7 +216,7 @@ static ENTRIES: Statement = Statement::select(
 static PAYLOADS: Statement = Statement::select(
     "(id)",
     "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
-     message.failed_attempts \
+     message.failed_attempts, message.step, payload.method, payload.path, payload.response_max \
      FROM requested {join} message ON message.id = requested.id \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
@@ -224,6 +244,7 @@ impl FromColumns for MessageEntry {
             bytes: columns.next()?,
             ordering_key: columns.next()?,
             position: feed_position(columns.next()?),
+            step: columns.next()?,
         })
     }
 }
@@ -237,6 +258,7 @@ impl FromColumns for Payload {
             headers: columns.next()?,
             body: columns.next()?,
             failed_attempts: columns.next()?,
+            step: decode_call(columns)?,
         })
     }
 }

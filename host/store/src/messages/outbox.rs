@@ -2,6 +2,7 @@
 //!
 //! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 
+use crate::flows::columns::encode_tag;
 use crate::work::finalize::EmittedMessage;
 use std::collections::HashSet;
 
@@ -29,12 +30,15 @@ static SELECT_EXISTING: Statement =
 
 static INSERT: Statement = Statement::insert(
     "message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, ordering_key, due_at, eligible_at, \
-     expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation, queue_class)",
+     expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation, queue_class, \
+     step)",
     Conflict::Fail,
 );
 
-static INSERT_PAYLOADS: Statement =
-    Statement::insert("message_payload (ordinal, idempotency_key, content_type, headers, body)", Conflict::Fail);
+static INSERT_PAYLOADS: Statement = Statement::insert(
+    "message_payload (ordinal, idempotency_key, content_type, headers, body, method, path, response_max)",
+    Conflict::Fail,
+);
 
 /// Inserts messages, skipping ids that already exist.
 pub(crate) async fn emit(
@@ -99,6 +103,7 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
         bytes,
         ordering_key: message.ordering_key.clone(),
         position: seq,
+        step: message.step.as_ref().map(|step| step.tag),
     }
 }
 
@@ -118,7 +123,7 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         let body = std::mem::take(&mut message.body);
         let header_bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let bytes = u32::try_from(body.len() + header_bytes).unwrap_or(u32::MAX);
-        payloads.push((sequenced.ordinal, key, content_type, headers, body));
+        payloads.push((sequenced.ordinal, key, content_type, headers, body, message.step.clone()));
         if let Ok(seq) = u64::try_from(sequenced.seq) {
             tx.feeds.append(sequenced.shard, feed_entry(&sequenced.emitted, seq, bytes));
         }
@@ -136,11 +141,14 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
                 Some(action) => values.push(action.name).push(&action.pack).push(action.generation).push(queue_class),
                 None => values.push(None::<String>).push(None::<String>).push(None::<u32>).push(None::<i64>),
             };
+            values.push(message.step.map(|step| encode_tag(step.tag)));
         })
         .await?;
     INSERT_PAYLOADS
-        .write(&mut tx.connection, payloads, |values, (ordinal, key, content_type, headers, body)| {
+        .write(&mut tx.connection, payloads, |values, (ordinal, key, content_type, headers, body, step)| {
             values.push(ordinal).push(key).push(content_type).push(headers.as_slice()).push(body);
+            let (method, limit) = step.as_ref().map(|step| (step.method.as_str(), step.response_bytes_max)).unzip();
+            values.push(method).push(step.as_ref().map(|step| step.path.as_str())).push(limit);
         })
         .await?;
     Ok(())

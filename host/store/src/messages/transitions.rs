@@ -12,11 +12,14 @@
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
+//!
+//! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
 use forebay_core::model::message::{AttemptCompletion, Lifecycle, MessageState, RedriveRejection, Resolution};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -32,6 +35,7 @@ use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
+use crate::flows::resume::{self, FinishedStep};
 use crate::shards::{ShardId, ShardLease, ShardSet};
 use crate::transaction::Transaction;
 use crate::work::drain::{ActionDrain, DrainTarget, DrainedRows};
@@ -87,7 +91,7 @@ static LOAD: Statement = Statement::lock(
     "SELECT message.id, message.ordinal, message.shard, message.state, message.generation, message.attempt, \
      message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
      coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
-     message.failed_attempts \
+     message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END \
      FROM requested {join} message ON message.id = requested.id",
     Lock::Update,
 );
@@ -153,6 +157,10 @@ struct Entry {
     action_generation: Option<GenerationNumber>,
     /// For an action, the pack generation that this transaction drained it to.
     drained_to: Option<GenerationNumber>,
+    /// For a step, its place in the journal of a WorkItem.
+    step: Option<(StepTag, WorkItemId)>,
+    /// For a step, the response that this transaction records.
+    step_outcome: Option<StepOutcome>,
     change: Change,
 }
 
@@ -186,6 +194,17 @@ impl Entry {
     /// Returns the pack generation that will run the action.
     fn effective_generation(&self) -> Option<GenerationNumber> {
         self.drained_to.or(self.action_generation)
+    }
+
+    /// If this transaction made a step terminal, returns the outcome for its flow.
+    fn finish_step(&mut self, message: MessageId) -> Option<FinishedStep> {
+        let ((tag, work_item), at) = self.step.zip(self.lifecycle.finished_at)?;
+        let outcome =
+            self.step_outcome.take().unwrap_or_else(|| Err(step_error(&self.lifecycle, self.error.as_deref())));
+        if self.lifecycle.state == MessageState::Dead {
+            self.lifecycle.state = MessageState::HandedOff;
+        }
+        Some(FinishedStep { work_item, number: tag.number, message, outcome, at })
     }
 
     fn mark_updated(&mut self) {
@@ -271,6 +290,7 @@ impl<'s> MessageSet<'s> {
             (entry.status, entry.error) = (status, error.clone());
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
                 entry.success = trace;
+                entry.step_outcome = outcome.step_outcome;
             } else {
                 entry.failed_attempts += 1;
                 let (ordinal, number) = (entry.ordinal, entry.failed_attempts);
@@ -323,6 +343,10 @@ impl<'s> MessageSet<'s> {
         let now = self.time(request.now);
         let redrive = |id: MessageId| {
             let Some(entry) = self.entries.get_mut(&id) else { return RedriveOutcome::NotFound };
+            if entry.step.is_some() && entry.lifecycle.state == MessageState::Dead {
+                // The step failed earlier in this transaction.
+                return RedriveOutcome::NotDead(MessageState::HandedOff);
+            }
             match entry.lifecycle.redrive(now) {
                 Ok(generation) => RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation) },
                 Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
@@ -369,7 +393,9 @@ impl<'s> MessageSet<'s> {
     pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
         let (mut updated, mut resequenced, mut handoffs) = (Vec::new(), Vec::new(), Vec::new());
         let mut drained_actions = Vec::new();
-        for entry in self.entries.into_values() {
+        let mut steps = Vec::new();
+        for (id, mut entry) in self.entries {
+            steps.extend(entry.finish_step(id));
             drained_actions.extend(entry.drained_to.map(|generation| (entry.ordinal, generation)));
             let batch = match entry.change {
                 Change::Unchanged => continue,
@@ -377,7 +403,9 @@ impl<'s> MessageSet<'s> {
                 Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
             tx.count_message(Some(entry.original.state), entry.lifecycle.state);
-            if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at) {
+            if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
+                && entry.step.is_none()
+            {
                 handoffs.push(ActionHandoff { message: entry.ordinal, at });
             }
             batch.push(entry);
@@ -390,6 +418,7 @@ impl<'s> MessageSet<'s> {
                 values.push(ordinal).push(generation);
             })
             .await?;
+        resume::finish_steps(tx, steps).await?;
         actions::hand_off(tx, handoffs).await
     }
 }
@@ -417,6 +446,8 @@ fn decode_entry(columns: &mut Columns<'_>) -> Result<(MessageId, Entry), sqlx::E
         status,
         error,
         failed_attempts: columns.next()?,
+        step: columns.next::<Option<_>>()?.zip(columns.next::<Option<_>>()?),
+        step_outcome: None,
         success: None,
         lane_seq,
         action_generation,

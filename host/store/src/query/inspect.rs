@@ -17,6 +17,7 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::{Values, values};
+use crate::flows::summary::{self, StepSummary};
 use crate::messages::entry_columns;
 use crate::work::duplicates::{self, EventVariant};
 use crate::work::events;
@@ -156,6 +157,10 @@ pub struct WorkItemDetail {
     pub output_digest: Option<[u8; 32]>,
     /// Reads recorded by the last run.
     pub reads: RecordedReads,
+    /// Size of the journal, or 0 if there are no steps.
+    pub journal_bytes: u64,
+    /// Steps in the order in which the flow requested them.
+    pub steps: Vec<StepSummary>,
 }
 
 /// Status of a WorkItem within its source's projection.
@@ -242,6 +247,7 @@ impl Store {
         let mut work_items: Vec<WorkItemDetail> = connection.read_all(WORK_ITEMS_BY_EVENT, values![id]).await?;
         let replays = values![id, EVENT_REPLAYS_MAX];
         work_items.extend(connection.read_all::<WorkItemDetail>(REPLAYS_BY_EVENT, replays).await?);
+        summary::attach(&mut connection, &mut work_items).await?;
         let messages = values![id, EVENT_MESSAGES_MAX];
         let messages = connection.read_all(MESSAGES_BY_EVENT, messages).await?;
         work_items.sort_by_key(|item| (item.created_at, item.replay_of.is_some(), item.id));
@@ -263,7 +269,11 @@ impl Store {
 
     /// Looks up a WorkItem by id.
     pub async fn work_item(&self, id: WorkItemId) -> Result<Option<WorkItemDetail>, StoreError> {
-        self.find(WORK_ITEM, values![id]).await
+        let mut reader = self.reader().await?;
+        let mut connection = reader.connection();
+        let mut item = connection.read_optional(WORK_ITEM, values![id]).await?;
+        summary::attach(&mut connection, item.as_mut_slice()).await?;
+        Ok(item)
     }
 
     /// Looks up a message by id.
@@ -291,7 +301,7 @@ macro_rules! work_item_query {
              work_item.created_at, work_item.finished_at, event.source_key, work_item.queue_class, \
              work_item.projection_key IS NOT NULL, work_item.projection_active_key IS NOT NULL, work_item.replay_of, \
              work_item.replayed_at, work_item.output_digest, work_item_read.total, work_item_read.bytes, \
-             work_item_read.records FROM ",
+             work_item_read.records, work_item.journal_bytes FROM ",
             $predicate
         )
     };
@@ -329,7 +339,8 @@ const MESSAGE: &str = concat!(
     entry_columns!(),
     ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
      message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
-     message.failed_attempts, message.action, message.action_pack, message.action_generation, \
+     message.failed_attempts, message.step, payload.method, payload.path, payload.response_max, \
+     message.action, message.action_pack, message.action_generation, \
      (SELECT work_item.id FROM work_item WHERE work_item.handoff_action = message.ordinal) FROM message \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
 );
@@ -354,8 +365,7 @@ impl FromColumns for WorkItemDetail {
             failure: failure(columns)?,
             created_at: columns.next()?,
             finished_at: columns.next()?,
-            // Actions do not belong to a lane.
-            source_key: columns.next::<Option<_>>()?.filter(|_| action.is_none()),
+            source_key: columns.next()?,
             queue_class: columns.next()?,
             projection: projection(columns, state)?,
             replay_of: columns.next()?,
@@ -363,6 +373,8 @@ impl FromColumns for WorkItemDetail {
             action,
             output_digest: columns.next()?,
             reads: columns.next()?,
+            journal_bytes: columns.next()?,
+            steps: Vec::new(),
         })
     }
 }

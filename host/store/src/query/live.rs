@@ -72,7 +72,7 @@ const CLAIMABLE: i64 = 6;
 /// The `turn` column holds the due time of a delayed row and the lease expiry of a processing row.
 const EXACT: &str = sql!(
     "SELECT 0 AS tag, state, claimable, count(*) AS total FROM (\
-    SELECT state, CASE WHEN state IN ({blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND turn > ? THEN 0 WHEN state = {processing} AND turn >= ? THEN 0 \
+    SELECT state, CASE WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND turn > ? THEN 0 WHEN state = {processing} AND turn >= ? THEN 0 \
     WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0 \
     WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.delivery_lane_id) \
     AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack)) AS classified GROUP BY state, claimable \

@@ -172,7 +172,9 @@ fn claim_status(state: WorkState, turn: Timestamp, now: Timestamp) -> ClaimStatu
         WorkState::Processing => ClaimStatus::Leased { until: turn },
         WorkState::Delayed if turn <= now => ClaimStatus::Due { since: turn },
         WorkState::Delayed => ClaimStatus::Delayed { until: turn },
-        WorkState::Ready | WorkState::Blocked | WorkState::Done | WorkState::Dead => ClaimStatus::Ready,
+        WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
+            ClaimStatus::Ready
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::engine::connection::Connection;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::flows::journal;
 use crate::transaction::{Scope, Transaction, check_row_count};
 
 /// The columns of an [`Item`], in the order that [`decode_item`] expects.
@@ -74,7 +75,7 @@ pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, 
     Ok(connection.read_one::<Option<i64>>(MIN_ORDINAL, values![]).await?.unwrap_or(0))
 }
 
-/// Deletes locked WorkItems and their recorded reads. Returns the number of WorkItems deleted.
+/// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
 pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, sqlx::Error> {
     items.sort_unstable_by_key(|item| item.ordinal);
     for item in &items {
@@ -85,6 +86,7 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     }
     let ordinals: Vec<i64> = items.iter().map(|item| item.ordinal).collect();
     let expected = ordinals.len();
+    journal::delete(tx, items.iter().map(|item| item.id).collect()).await?;
     DELETE_READS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let removed = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(removed, expected)?;

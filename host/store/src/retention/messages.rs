@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 
@@ -16,6 +16,7 @@ use crate::engine::dialect::Lock;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::flows::timers;
 use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
 
@@ -23,7 +24,7 @@ use crate::transaction::{Transaction, check_row_count};
 const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "SELECT message.ordinal, message.shard, message.seq, message.state, message.finished_at, \
-     message.failed_attempts \
+     message.failed_attempts, CASE WHEN message.action IS NOT NULL THEN message.id END \
      FROM requested {join} message ON message.ordinal = requested.ordinal";
 static SELECT_MESSAGES: Statement = Statement::select("(ordinal)", MESSAGES);
 static LOCK_MESSAGES: Statement = Statement::lock("(ordinal)", MESSAGES, Lock::Update);
@@ -69,12 +70,14 @@ struct Candidate {
     seq: i64,
     status: MessageRetentionInfo,
     failed_attempts: u32,
+    /// The id, if the message is an action.
+    action: Option<MessageId>,
     items: Vec<Item>,
 }
 
 impl Candidate {
     fn is_handed_off(&self) -> bool {
-        self.status.state == MessageState::HandedOff
+        self.status.state == MessageState::HandedOff && self.action.is_some()
     }
 }
 
@@ -121,6 +124,8 @@ pub(super) async fn remove(
     let ordinals: Vec<i64> = candidates.iter().map(|message| message.ordinal).collect();
     let with_failures = candidates.iter().filter(|message| message.failed_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
+    let actions = candidates.iter().filter_map(|message| message.action).collect();
+    timers::DELETE_BY_MESSAGE.write(&mut tx.connection, actions, Values::bind_one).await?;
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
     let expected = ordinals.len();
     DELETE_ATTEMPTS.write(&mut tx.connection, with_failures, Values::bind_one).await?;
@@ -153,7 +158,15 @@ async fn load_expired(
 fn decode_message(columns: &mut Columns<'_>) -> Result<Candidate, sqlx::Error> {
     let (ordinal, shard, seq) = columns.next()?;
     let status = MessageRetentionInfo { state: columns.next()?, finished_at: columns.next()? };
-    Ok(Candidate { ordinal, shard, seq, status, failed_attempts: columns.next()?, items: Vec::new() })
+    Ok(Candidate {
+        ordinal,
+        shard,
+        seq,
+        status,
+        failed_attempts: columns.next()?,
+        action: columns.next()?,
+        items: Vec::new(),
+    })
 }
 
 /// Each action's WorkItem and its replays, keyed by message ordinal.

@@ -114,7 +114,7 @@ fn node_env(clock: &Arc<ManualClock>, node: u64) -> Env {
 
 /// Returns a successful disposition that emits `messages`.
 pub fn done(messages: Vec<NewMessage>) -> Disposition {
-    Disposition::Done { note: None, ignored: false, messages, record: RunRecord::empty() }
+    Disposition::Done { note: None, ignored: false, messages, record: RunRecord::empty(), changes: None }
 }
 
 impl Fixture {
@@ -324,6 +324,7 @@ impl Fixture {
             due_after: None,
             expire_at: None,
             action: None,
+            step: None,
         }
     }
 

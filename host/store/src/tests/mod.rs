@@ -4,6 +4,7 @@
 
 mod backlog;
 mod conformance;
+mod connecting;
 mod contention;
 mod differential;
 mod durability;
@@ -13,7 +14,6 @@ mod lock_order;
 mod measure;
 mod migrations;
 mod multi_node;
-mod connecting;
 mod plans;
 mod protocol;
 mod rollout;
@@ -85,7 +85,13 @@ impl Fixture {
     }
 
     fn replay_request(&self, parent: WorkItemId) -> Replay {
-        Replay { parent, child: WorkItemId::new(self.now(), self.entropy()), generation: None, now: self.now() }
+        Replay {
+            parent,
+            child: WorkItemId::new(self.now(), self.entropy()),
+            generation: None,
+            now: self.now(),
+            from_start: false,
+        }
     }
 
     /// Replays a WorkItem for the first time and returns the child's ID.

@@ -384,6 +384,7 @@ async fn relative_due_times_use_database_clock() {
                     status,
                     error,
                     trace: None,
+                    step_outcome: None,
                 };
                 assert_eq!(node.store.record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
                 admitted += 1;
@@ -406,7 +407,10 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
     let mut repairer = RawConnection::open(&fixture).await;
     let write = "INSERT INTO namespace (name, created_at) VALUES ('repaired', 0)";
     // Raises the same error as a real deadlock.
-    let deadlock = repairer.connection().engine().unless_mysql("DO $$BEGIN RAISE deadlock_detected; END$$", "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'Deadlock found'");
+    let deadlock = repairer.connection().engine().unless_mysql(
+        "DO $$BEGIN RAISE deadlock_detected; END$$",
+        "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'Deadlock found'",
+    );
     let mut attempts = 0;
     let mut sequences = Sequences::default();
     let repair = async |tx: &mut Transaction<'_>| {

@@ -5,6 +5,7 @@ pub(crate) mod counter_stripes;
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
@@ -80,6 +81,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) work_changed: bool,
     /// What the shards' feeds gained.
     pub(crate) feeds: FeedUpdates,
+    /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
+    pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a destination changed.
@@ -107,6 +110,7 @@ impl<'c> Transaction<'c> {
             partitions: Partitions::default(),
             work_changed: false,
             feeds: FeedUpdates::default(),
+            obsolete_messages: Vec::new(),
             gates_changed: false,
             resources_changed: false,
             work_items: BTreeMap::new(),

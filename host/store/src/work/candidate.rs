@@ -20,7 +20,7 @@ macro_rules! candidate_columns {
          WHERE lane.id = coalesce(work_item.delivery_lane_id, work_item.source_lane_id) \
          AND lane.kind <> {projection_lane} AND work_item.coalesces IS NULL AND work_item.mirror = 0) AS distance_to_tail, mirror, \
          ordinal, id, event_id, namespace, pack, work_type, generation, queue_class, state, turn, run_after, created_at, \
-         epoch, attempt, failures"
+         epoch, attempt, failures, journal_bytes"
     };
 }
 pub(super) use candidate_columns;
@@ -108,6 +108,7 @@ pub(crate) struct Candidate {
     pub(crate) epoch: u32,
     pub(crate) attempt: u32,
     pub(crate) failures: u32,
+    pub(crate) journal_bytes: u64,
 }
 
 impl Candidate {
@@ -137,6 +138,7 @@ impl FromColumns for Candidate {
             epoch: columns.next()?,
             attempt: columns.next()?,
             failures: columns.next()?,
+            journal_bytes: columns.next()?,
         })
     }
 }

@@ -136,7 +136,7 @@ async fn find_by_id(
         WorkState::Processing => lease_expired(candidate.turn, now),
         WorkState::Delayed => candidate.turn <= now && fresh_max > 0,
         WorkState::Ready => fresh_max > 0,
-        WorkState::Blocked | WorkState::Done | WorkState::Dead => false,
+        WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => false,
     };
     let is_requested = scopes(request).contains(&candidate.scope) && request.classes.contains(candidate.class);
     Ok((is_eligible && is_requested).then_some(candidate))
@@ -287,6 +287,7 @@ impl Candidate {
             reclaimed: self.state == WorkState::Processing,
             replay: is_replay(self.ordinal),
             backlog: run_lanes.map(|lanes| Backlog { lanes, class: self.class }),
+            journal_bytes: self.journal_bytes,
         }
     }
 }

@@ -4,6 +4,7 @@
 //! - Rows with a valid lease are skipped and finish on their current generation. Rows with an expired lease are
 //!   drained. The previous owner then loses its lease immediately if the row is dead, or at the next claim if it moved.
 //! - A moved row keeps its lane position, attempt count and failure count. The Event is not modified.
+//! - A waiting row moves with its journal. If it is marked dead, its outstanding steps are cancelled where possible.
 //! - Each transaction and each call processes a bounded number of rows.
 //!
 //! Lock order: WorkItem, lane, shard, message.
@@ -24,6 +25,7 @@ use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns, Sum};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::flows::journal;
 use crate::transaction::{Results, Scope, Transaction, check_row_count};
 use crate::{Store, StoreError};
 
@@ -226,7 +228,7 @@ async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem
 /// Returns `true` if the row is neither terminal nor under a valid lease at `now`.
 fn is_drainable(state: WorkState, turn: i64, now: i64) -> bool {
     match state {
-        WorkState::Blocked | WorkState::Ready | WorkState::Delayed => true,
+        WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Waiting => true,
         // For a processing row, `turn` is the lease expiry.
         WorkState::Processing => lease_expired(turn, now),
         WorkState::Done | WorkState::Dead => false,
@@ -260,6 +262,8 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
     }
+    let waiting = rows.iter().filter(|row| row.state == WorkState::Waiting).map(|row| row.ordinal).collect();
+    journal::abandon(tx, waiting, now).await?;
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     let expected = rows.len();
     let matched = MARK_DEAD

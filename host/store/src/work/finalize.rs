@@ -32,6 +32,7 @@ use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
+use crate::flows::{self, RunChanges};
 use crate::shards::{ShardId, shard_of};
 use crate::transaction::{Results, Scope, Transaction};
 
@@ -151,7 +152,9 @@ struct ItemUpdate {
     ignored: bool,
     note: Option<String>,
     failure: Option<Failure>,
-    record: Option<RunRecord>,
+    output_digest: Option<[u8; 32]>,
+    reads: RecordedReads,
+    changes: Option<RunChanges>,
 }
 
 /// A new message and the WorkItem that emitted it.
@@ -214,7 +217,7 @@ fn may_leave_lanes(disposition: &Disposition) -> bool {
     match disposition {
         Disposition::Done { .. } => true,
         Disposition::Retry { leaves_lane, .. } | Disposition::Dead { leaves_lane, .. } => *leaves_lane,
-        Disposition::Release => false,
+        Disposition::Wait { .. } | Disposition::Release => false,
     }
 }
 
@@ -283,8 +286,9 @@ async fn write(
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
-        tx.work_changed |= !update.state.is_terminal();
+        tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
     }
+    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect()).await?;
     let records = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
     FINALIZE.write_exact(&mut tx.connection, updates, ItemUpdate::bind).await?;
     records::insert(tx, records).await?;
@@ -335,15 +339,28 @@ impl ItemUpdate {
             ignored: false,
             note: None,
             failure: None,
-            record: None,
+            output_digest: None,
+            reads: RecordedReads::NONE,
+            changes: None,
             row,
         };
         match disposition {
-            Disposition::Done { note, ignored, messages, record } => {
-                update.record = Some(record);
+            Disposition::Done { note, ignored, messages, record, changes } => {
+                update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
+                update.reads = record.reads;
+                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Done;
                 update.finished_at = Some(now);
                 (update.note, update.ignored) = (note, ignored);
+                return (update, messages);
+            }
+            Disposition::Wait { messages, reads, changes } => {
+                update.reads = reads;
+                update.changes = Some(RunChanges { work_item: update.row.id, changes, now });
+                match messages.len() {
+                    0 => update.attempt = update.attempt.saturating_sub(1),
+                    outstanding => (update.state, update.turn) = (WorkState::Waiting, outstanding as i64),
+                }
                 return (update, messages);
             }
             Disposition::Retry { failure, run_after, leaves_lane } => {
@@ -369,8 +386,7 @@ impl ItemUpdate {
 
     /// Takes the reads recorded by a successful run, if any.
     fn take_reads(&mut self) -> Option<(i64, RecordedReads)> {
-        let record = self.record.as_mut()?;
-        let reads = std::mem::replace(&mut record.reads, RecordedReads::NONE);
+        let reads = std::mem::replace(&mut self.reads, RecordedReads::NONE);
         (reads != RecordedReads::NONE).then_some((self.row.ordinal, reads))
     }
 
@@ -388,7 +404,7 @@ impl ItemUpdate {
         values.push(update.ignored).push(update.note);
         let (class, message) = update.failure.map(|failure| (failure.class, failure.message)).unzip();
         values.push(class).push(message).push(lanes.delivery);
-        values.push(update.record.map(|record| record.output_digest));
+        values.push(update.output_digest);
     }
 }
 

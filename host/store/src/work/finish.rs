@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::Failure;
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::message::NewMessage;
-use forebay_core::model::reading::RunRecord;
+use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
@@ -53,6 +54,17 @@ pub enum Disposition {
         messages: Vec<NewMessage>,
         /// Output digest and reads, for comparison with a later run.
         record: RunRecord,
+        /// Changes to state, timers and the journal, if there are any.
+        changes: Option<Box<FlowChanges>>,
+    },
+    /// The flow awaits steps. The item releases its lease, but keeps its place in its lanes and its failure count.
+    Wait {
+        /// The steps' messages. The item is ready again when all of them are terminal.
+        messages: Vec<NewMessage>,
+        /// Batch reads, if this is the first suspension.
+        reads: RecordedReads,
+        /// The steps' journal rows and, on the first suspension, the flow's input.
+        changes: Box<FlowChanges>,
     },
     /// The execution failed and will be retried. Only this and [`Disposition::Dead`] consume the failure budget.
     Retry {
@@ -86,10 +98,19 @@ pub enum FinishOutcome {
 }
 
 impl Disposition {
+    /// Returns the changes to state, timers and the journal.
+    pub fn changes(&self) -> Option<&FlowChanges> {
+        match self {
+            Disposition::Done { changes, .. } => changes.as_deref(),
+            Disposition::Wait { changes, .. } => Some(changes),
+            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => None,
+        }
+    }
+
     /// Returns the emitted messages.
     pub fn messages(&self) -> &[NewMessage] {
         match self {
-            Disposition::Done { messages, .. } => messages,
+            Disposition::Done { messages, .. } | Disposition::Wait { messages, .. } => messages,
             Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => &[],
         }
     }
@@ -107,8 +128,10 @@ impl Finish {
         1 + self.followers.len() + self.messages().count()
     }
 
-    /// Returns the total body size of the emitted messages.
+    /// Returns the total body size of the emitted messages, steps and state.
     pub(crate) fn body_bytes(&self) -> usize {
-        self.messages().map(|message| message.body.len()).sum()
+        let dispositions = self.followers.iter().map(|(_, disposition)| disposition).chain([&self.disposition]);
+        let changes = dispositions.filter_map(Disposition::changes).map(FlowChanges::bytes);
+        self.messages().map(|message| message.body.len()).chain(changes).sum()
     }
 }

@@ -94,9 +94,17 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
         let needs = (row.scope.work_type, row.scope.generation, row.class);
         let is_next = blockers.0 == waits_in_run && needs == (head.work_type, head.generation, backlog.class);
         let (id, event_id, attempt, replay) = (row.id, row.event_id, row.attempt + 1, is_replay(row.ordinal));
-        let item =
-            ClaimedWorkItem { id, event_id, attempt, failures: row.failures, replay, backlog: None, ..head.clone() };
-        is_next.then_some(Follower { item, body_bytes: body_bytes? })
+        let item = ClaimedWorkItem {
+            id,
+            event_id,
+            attempt,
+            failures: row.failures,
+            replay,
+            backlog: None,
+            journal_bytes: 0,
+            ..head.clone()
+        };
+        (is_next && row.journal_bytes == 0).then_some(Follower { item, body_bytes: body_bytes? })
     };
     Some(queue.into_iter().map_while(follow).collect())
 }

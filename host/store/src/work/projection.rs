@@ -48,7 +48,7 @@ pub(crate) struct Projection {
 pub(crate) enum ProjectionRole {
     /// Created by a delivery. Can be superseded while queued.
     Generation,
-    /// Requested by an operator. Never superseded.
+    /// A replay or a timer. Never superseded.
     Replay,
 }
 

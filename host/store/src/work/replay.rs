@@ -26,6 +26,7 @@ use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::flows::journal::{self, Inheritance};
 use crate::transaction::{Results, Scope, Transaction, check_row_count};
 
 /// Result of [`Store::replay`](crate::Store::replay).
@@ -54,6 +55,8 @@ pub struct Replay {
     pub child: WorkItemId,
     /// Generation that runs the child. Defaults to the pack's active generation (RPL-3).
     pub generation: Option<GenerationNumber>,
+    /// Whether to discard the steps of a dead parent. A parent that is done always runs from the start (STP-7).
+    pub from_start: bool,
     /// Current time.
     pub now: Timestamp,
 }
@@ -85,7 +88,7 @@ static LOCK_PARENTS: Statement = Statement::lock(
     "(id)",
     "SELECT work_item.id, work_item.ordinal, work_item.event_id, work_item.namespace, work_item.pack, \
      work_item.work_type, work_item.generation, work_item.state, work_item.delivery_lane_id, work_item.source_lane_id, work_item.queue_class, \
-     work_item.action FROM requested {join} work_item ON work_item.id = requested.id",
+     work_item.action, work_item.journal_bytes FROM requested {join} work_item ON work_item.id = requested.id",
     Lock::Update,
 );
 
@@ -131,6 +134,7 @@ struct Parent {
     queue_class: QueueClass,
     /// Ordinal of the action message that the item applies.
     action: Option<i64>,
+    journal_bytes: u64,
 }
 
 /// Rows locked for a batch of replay requests.
@@ -147,6 +151,7 @@ struct LockedRows {
 struct Plan {
     reserved: Vec<(i64, Timestamp)>,
     children: Vec<PlannedWorkItem>,
+    inherited: Vec<Inheritance>,
     /// Ordinals and lanes of dead parents that block their lanes.
     dead_heads: Vec<(i64, LaneIds)>,
 }
@@ -231,21 +236,27 @@ impl Plan {
         generation: GenerationNumber,
     ) {
         self.reserved.push((parent.ordinal, request.now));
-        // Actions do not belong to a lane.
-        let uses_lanes = parent.action.is_none();
-        let is_projected = event.is_projected && uses_lanes;
+        if parent.state == WorkState::Dead && parent.journal_bytes > 0 && !request.from_start {
+            self.inherited.push(Inheritance {
+                parent: request.parent,
+                child: request.child,
+                bytes: parent.journal_bytes,
+            });
+        }
         self.children.push(PlannedWorkItem {
             ordinal: ordinal(tx.sequences.replay(), parent.scope.work_type),
             id: request.child,
             event_id: parent.event_id,
             namespace: parent.namespace.clone(),
             scope: Scope { generation, ..parent.scope.clone() },
-            source_key: event.source_key.clone().filter(|_| uses_lanes),
-            delivery_lane: event.delivery_lane.clone().filter(|_| uses_lanes),
+            source_key: event.source_key.clone(),
+            delivery_lane: event.delivery_lane.clone().filter(|_| parent.action.is_none()),
             queue_class: parent.queue_class,
             // An operator requested the replay, so it must not be superseded.
             coalesces: None,
-            projection: is_projected.then(|| Projection { route: event.route.clone(), role: ProjectionRole::Replay }),
+            projection: event
+                .is_projected
+                .then(|| Projection { route: event.route.clone(), role: ProjectionRole::Replay }),
             created_at: request.now,
             replay_of: Some((request.parent, event.ordinal)),
             is_mirror: false,
@@ -266,6 +277,7 @@ impl Plan {
             .await?;
         check_row_count(reserved, expected)?;
         store_work_items(tx, Lanes::default(), self.children).await?;
+        journal::inherit(tx, self.inherited).await?;
         finalize::leave_lanes(tx, self.dead_heads).await
     }
 }
@@ -300,6 +312,7 @@ fn decode_parent(columns: &mut Columns<'_>) -> Result<(WorkItemId, Parent), sqlx
         lanes: columns.next()?,
         queue_class: columns.next()?,
         action: columns.next()?,
+        journal_bytes: columns.next()?,
     };
     Ok((id, parent))
 }

@@ -218,7 +218,8 @@ requests! {
     skips: SkipDead(WorkItemId) => bool;
     replays: Replay(Vec<Replay>) => Vec<ReplayOutcome>, rows |batch| batch.len();
     sweeps: Sweep(Vec<Suspect>) => u64, rows |suspects| suspects.len();
-    outcomes: Record(OwnerRequest<OutcomeRecord>) => Vec<bool>, rows |request| request.items.len();
+    outcomes: Record(OwnerRequest<OutcomeRecord>) => Vec<bool>, rows |request| request.items.len(),
+        bytes |request| request.items.iter().map(OutcomeRecord::journal_bytes).sum();
     // A page is rarely full, and all shards should fit in one group.
     sequencings: Sequence(Sequence) => Option<FeedSegment>, rows |request| request.rows_max as usize / 8;
     cancels: Cancel(Cancel) => CancelOutcome;
@@ -283,12 +284,14 @@ impl Batches {
         self.shards.decide(retry, |request| shards.apply(tx, request));
         let checkpoint_requests = self.checkpoints.requests(retry).into_iter().map(|request| *request);
         self.checkpoints.results = checkpoints::apply(tx, &mut shards, checkpoint_requests).await?;
-        let ids = self.message_ids();
+        let mut ids = self.message_ids();
+        ids.extend(tx.obsolete_messages.iter().map(|(id, _)| *id));
         let mut messages = MessageSet::load(tx, &mut shards, ids).await?;
         // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
         // cancel wins over an admission in the same group.
         self.outcomes.decide(retry, |request| messages.record(request));
         self.cancels.decide(retry, |request| messages.cancel(request));
+        tx.obsolete_messages.drain(..).for_each(|(id, now)| _ = messages.cancel(Cancel { id, now }));
         self.reschedules.decide(retry, |request| messages.reschedule(request));
         self.redrives.decide(retry, |request| messages.redrive(request));
         self.resolutions.decide(retry, |request| messages.resolve(request));

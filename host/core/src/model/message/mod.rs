@@ -28,6 +28,7 @@ pub use lifecycle::{
 };
 
 use super::ids::{EventId, MessageId, WorkItemId};
+use super::journal::{StepCall, StepTag};
 use super::names::{DestinationName, Namespace, PackName};
 use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
@@ -82,7 +83,7 @@ pub enum MessageState {
     Expired,
     /// Permanently rejected, or out of attempts.
     Dead,
-    /// An action that has been converted to a WorkItem.
+    /// Passed to a flow: an action that became a WorkItem, or a failed step whose error the flow received.
     HandedOff,
 }
 
@@ -149,6 +150,8 @@ pub struct NewMessage {
     pub expire_at: Option<Timestamp>,
     /// Set if the message is an action addressed to its pack's flow.
     pub action: Option<NewAction>,
+    /// Set if a flow is waiting for the response.
+    pub step: Option<StepCall>,
 }
 
 /// The action-specific fields of a [`NewMessage`].
@@ -208,6 +211,8 @@ pub struct MessageEntry {
     pub expire_at: Option<Timestamp>,
     /// Size of body and headers, in bytes.
     pub bytes: u32,
+    /// Set if a flow is waiting for the response.
+    pub step: Option<StepTag>,
 }
 
 /// Outcome of a delivery attempt.

@@ -59,6 +59,7 @@ fn payload() -> Payload {
         headers: Vec::new(),
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
+        step: None,
     }
 }
 

@@ -16,11 +16,19 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
             .collect(),
         body: Bytes::from_static(b"{}"),
         failed_attempts: 0,
+        step: None,
     }
 }
 
 fn build_one(payload: Payload) -> Result<Request<Full<Bytes>>, BuildRequestError> {
-    build(&"http://sink.example/hook?token=hidden".parse().unwrap(), &"acme".parse().unwrap(), payload, &[], NOW)
+    build(
+        &"http://sink.example/hook?token=hidden".parse().unwrap(),
+        &"x-key".parse().unwrap(),
+        &"acme".parse().unwrap(),
+        payload,
+        &[],
+        NOW,
+    )
 }
 
 #[test]
@@ -81,6 +89,13 @@ fn header_injection_is_rejected_without_leaking_values() {
 #[test]
 fn invalid_secret_fails_instead_of_sending_unsigned() {
     let secrets = [Secret::new(b"whsec_not base64".to_vec())];
-    let result = build(&"http://sink.example/".parse().unwrap(), &"acme".parse().unwrap(), payload(&[]), &secrets, NOW);
+    let result = build(
+        &"http://sink.example/".parse().unwrap(),
+        &"x-key".parse().unwrap(),
+        &"acme".parse().unwrap(),
+        payload(&[]),
+        &secrets,
+        NOW,
+    );
     assert_eq!(result.unwrap_err(), BuildRequestError::Secret(InvalidSecret));
 }

@@ -60,6 +60,7 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         bytes: 100,
         ordering_key: None,
         position: seq,
+        step: None,
     }
 }
 

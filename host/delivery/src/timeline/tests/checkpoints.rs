@@ -202,6 +202,7 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
         status: None,
         error: None,
         trace: None,
+        step_outcome: None,
     });
     let recorded = harness.store.record_outcomes(lease, outcomes.collect(), harness.now()).await.unwrap();
     assert_eq!(recorded, [true; 3]);

@@ -155,6 +155,7 @@ impl Harness {
             status: None,
             error: None,
             trace: None,
+            step_outcome: None,
         };
         assert_eq!(self.store.record_outcomes(lease, vec![outcome], self.now()).await.unwrap(), [true]);
         self.store.release_shard(lease).await.unwrap();

@@ -121,6 +121,7 @@ impl ReadCallError {
             | FailureClass::OutOfFuel
             | FailureClass::Memory
             | FailureClass::NonDeterministic
+            | FailureClass::FlowLimit
             | FailureClass::BadOutput => SuspectedCause::Key,
             FailureClass::Retry { delay: Some(_) }
             | FailureClass::Deadline

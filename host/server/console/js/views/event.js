@@ -17,6 +17,7 @@ import {
 import { h } from "../dom.js";
 import { generation } from "../format.js";
 import { messageTable } from "./messages.js";
+import { stepSection } from "./steps.js";
 
 export async function event({ id, get }) {
   const detail = await get(`/api/v1/events/${encodeURIComponent(id)}`);
@@ -59,6 +60,7 @@ export async function event({ id, get }) {
       ]),
     ),
     section("Work items", workItemTable(detail.work_items)),
+    ...detail.work_items.map((item) => stepSection(`Steps of ${item.id}`, item)),
     section("Messages", messageTable(detail.messages, "No messages have been emitted.")),
     section("Headers", headers(detail.headers, "No headers were stored.")),
     section("Body", ...body(detail.body, detail.content_type)),

@@ -16,6 +16,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { generation } from "../format.js";
+import { stepSection } from "./steps.js";
 
 /** Descriptions of the non-terminal states. */
 const STATE_DESCRIPTIONS = {
@@ -23,6 +24,7 @@ const STATE_DESCRIPTIONS = {
   delayed: "The last run failed. It will be retried after a delay.",
   blocked: "Blocked by an earlier work item in the same lane.",
   processing: "Claimed by a host and running.",
+  waiting: "Waiting for the unfinished steps below. It blocks its lane, but occupies no worker.",
 };
 
 export async function workItem({ id, get }) {
@@ -63,6 +65,7 @@ export async function workItem({ id, get }) {
         ["Output SHA-256", item.output_sha256 === null ? null : h("code", null, item.output_sha256)],
       ]),
     ),
+    stepSection("Steps", item),
     item.reads ? section("Reads", reads(item.reads)) : null,
   ];
 }

@@ -40,7 +40,13 @@ impl TestServer {
         };
         let id = message.id;
         let note = Some("one commit".to_owned());
-        let done = Disposition::Done { note, ignored: false, messages: vec![message], record: RunRecord::empty() };
+        let done = Disposition::Done {
+            note,
+            ignored: false,
+            messages: vec![message],
+            record: RunRecord::empty(),
+            changes: None,
+        };
         assert_eq!(self.fixture.finish(&claimed, done).await, FinishOutcome::Applied);
         (event, id)
     }
@@ -224,7 +230,7 @@ async fn stats_list_every_state_in_order() {
     let server = TestServer::start(None).await;
     server.emit().await;
     let expected = concat!(
-        r#"200 {"work_items":{"ready":0,"delayed":0,"blocked":0,"processing":0,"done":1,"dead":0},"#,
+        r#"200 {"work_items":{"ready":0,"delayed":0,"blocked":0,"processing":0,"waiting":0,"done":1,"dead":0},"#,
         r#""messages":{"scheduled":1,"publishing":0,"retry_wait":0,"uncertain":0,"published":0,"cancelled":0,"#,
         r#""expired":0,"dead":0,"handed_off":0},"claimable":{"ready":0,"due":0,"stale":0}}"#
     );

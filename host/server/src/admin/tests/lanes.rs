@@ -41,8 +41,18 @@ impl TestServer {
         self.store.admit(lease, vec![AdmissionRequest { id, generation: 1 }], NOW).await.unwrap();
         let error = Some("HTTP 400".to_owned());
         let (attempt, refunded, status) = (1, false, Some(400));
-        let record =
-            OutcomeRecord { id, generation: 1, attempt, after, uncertain, refunded, status, error, trace: None };
+        let record = OutcomeRecord {
+            id,
+            generation: 1,
+            attempt,
+            after,
+            uncertain,
+            refunded,
+            status,
+            error,
+            trace: None,
+            step_outcome: None,
+        };
         assert_eq!(self.store.record_outcomes(lease, vec![record], NOW).await.unwrap(), [true]);
         self.store.release_shard(lease).await.unwrap();
     }

@@ -48,7 +48,15 @@ pub struct HeaderValue {
 
 impl Body {
     pub(super) fn from_bytes(bytes: &[u8]) -> Self {
-        let prefix = &bytes[..bytes.len().min(BODY_DISPLAY_BYTES_MAX)];
+        Self::truncated(bytes, BODY_DISPLAY_BYTES_MAX)
+    }
+
+    pub(super) fn complete(bytes: &[u8]) -> Self {
+        Self::truncated(bytes, usize::MAX)
+    }
+
+    fn truncated(bytes: &[u8], bytes_max: usize) -> Self {
+        let prefix = &bytes[..bytes.len().min(bytes_max)];
         let (encoding, data) = match std::str::from_utf8(prefix) {
             Ok(text) => (Encoding::Utf8, text.to_owned()),
             // Truncation split a multi-byte character. Drop it instead of falling back to base64.

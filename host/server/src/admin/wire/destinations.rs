@@ -78,6 +78,8 @@ pub struct DestinationSettings {
     pub uncertain: String,
     /// HTTP statuses that make a message dead at once.
     pub permanent_statuses: Vec<String>,
+    /// Header that carries the idempotency key of a step.
+    pub idempotency_header: String,
     /// Maximum number of in-flight messages per lane.
     pub in_flight_messages: u32,
     /// Maximum in-flight data per lane, in MiB.
@@ -120,6 +122,8 @@ pub struct DestinationUpdate {
     pub uncertain: Option<String>,
     /// HTTP statuses that make a message dead at once.
     pub permanent_statuses: Option<Vec<String>>,
+    /// Header that carries the idempotency key of a step.
+    pub idempotency_header: Option<String>,
     /// Maximum number of in-flight messages per lane.
     pub in_flight_messages: Option<u32>,
     /// Maximum in-flight data per lane, in MiB.
@@ -234,6 +238,7 @@ impl From<&Destination> for DestinationSettings {
             attempts_max: destination.retry.failures_max,
             uncertain: uncertain.to_owned(),
             permanent_statuses: destination.permanent_statuses.iter().map(u16::to_string).collect(),
+            idempotency_header: destination.idempotency_header.to_string(),
             in_flight_messages: destination.limits.messages,
             in_flight_mib: destination.limits.bytes >> 20,
             ordering: ordering.to_owned(),

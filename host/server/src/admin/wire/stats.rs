@@ -28,6 +28,7 @@ pub struct WorkItemCounts {
     pub delayed: u64,
     pub blocked: u64,
     pub processing: u64,
+    pub waiting: u64,
     pub done: u64,
     pub dead: u64,
 }
@@ -82,6 +83,7 @@ impl From<CheapStats> for Stats {
                 delayed: work_items(WorkState::Delayed),
                 blocked: work_items(WorkState::Blocked),
                 processing: work_items(WorkState::Processing),
+                waiting: work_items(WorkState::Waiting),
                 done: work_items(WorkState::Done),
                 dead: work_items(WorkState::Dead),
             },

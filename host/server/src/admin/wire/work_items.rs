@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Reads, rfc3339, work_state};
+use super::{Reads, Step, rfc3339, work_state};
 
 /// A work item.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -68,6 +68,8 @@ pub struct WorkItem {
     /// ID of the message whose action this work item applies.
     #[schema(required = true)]
     pub action: Option<String>,
+    /// Steps in the order in which the flow requested them.
+    pub steps: Vec<Step>,
 }
 
 /// Response to `POST /api/v1/work-items/{id}/replay`.
@@ -117,6 +119,7 @@ impl From<forebay_store::WorkItemDetail> for WorkItem {
             output_sha256: item.output_digest.map(|digest| data_encoding::HEXLOWER.encode(&digest)),
             reads: Reads::from_recorded(&item.reads),
             action: item.action.map(|id| id.to_string()),
+            steps: item.steps.into_iter().map(Into::into).collect(),
         }
     }
 }

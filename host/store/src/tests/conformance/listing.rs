@@ -247,6 +247,7 @@ async fn event_detail_includes_work_items_and_messages() {
         ignored: false,
         messages,
         record: forebay_core::model::reading::RunRecord::empty(),
+        changes: None,
     };
     fixture.finish(&item, disposition).await;
 

@@ -17,6 +17,7 @@ mod destination_lanes;
 mod destinations;
 mod fairness;
 mod finishing;
+mod flows;
 mod generations;
 mod lanes;
 mod listing;

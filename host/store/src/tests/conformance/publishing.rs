@@ -55,6 +55,7 @@ fn outcome(id: MessageId, generation: u32, attempt: u32, after: AfterAttempt) ->
         status,
         error,
         trace: None,
+        step_outcome: None,
     }
 }
 

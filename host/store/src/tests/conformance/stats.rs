@@ -151,6 +151,7 @@ impl Workload {
                 status: None,
                 error: None,
                 trace: None,
+                step_outcome: None,
             };
             self.fixture.store.record_outcomes(lease, vec![outcome], now).await.unwrap();
         }
@@ -308,13 +309,14 @@ async fn events_are_immutable() {
     let mut raw = RawConnection::open(&workload.fixture).await;
     if raw.connection().engine() == Engine::Postgres {
         let body = "BEGIN RAISE 'events are immutable'; END";
-        raw.execute(&format!("CREATE OR REPLACE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")).await;
+        raw.execute(&format!("CREATE OR REPLACE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $${body}$$"))
+            .await;
     }
     for (name, write) in [("event_updated", "UPDATE"), ("event_deleted", "DELETE")] {
         let trigger_body = raw.connection().engine().select(
             "BEGIN SELECT RAISE(ABORT, 'events are immutable'); END",
             "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'events are immutable'",
-"FOR EACH ROW EXECUTE FUNCTION reject()",
+            "FOR EACH ROW EXECUTE FUNCTION reject()",
         );
         raw.execute(&format!("CREATE TRIGGER {name} BEFORE {write} ON event {trigger_body}")).await;
     }

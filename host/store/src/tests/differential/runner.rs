@@ -233,6 +233,7 @@ impl Runner {
                     ignored: *ignored,
                     messages,
                     record: RunRecord::empty(),
+                    changes: None,
                 }
             }
         };
@@ -364,6 +365,7 @@ impl Runner {
                     status: matches!(after, AfterAttempt::Dead).then_some(410),
                     error: matches!(after, AfterAttempt::Dead).then(|| "gone".to_owned()),
                     trace: None,
+                    step_outcome: None,
                 };
                 format!("{admitted:?} {:?}", store.record_outcomes(lease, vec![outcome], now).await)
             }

@@ -1,0 +1,115 @@
+//! `forebay state`: views and deletes what packs remember about their sources.
+
+use clap::{Args, Subcommand};
+use forebay_core::model::names::{Namespace, PackName};
+use forebay_server::admin::wire;
+
+use super::client::{Client, HostArguments, Query};
+use super::event::format_headers_and_body;
+use super::exit::CliError;
+use super::output::{NONE, Table, format_fields};
+use super::search;
+
+pub(super) const HELP: &str = "\
+Examples:
+  forebay state list pr-bot --namespace acme
+  forebay state delete poller issues --namespace acme    reset the cursor of the schedule `issues`";
+
+const DELETE_HELP: &str = "\
+A flow of the source that has already started keeps the state that it saw, and may write it again.
+
+Example:
+  forebay state delete pr-bot 1347 --namespace acme
+
+Exit code 3: the source has no state.";
+
+/// Subcommands of `forebay state`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List the sources of a pack that have state
+    #[command(after_help = "Example:\n  forebay state list pr-bot --namespace acme")]
+    List {
+        #[command(flatten)]
+        owner: OwnerArguments,
+        /// Pagination cursor: list sources after this key
+        #[arg(long, value_name = "KEY")]
+        after: Option<String>,
+        /// Maximum number of sources
+        #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        limit: u32,
+    },
+    /// Show the state of one source
+    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --namespace acme")]
+    Show(SourceArguments),
+    /// Delete the state of one source, and print it
+    #[command(after_help = DELETE_HELP)]
+    Delete(SourceArguments),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct OwnerArguments {
+    /// Pack name
+    #[arg(value_name = "PACK")]
+    pack: PackName,
+    /// Namespace that owns the state
+    #[arg(long, value_name = "NAME")]
+    namespace: Namespace,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SourceArguments {
+    #[command(flatten)]
+    owner: OwnerArguments,
+    /// Source key, or the name of a schedule
+    #[arg(value_name = "KEY")]
+    key: String,
+}
+
+impl OwnerArguments {
+    fn query(&self, path: &str) -> Query {
+        Query::new(path).param("namespace", Some(&self.namespace)).param("pack", Some(&self.pack))
+    }
+}
+
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    match command {
+        Command::List { owner, after, limit } => {
+            search::list(&owner.host, owner.query("/api/v1/states"), after, limit, state_table).await
+        }
+        Command::Show(SourceArguments { owner, key }) => {
+            let query = owner.query("/api/v1/state").param("key", Some(key));
+            Client::new(&owner.host)?.get(query.as_str()).await?.print(&owner.host, |state| format_state(&state))
+        }
+        Command::Delete(SourceArguments { owner, key }) => {
+            let query = owner.query("/api/v1/state").param("key", Some(key));
+            let response = Client::new(&owner.host)?.delete(query.as_str()).await?;
+            response.print(&owner.host, |state| format!("deleted\n{}", format_state(&state)))
+        }
+    }
+}
+
+fn state_table(states: &[wire::StateSummary]) -> String {
+    let mut table = Table::new(["SOURCE", "BYTES", "UPDATED", "EXPIRES"]);
+    for state in states {
+        table.row([
+            &state.key,
+            &state.bytes.to_string(),
+            &state.updated_at,
+            state.expire_at.as_deref().unwrap_or(NONE),
+        ]);
+    }
+    table.render()
+}
+
+fn format_state(state: &wire::StateDetail) -> String {
+    let fields = format_fields(&[
+        ("namespace", Some(&state.namespace)),
+        ("pack", Some(&state.pack)),
+        ("source", Some(&state.key)),
+        ("updated", Some(&state.updated_at)),
+        ("expires", state.expire_at.as_deref()),
+    ]);
+    fields + &format_headers_and_body(&[], &state.value)
+}

@@ -1,0 +1,112 @@
+//! What a durable flow keeps between runs: its recorded input, its source's state and its timers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::event::Event;
+use super::ids::MessageId;
+use super::journal::JournalUpdate;
+use super::names::{Namespace, PackName, RouteName};
+use super::time::Timestamp;
+
+/// Everything that a run commits besides its messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FlowChanges {
+    /// The run's input, unless an earlier run of the WorkItem recorded it.
+    pub input: Option<RecordedInput>,
+    /// Changes to the journal.
+    pub journal: Option<JournalUpdate>,
+    /// The source's new state. `None` as the value deletes it.
+    pub state: Option<(SourceId, Option<SourceState>)>,
+    /// The action that each timer now stands for. `None` cancels the timer.
+    pub timers: Vec<(TimerKey, Option<MessageId>)>,
+}
+
+impl FlowChanges {
+    /// Boxes the changes, or returns `None` if there are none.
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
+
+    /// Returns the approximate number of bytes to write.
+    pub fn bytes(&self) -> usize {
+        let steps = self.journal.iter().flat_map(|update| &update.steps).map(|step| step.request.body.len());
+        let old_state = self.input.iter().flat_map(|input| &input.state).map(Bytes::len);
+        let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
+        steps.chain(old_state).chain(new_state).sum()
+    }
+}
+
+/// The mutable inputs of a flow, as its first run saw them. Resumptions and previews see the same values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedInput {
+    /// Time of the first run, from which the flow's age is measured.
+    pub started_at: Timestamp,
+    /// State of the source, if it had any.
+    pub state: Option<Bytes>,
+    /// The namespace's overrides of the pack's settings.
+    pub settings: Option<Arc<BTreeMap<String, String>>>,
+}
+
+/// Identifies a source, and thereby its lane and its state.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SourceId {
+    /// Owning namespace.
+    pub namespace: Namespace,
+    /// Owning pack.
+    pub pack: PackName,
+    /// The source key.
+    pub key: String,
+}
+
+impl SourceId {
+    /// Returns the source of `event`, or `None` if it has no source key.
+    pub fn of(event: &Event) -> Option<Self> {
+        let key = event.source_key.clone()?;
+        Some(Self { namespace: event.namespace.clone(), pack: event.pack.clone(), key })
+    }
+}
+
+/// The state document of one source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SourceState {
+    /// Pack-defined content.
+    pub value: Bytes,
+    /// Time of the last write.
+    pub updated_at: Timestamp,
+    /// Time from which the state counts as deleted.
+    pub expire_at: Option<Timestamp>,
+}
+
+/// Identifies a timer: a digest of its source and name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TimerKey(pub [u8; 32]);
+
+impl TimerKey {
+    /// Returns the key of the timer `name` in the source of `event`. An Event without a source key is its own source.
+    pub fn new(event: &Event, name: &str) -> Self {
+        let (source, id): (&str, &[u8]) = match &event.source_key {
+            Some(key) => (key, &[]),
+            None => ("", event.id.as_bytes()),
+        };
+        let mut digest = Sha256::new();
+        for part in [event.namespace.as_str(), event.pack.as_str(), source, name] {
+            digest.update((part.len() as u64).to_be_bytes());
+            digest.update(part);
+        }
+        Self(digest.chain_update(id).finalize().into())
+    }
+}
+
+/// Returns `true` if the host retries a step that receives `status`. Any other response goes to the flow.
+pub const fn is_retried_status(status: u16) -> bool {
+    matches!(status, 401 | 429 | 500..=599)
+}
+
+/// Returns the JSON body of the Event for a schedule's tick. `tick` is written in Unix milliseconds.
+pub fn tick_body(schedule: &RouteName, tick: Timestamp) -> Bytes {
+    format!(r#"{{"schedule":"{schedule}","tick":{}}}"#, tick.as_millis()).into()
+}

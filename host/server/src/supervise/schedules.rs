@@ -1,0 +1,183 @@
+//! Turns the ticks of manifest schedules into Events.
+//!
+//! Every host does this for the active generations. The tick is the Event's delivery key, so each is stored once. Only
+//! the latest tick is ever enqueued, which collapses those missed during downtime, and ticks that queue up behind a
+//! slow run supersede one another.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::flow::tick_body;
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::names::Namespace;
+use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_inbound::intake::ActiveGeneration;
+use forebay_platform::env::Env;
+use forebay_store::{Delivery, NewEvent, ScheduleId, Store, StoreError};
+use forebay_wasm::latest_tick;
+use futures_util::future::try_join_all;
+use sha2::{Digest, Sha256};
+
+/// Interval between checks for due ticks: half the shortest interval that a manifest can set.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of ticks enqueued at once, so that many namespaces cannot fill the queue that webhooks use.
+const BATCH_MAX: usize = 64;
+
+/// A recorded tick further ahead than this came from a wrong clock, and must not suspend the schedule until then.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
+
+/// Enqueues due ticks. It queries the store only when there are some.
+pub(super) struct ScheduleRunner {
+    store: Store,
+    env: Env,
+    /// The latest tick of each schedule that is known to be handled.
+    handled: HashMap<ScheduleId, Timestamp>,
+}
+
+struct Tick {
+    schedule: ScheduleId,
+    generation: GenerationNumber,
+    at: Timestamp,
+}
+
+impl ScheduleRunner {
+    pub(super) fn new(store: Store, env: Env) -> Self {
+        Self { store, env, handled: HashMap::new() }
+    }
+
+    /// Enqueues the latest tick of each schedule in each namespace, unless some host already has.
+    pub(super) async fn poll(
+        &mut self,
+        active: &[ActiveGeneration],
+        namespaces: &[Namespace],
+    ) -> Result<(), StoreError> {
+        let mut due = self.due_ticks(active, namespaces, self.env.now());
+        if !due.is_empty() && self.store.uses_database_clock() {
+            // A host whose clock is ahead must not fire early.
+            let now = self.store.database_time(&*self.env.clock).await?.now;
+            due = self.due_ticks(active, namespaces, now);
+        }
+        for batch in due.chunks(BATCH_MAX) {
+            self.enqueue(batch).await?;
+            self.handled.extend(batch.iter().map(|tick| (tick.schedule.clone(), tick.at)));
+        }
+        Ok(())
+    }
+
+    fn due_ticks(&self, active: &[ActiveGeneration], namespaces: &[Namespace], now: Timestamp) -> Vec<Tick> {
+        let mut due = Vec::new();
+        for ActiveGeneration { pack, number, manifest } in active {
+            for declared in &manifest.schedules {
+                let Some(at) = latest_tick(&declared.cadence, now) else { continue };
+                for namespace in namespaces {
+                    let schedule =
+                        ScheduleId { namespace: namespace.clone(), pack: pack.clone(), name: declared.name.clone() };
+                    if self.handled.get(&schedule) != Some(&at) {
+                        due.push(Tick { schedule, generation: *number, at });
+                    }
+                }
+            }
+        }
+        due
+    }
+
+    /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
+    async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
+        let last_ticks = self.store.last_ticks(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
+        let (mut deliveries, mut recorded) = (Vec::new(), Vec::new());
+        for tick in ticks {
+            match last_ticks.get(&tick.schedule) {
+                Some(last) if *last < tick.at => deliveries.push(self.store.enqueue(self.delivery(tick))),
+                Some(last) if *last <= self.env.now().max(tick.at) + CLOCK_SKEW_MAX => continue,
+                // The schedule starts with its next tick. Installing a monthly job must not run it.
+                Some(_) | None => {}
+            }
+            recorded.push((tick.schedule.clone(), tick.at));
+        }
+        try_join_all(deliveries).await?;
+        if recorded.is_empty() { Ok(()) } else { self.store.record_ticks(recorded).await }
+    }
+
+    fn delivery(&self, tick: &Tick) -> Delivery {
+        let ScheduleId { namespace, pack, name } = tick.schedule.clone();
+        let (now, body) = (self.env.now(), tick_body(&name, tick.at));
+        let event = NewEvent {
+            id: EventId::new(now, self.env.id_entropy()),
+            work_item_id: WorkItemId::new(now, self.env.id_entropy()),
+            // Keys are unique per route, and two packs may use the same name for a schedule.
+            delivery_key: format!("{pack}@{}", tick.at.as_millis()),
+            source_key: Some(name.to_string()),
+            event_type: Some("tick".to_owned()),
+            anomalies: Anomalies::default(),
+            queue_class: QueueClass::Default,
+            payload_digest: Sha256::digest(&body).into(),
+            body,
+        };
+        Delivery {
+            receipt_id: ReceiptId::new(now, self.env.id_entropy()),
+            namespace,
+            pack,
+            generation: tick.generation,
+            route: name,
+            content_type: "application/json".to_owned(),
+            headers: Vec::new(),
+            received_at: now,
+            ordering: Ordering::Source,
+            coalescing: Coalescing::LatestBySource,
+            reused_key: ReusedKey::NewEvent,
+            events: vec![event],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use forebay_store::testing::{Fixture, pack};
+    use forebay_wasm::parse_manifest;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    /// Polls on three hosts that have just started, and returns the number of WorkItems.
+    async fn poll_all(fixture: &Fixture) -> u64 {
+        let manifest = "name = 'github'\nversion = '1'\n[[schedules]]\nname = 'poll'\nevery_seconds = 3600";
+        let manifest = Arc::new(parse_manifest(manifest).unwrap());
+        let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
+        let namespaces = ["acme", "other"].map(|name| name.parse().unwrap());
+        fixture.store.ensure_namespaces(&namespaces, fixture.now()).await.unwrap();
+        let mut hosts = [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone()));
+        try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &namespaces))).await.unwrap();
+        fixture.store.stats().await.unwrap().work_items.values().sum()
+    }
+
+    // TMR-3
+    #[tokio::test]
+    async fn hosts_create_one_event_per_tick_and_namespace() {
+        let fixture = Fixture::new().await;
+        assert_eq!(poll_all(&fixture).await, 0, "the tick preceded the schedule");
+        fixture.advance(HOUR);
+        assert_eq!(poll_all(&fixture).await, 2);
+        assert_eq!(poll_all(&fixture).await, 2);
+        fixture.advance(100 * HOUR);
+        assert_eq!(poll_all(&fixture).await, 4, "missed ticks should collapse");
+        assert_eq!(fixture.claim(10).await.len(), 2, "runs of a schedule must not overlap");
+    }
+
+    // TMR-3
+    #[tokio::test]
+    async fn tick_from_a_wrong_clock_does_not_suspend_the_schedule() {
+        let fixture = Fixture::new().await;
+        let id = ScheduleId { namespace: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
+        fixture.store.record_ticks(vec![(id, fixture.now() + 10_000 * HOUR)]).await.unwrap();
+        assert_eq!(poll_all(&fixture).await, 0);
+        fixture.advance(HOUR);
+        assert_eq!(poll_all(&fixture).await, 2);
+    }
+}

@@ -1,0 +1,46 @@
+//! Column encodings of steps.
+
+use forebay_core::model::journal::{StepCall, StepTag};
+use forebay_core::model::step::StepErrorKind;
+
+use crate::engine::row::{Column, Columns, corrupt};
+
+/// Returns the value of `message.step`. A single column keeps the cost low for messages that are not steps.
+pub(crate) fn encode_tag(tag: StepTag) -> i64 {
+    (i64::from(tag.number) << 2) | (i64::from(tag.throttles_lane) << 1) | i64::from(tag.report_uncertain)
+}
+
+impl Column for StepTag {
+    type Stored<'r> = i64;
+
+    fn from_stored(stored: i64) -> Result<Self, sqlx::Error> {
+        let number = u32::from_stored(stored >> 2)?;
+        Ok(Self { number, throttles_lane: stored & 2 != 0, report_uncertain: stored & 1 != 0 })
+    }
+}
+
+impl Column for StepErrorKind {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
+        stored.parse().map_err(|_| corrupt("step error", stored))
+    }
+}
+
+impl Column for http::Method {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
+        stored.parse().map_err(|_| corrupt("HTTP method", stored))
+    }
+}
+
+/// Reads `message.step` and the payload's `method`, `path` and `response_max`.
+pub(crate) fn decode_call(columns: &mut Columns<'_>) -> Result<Option<StepCall>, sqlx::Error> {
+    let Some(tag) = columns.next()? else {
+        columns.skip(3);
+        return Ok(None);
+    };
+    let (method, path, response_bytes_max) = columns.next()?;
+    Ok(Some(StepCall { tag, method, path, response_bytes_max }))
+}

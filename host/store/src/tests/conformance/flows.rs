@@ -1,0 +1,258 @@
+//! Suspension and resumption of flows, source state and timers.
+
+use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
+use forebay_core::model::journal::{Journal, StepContext};
+use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_core::model::step::{StepErrorKind, StepRequest, StepResponse};
+
+use super::publishing::{acquire, admit, record};
+use super::*;
+use crate::testing::GENERATION;
+
+const FLOW_AGE: Duration = Duration::from_secs(1);
+
+/// A flow that waits for one round of steps, with a successor in its lane.
+struct WaitingFlow {
+    item: ClaimedWorkItem,
+    successor: WorkItemId,
+    steps: Vec<MessageId>,
+    lease: ShardLease,
+}
+
+fn request() -> StepRequest {
+    StepRequest {
+        destination: "api".parse().unwrap(),
+        method: http::Method::PUT,
+        path: "/a?b".to_owned(),
+        content_type: "text/plain".to_owned(),
+        headers: Vec::new(),
+        body: "request".into(),
+        report_uncertain: true,
+    }
+}
+
+fn input() -> RecordedInput {
+    let settings = Some(Arc::new([("a".to_owned(), "b".to_owned())].into()));
+    RecordedInput { started_at: START, state: Some(Default::default()), settings }
+}
+
+fn response() -> StepResponse {
+    StepResponse { status: 201, headers: Vec::new(), body: "response".into() }
+}
+
+fn source() -> SourceId {
+    SourceId { namespace: namespace(), pack: pack(), key: "s".to_owned() }
+}
+
+fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
+    Disposition::Done { note: None, ignored: false, messages, record: RunRecord::empty(), changes: changes.boxed() }
+}
+
+async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
+    fixture.deliver("first", Some("s")).await;
+    let (_, successor) = fixture.deliver("second", Some("s")).await;
+    let item = fixture.claim(1).await.remove(0);
+    let context = StepContext { work_item: item.id, expire_at: START + FLOW_AGE, response_bytes_max: 99, now: START };
+    let (update, messages) = Journal::default().start_round(context, 0, vec![request(); count]);
+    let (steps, call) = (messages.iter().map(|message| message.id).collect::<Vec<_>>(), messages[0].step.clone());
+    let changes = Box::new(FlowChanges { input: Some(input()), journal: Some(update), ..FlowChanges::default() });
+    let wait = Disposition::Wait { messages, reads: RecordedReads::NONE, changes };
+    assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
+    assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.payloads(&steps[..1]).await.unwrap()[0].step, call);
+    let lease = acquire(fixture, fixture.store.shard_of(&namespace(), &request().destination).0).await;
+    WaitingFlow { item, successor, steps, lease }
+}
+
+async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
+    admit(fixture, lease, id, 1).await;
+    let outcome = OutcomeRecord {
+        id,
+        generation: 1,
+        attempt: 1,
+        after: AfterAttempt::Published,
+        uncertain: false,
+        refunded: false,
+        status: Some(201),
+        error: None,
+        trace: None,
+        step_outcome: Some(Ok(response())),
+    };
+    fixture.store.record_outcomes(lease, vec![outcome], START).await.unwrap()[0]
+}
+
+async fn errors(fixture: &Fixture, id: WorkItemId) -> Vec<Option<StepErrorKind>> {
+    let entries = fixture.store.journal(id).await.unwrap().entries();
+    entries.into_iter().map(|entry| entry.outcome.err().map(|error| error.kind)).collect()
+}
+
+async fn purge_everything(fixture: &Fixture) {
+    // The newest rows are never deleted.
+    fixture.emit(vec![fixture.message("sink", START)]).await;
+    fixture.advance(100 * DAY);
+    for category in RetentionCategory::ALL {
+        fixture.store.purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now()).await.unwrap();
+    }
+    fixture.assert_counters_match().await;
+}
+
+// STP-2, STP-3, STP-4, STP-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn flow_resumes_when_its_last_step_ends() {
+    let fixture = start().await;
+    let WaitingFlow { item, successor, steps, lease } = suspend(&fixture, 4).await;
+    assert!(respond(&fixture, lease, steps[3]).await);
+    assert!(!respond(&fixture, lease, steps[3]).await, "an outcome must count once");
+    assert_eq!(fixture.store.cancel(steps[2], START).await.unwrap(), CancelOutcome::Cancelled);
+    admit(&fixture, lease, steps[1], 1).await;
+    assert!(record(&fixture, lease, steps[1], 1, AfterAttempt::Dead).await);
+    let redriven = fixture.store.redrive(vec![steps[1]], START).await.unwrap();
+    assert_eq!(redriven, [RedriveOutcome::NotDead(MessageState::HandedOff)]);
+
+    assert!(fixture.claim(8).await.is_empty());
+    let detail = fixture.store.work_item(item.id).await.unwrap().unwrap();
+    assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Waiting, WorkState::Blocked));
+    assert_eq!((detail.steps[0].message_state, detail.steps[3].status), (Some(MessageState::Scheduled), Some(201)));
+    fixture.assert_counters_match().await;
+
+    let expiry = vec![AdmissionRequest { id: steps[0], generation: 1 }];
+    assert_eq!(fixture.store.expire(lease, expiry, START + FLOW_AGE).await.unwrap(), [true]);
+    let resumed = fixture.claim(8).await.remove(0);
+    assert_eq!((resumed.id, resumed.attempt, resumed.failures), (item.id, 1, 0));
+    assert_eq!(resumed.journal_bytes as usize, 4 * "PUT/a?brequest".len() + "response".len());
+    let expected = [Some(StepErrorKind::Expired), Some(StepErrorKind::Failed), Some(StepErrorKind::Cancelled), None];
+    assert_eq!(errors(&fixture, item.id).await, expected);
+    let journal = fixture.store.journal(item.id).await.unwrap();
+    assert_eq!((&journal.steps[3].request, journal.steps[3].response()), (&request(), Some(&response())));
+    assert_eq!(journal.input, Some(input()));
+    fixture.assert_counters_match().await;
+}
+
+// STP-3
+#[apply(server_engines)]
+#[tokio::test]
+async fn joined_steps_may_end_on_different_hosts() {
+    let fixture = start().await;
+    let peer = fixture.peer(0).await;
+    let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 40).await;
+    for pair in steps.chunks(2) {
+        assert_eq!(fixture.state(item.id).await, WorkState::Waiting);
+        admit(&fixture, lease, pair[0], 1).await;
+        let failed = record(&fixture, lease, pair[0], 1, AfterAttempt::Dead);
+        let (is_recorded, cancelled) = tokio::join!(failed, peer.store.cancel(pair[1], START));
+        assert!(is_recorded && cancelled.unwrap() == CancelOutcome::Cancelled);
+    }
+    assert_eq!((fixture.state(item.id).await, errors(&fixture, item.id).await.len()), (WorkState::Ready, 40));
+    fixture.assert_counters_match().await;
+}
+
+// STP-7, STP-8
+#[apply(all_engines)]
+#[tokio::test]
+async fn drained_flow_keeps_its_journal_for_a_replay() {
+    let fixture = start().await;
+    let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 2).await;
+    let second = fixture.install(2).await.number;
+    assert_eq!(fixture.store.serving_generations().await.unwrap().len(), 2);
+    admit(&fixture, lease, steps[0], 1).await;
+    for (from, target) in [(GENERATION, DrainTarget::Generation(second)), (second, DrainTarget::DeadLetter)] {
+        assert_eq!(fixture.state(item.id).await, WorkState::Waiting);
+        let progress = fixture.store.drain_generation(&pack(), from, target, START).await.unwrap();
+        assert_eq!(progress, DrainProgress { rows: 2, remaining: 0 });
+    }
+    assert!(respond(&fixture, lease, steps[0]).await);
+    assert_eq!(fixture.state(item.id).await, WorkState::Dead);
+    let child = fixture.replay_first(item.id).await;
+    assert_eq!(errors(&fixture, child).await, [None, Some(StepErrorKind::Cancelled)]);
+    assert_eq!(fixture.store.journal(child).await.unwrap().entries_to_resume().len(), 1);
+    assert!(fixture.store.work_item(child).await.unwrap().unwrap().steps[0].inherited);
+    fixture.assert_counters_match().await;
+}
+
+// STP-8, RET-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn journal_is_retained_as_long_as_its_work_item() {
+    let fixture = start().await;
+    let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 2).await;
+    admit(&fixture, lease, steps[0], 1).await;
+    record(&fixture, lease, steps[0], 1, AfterAttempt::Dead).await;
+    purge_everything(&fixture).await;
+    assert!(fixture.store.message(steps[0]).await.unwrap().is_none());
+    assert_eq!(errors(&fixture, item.id).await, [Some(StepErrorKind::Failed)]);
+
+    fixture.store.cancel(steps[1], START).await.unwrap();
+    assert_eq!(fixture.drain().await.len(), 2);
+    purge_everything(&fixture).await;
+    assert_eq!(fixture.store.journal(item.id).await.unwrap(), Journal::default());
+}
+
+// STT-1, STT-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn state_is_fenced_and_expires() {
+    let fixture = start().await;
+    let store = &fixture.store;
+    let state =
+        |value: &'static str| SourceState { value: value.into(), updated_at: START, expire_at: Some(START + DAY) };
+    let set =
+        |value| done_with(vec![], FlowChanges { state: Some((source(), Some(state(value)))), ..Default::default() });
+    for value in ["one", "two"] {
+        fixture.deliver(value, Some("s")).await;
+        let item = fixture.finish_next(set(value)).await;
+        assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::LeaseLost);
+        assert_eq!(store.state(source(), START).await.unwrap(), Some(state(value)));
+    }
+    let listed = store.list_states(&namespace(), &pack(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
+    assert_eq!((listed.items[0].bytes, listed.next.as_deref()), (3, Some("s")));
+    assert_eq!(store.state(source(), START + DAY).await.unwrap(), None);
+    assert_eq!((store.purge_states(START).await.unwrap(), store.purge_states(START + DAY).await.unwrap()), (0, 1));
+    assert_eq!(store.state(source(), START).await.unwrap(), None);
+}
+
+// TMR-1, TMR-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
+    let fixture = start().await;
+    let change = |action: Option<NewMessage>| {
+        let timers = vec![(TimerKey([1; 32]), action.as_ref().map(|action| action.id))];
+        done_with(action.into_iter().collect(), FlowChanges { timers, ..FlowChanges::default() })
+    };
+    let actions = [fixture.action("nudge", START), fixture.action("nudge", START)];
+    let (first, second) = (actions[0].id, actions[1].id);
+    let lease = acquire(&fixture, fixture.store.shard_of(&namespace(), &actions[0].destination).0).await;
+    let current = async || {
+        let query = FlowQuery { timers: vec![first, second], ..FlowQuery::default() };
+        Vec::from_iter(fixture.store.load_flows(query, START).await.unwrap().current_timers)
+    };
+    for key in ["set", "replace", "cancel"] {
+        fixture.deliver(key, Some("s")).await;
+    }
+    for action in actions {
+        fixture.finish_next(change(Some(action))).await;
+    }
+    assert_eq!(admit(&fixture, lease, first, 1).await, Admission::Stale);
+    admit(&fixture, lease, second, 1).await;
+    assert!(record(&fixture, lease, second, 1, AfterAttempt::HandedOff).await);
+    let fired = fixture.store.message(second).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+    assert_eq!((fixture.state(fired).await, current().await), (WorkState::Blocked, vec![second]));
+    fixture.finish_next(change(None)).await;
+    assert_eq!((fixture.state(fired).await, current().await), (WorkState::Ready, vec![]));
+    fixture.assert_counters_match().await;
+}
+
+// TMR-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn last_tick_is_recorded() {
+    let fixture = start().await;
+    let id = ScheduleId { namespace: namespace(), pack: pack(), name: "poll".parse().unwrap() };
+    for tick in [START, START + DAY] {
+        fixture.store.record_ticks(vec![(id.clone(), tick)]).await.unwrap();
+        assert_eq!(fixture.store.last_ticks(vec![id.clone()]).await.unwrap()[&id], tick);
+    }
+}
