@@ -154,14 +154,8 @@ pub enum LeaseClock {
     Node,
 }
 
-/// Minimum `max_allowed_packet`. Fits the row of the largest event that the default configuration allows.
-pub const PACKET_BYTES_MIN: u64 = 32 * 1024 * 1024;
-
-/// Recommended `max_allowed_packet`, with headroom for batches of events.
-pub const PACKET_BYTES_ADVISED: u64 = 64 * 1024 * 1024;
-
-/// Packet space reserved for everything in a row except its largest value.
-pub const PACKET_MARGIN_BYTES: u64 = 1024 * 1024;
+/// Minimum `max_allowed_packet`. Bodies are stored in parts, so it does not limit their size.
+pub const PACKET_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
 /// [`StoreOptions::readers`].
@@ -187,8 +181,6 @@ pub struct Store {
     readers: Arc<ReaderPool>,
     shards: u16,
     lease_clock: LeaseClock,
-    /// The server's `max_allowed_packet`, or `None` on SQLite.
-    packet_bytes: Option<u64>,
 }
 
 impl Store {
@@ -216,7 +208,7 @@ impl Store {
         let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, readers, shards, lease_clock, packet_bytes: None })
+        Ok(Self { writer, readers, shards, lease_clock })
     }
 
     async fn open_server(
@@ -226,7 +218,7 @@ impl Store {
         env: Env,
     ) -> Result<Self, StoreError> {
         maintenance::settings::log_problems(url).await?;
-        let server = Server::open(url, PACKET_BYTES_MIN, options.timeouts).await?;
+        let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
         session.close().await;
@@ -235,7 +227,7 @@ impl Store {
         let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         let lease_clock = options.lease_clock;
-        let store = Self { writer, readers, shards, lease_clock, packet_bytes: Some(server.packet_bytes()) };
+        let store = Self { writer, readers, shards, lease_clock };
         if let Err(error) = store.write((), |tx, ()| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }
@@ -244,24 +236,9 @@ impl Store {
 
     /// Returns `true` if this is the embedded SQLite store, which no other host can share.
     pub fn is_embedded(&self) -> bool {
-        self.packet_bytes().is_none()
+        !self.readers.engine().is_server()
     }
 
-    /// Returns the server's packet limit, or `None` on SQLite. A row's largest value plus [`PACKET_MARGIN_BYTES`] must
-    /// fit in a packet.
-    pub fn packet_bytes(&self) -> Option<u64> {
-        self.packet_bytes
-    }
-
-    /// Rejects a value that exceeds the packet limit. Sending it would drop the connection and fail the whole group.
-    fn check_packet_size(&self, bytes: usize) -> Result<(), StoreError> {
-        match self.packet_bytes {
-            Some(packet) if bytes as u64 + PACKET_MARGIN_BYTES > packet => Err(StoreError::Unstorable(format!(
-                "{bytes} bytes do not fit within the database server's max_allowed_packet of {packet}"
-            ))),
-            Some(_) | None => Ok(()),
-        }
-    }
 
     /// Subscribes to commits that make work claimable. A notification is only a hint: a claim may still find nothing.
     pub fn subscribe_work(&self) -> watch::Receiver<u64> {

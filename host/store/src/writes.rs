@@ -76,8 +76,6 @@ impl Store {
 
     /// Finalizes an execution. Concurrent calls share a transaction.
     pub async fn finish(&self, finish: Finish) -> Result<FinishOutcome, StoreError> {
-        let largest = finish.messages().map(|message| message.body.len()).max();
-        self.check_packet_size(largest.unwrap_or(0))?;
         until_done(finish, |attempt| self.writer.control(|reply| Control::Finish(attempt, reply))).await
     }
 

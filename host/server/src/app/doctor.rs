@@ -11,7 +11,7 @@ use std::path::Path;
 use forebay_platform::env::Env;
 use forebay_store::{
     self, CounterMismatch, CoverageGap, DatabaseReport, DatabaseServerInfo, Inspection, MigrationReport,
-    PACKET_BYTES_ADVISED, PACKET_BYTES_MIN, ServerCapabilities, SettingProblem, SettingRisk, StoreError,
+     PACKET_BYTES_MIN,  SettingProblem, SettingRisk, StoreError,
 };
 
 use super::{LaunchOptions, descriptors, directories, options, packs, token};
@@ -157,7 +157,7 @@ fn check_inspection(config: &Config, inspection: &DatabaseReport) -> Vec<Finding
     }];
     findings.push(check_schema(&inspection.schema));
     findings.push(check_shards(config.store.shards, inspection.contents.shards));
-    findings.extend(inspection.server.iter().flat_map(|inspection| check_server(config, inspection)));
+    findings.extend(inspection.server.iter().flat_map(check_server));
     findings.extend(inspection.server.iter().flat_map(|server| check_settings(&server.setting_problems)));
     findings
         .extend(inspection.server.iter().filter_map(|server| Some(check_connections(config, server.connections_max?))));
@@ -187,25 +187,18 @@ fn check_shards(configured: Option<u16>, actual: u64) -> Finding {
     Finding::failure("shards", detail, format_args!("remove the setting, or run `forebay shard resize {configured}`"))
 }
 
-fn check_server(config: &Config, server: &DatabaseServerInfo) -> Vec<Finding> {
-    let mut findings =
-        vec![check_packet_size(config, server.packet_bytes), check_clock(server.clock_ahead_ms), check_locks(server)];
-    findings.extend(server.capabilities.map(check_idle_transactions));
-    findings
+fn check_server(server: &DatabaseServerInfo) -> [Finding; 3] {
+    [check_packet_size(server.packet_bytes), check_clock(server.clock_ahead_ms), check_locks(server)]
 }
 
-fn check_packet_size(config: &Config, bytes: u64) -> Finding {
+fn check_packet_size(bytes: u64) -> Finding {
     const NAME: &str = "database packets";
-    if let (PACKET_BYTES_MIN.., Err(error)) = (bytes, options::check_packet(config, bytes)) {
-        return Finding::from_error(NAME, &error);
+    let detail = format!("the server accepts requests of {} MiB", bytes >> 20);
+    if bytes >= PACKET_BYTES_MIN {
+        return Finding::ok(NAME, detail);
     }
-    let detail = format!("max_allowed_packet is {} MiB", bytes >> 20);
-    let remedy = format!("set max_allowed_packet on the server to at least {} MiB", PACKET_BYTES_ADVISED >> 20);
-    match bytes {
-        ..PACKET_BYTES_MIN => Finding::failure(NAME, detail, remedy),
-        PACKET_BYTES_MIN..PACKET_BYTES_ADVISED => Finding::warning(NAME, detail, remedy),
-        PACKET_BYTES_ADVISED.. => Finding::ok(NAME, detail),
-    }
+    let remedy = format!("set max_allowed_packet on the server to at least {} MiB", PACKET_BYTES_MIN >> 20);
+    Finding::failure(NAME, detail, remedy)
 }
 
 fn check_settings(problems: &[SettingProblem]) -> Vec<Finding> {
@@ -250,15 +243,6 @@ fn check_locks(server: &DatabaseServerInfo) -> Finding {
         Some(_) => Finding::ok(NAME, "verified; using exclusive locks because shared locks do not block writers"),
         None => Finding::warning(NAME, "not tested", "run `forebay migrate` on a writable server, then check again"),
     }
-}
-
-fn check_idle_transactions(capabilities: ServerCapabilities) -> Finding {
-    const NAME: &str = "database transactions";
-    if capabilities.aborts_idle_transactions {
-        return Finding::ok(NAME, "the server times out abandoned transactions");
-    }
-    let remedy = "configure TCP keepalive to detect lost hosts within seconds, or use MariaDB";
-    Finding::warning(NAME, "abandoned transactions stay open until the server closes the connection", remedy)
 }
 
 fn check_coverage(gap: &CoverageGap) -> Finding {
@@ -422,15 +406,8 @@ mod tests {
 
     #[test]
     fn grades_packet_size_clock_skew_and_shard_count() {
-        let default = config(&[]);
-        assert_eq!(check_packet_size(&default, PACKET_BYTES_MIN - 1).health, Health::Failure);
-        assert_eq!(check_packet_size(&default, PACKET_BYTES_MIN).health, Health::Warning);
-        assert_eq!(check_packet_size(&default, PACKET_BYTES_ADVISED).health, Health::Ok);
-        for (key, value) in [("intake.body_max_mib", "64"), ("guest.output_max_kib", "65536")] {
-            let finding = check_packet_size(&config(&[(key, value)]), PACKET_BYTES_ADVISED);
-            assert_eq!(finding.health, Health::Failure);
-            assert!(finding.detail.starts_with(&format!("`{key}` allows 67108864 bytes")), "{}", finding.detail);
-        }
+assert_eq!(check_packet_size(PACKET_BYTES_MIN - 1).health, Health::Failure);
+assert_eq!(check_packet_size(PACKET_BYTES_MIN).health, Health::Ok);
         assert_eq!(check_clock(-1_001).health, Health::Warning);
         assert_eq!(check_clock(-1_001).detail, "1001 ms behind the local clock");
         assert_eq!(check_clock(900).health, Health::Ok);

@@ -122,21 +122,6 @@ pub enum StartError {
     /// The database URL is invalid.
     #[error("`database.url` is invalid: {0}")]
     Database(String),
-    /// The database server's `max_allowed_packet` is too small for a configured size limit.
-    #[error(
-        "`{key}` allows {bytes} bytes, but the database server's packet limit is {packet}: set max_allowed_packet on \
-         the server to at least {needed}, or lower `{key}`"
-    )]
-    Packet {
-        /// The configuration key.
-        key: &'static str,
-        /// The key's value, in bytes.
-        bytes: u64,
-        /// The server's packet limit, in bytes.
-        packet: u64,
-        /// The required packet limit, in bytes.
-        needed: u64,
-    },
     /// The store could not be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -224,9 +209,6 @@ async fn start_services(
     packs: Vec<forebay_wasm::PackFile>,
     intake: TcpListener,
 ) -> Result<(), StartError> {
-    if let Some(packet) = running.store().packet_bytes() {
-        options::check_packet(config, packet)?;
-    }
     let env = running.env().clone();
     let node_id = NodeId::new(env.now(), env.id_entropy());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;

@@ -18,7 +18,7 @@ use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_ma
 use forebay_inbound::intake::IntakeOptions;
 use forebay_platform::outbound::ClientOptions;
 use forebay_platform::secrets::{Secret, Secrets};
-use forebay_store::{DatabaseUrl, LeaseClock, PACKET_MARGIN_BYTES, Store, StoreOptions, TransactionTimeouts};
+use forebay_store::{DatabaseUrl, LeaseClock,  Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
 
@@ -44,19 +44,6 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         read_timeout: config.store.read_timeout,
         timeouts: TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease)),
     })
-}
-
-/// Checks that the largest allowed body and guest output fit in a database packet of `packet` bytes.
-pub(super) fn check_packet(config: &Config, packet: u64) -> Result<(), StartError> {
-    let limits = [
-        ("intake.body_max_mib", config.intake.body_bytes_max as u64),
-        ("guest.output_max_kib", config.guest.output_bytes_max as u64),
-    ];
-    let needed = |bytes: u64| bytes.saturating_add(PACKET_MARGIN_BYTES);
-    match limits.into_iter().find(|(_, bytes)| needed(*bytes) > packet) {
-        None => Ok(()),
-        Some((key, bytes)) => Err(StartError::Packet { key, bytes, packet, needed: needed(bytes) }),
-    }
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.

@@ -69,9 +69,9 @@ fn default_namespaces() -> Vec<String> {
 section! {
     /// The database that hosts share.
     pub(super) struct RawDatabase {
-        /// URL of a MySQL-compatible database that hosts share: `mysql://user:password@host:port/database`. If unset,
-        /// the host uses a private SQLite database in its data directory. Prefer the environment variable, since the
-        /// URL contains a password.
+        /// URL of the database that hosts share: `postgres://user:password@host:port/database` or the same with
+        /// `mysql://`. Append `?sslmode=verify-full` to verify the server. If unset, the host uses a private SQLite
+        /// database in its data directory. Prefer the environment variable, since the URL contains a password.
         #[schemars(length(min = 1))]
         url: Option<String> = None,
     }

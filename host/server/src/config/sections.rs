@@ -239,7 +239,6 @@ section! {
         #[schemars(range(min = 1, max = 1_000_000))]
         pub fuel_max_millions: u64 = 100_000,
         /// Maximum output per call that a pack can request.
-        // Fits in the smallest supported `max_allowed_packet`.
         #[serde(rename = "output_max_kib", with = "Kib")]
         #[schemars(range(min = 1, max = MESSAGE_BYTES_MAX >> 10))]
         pub output_bytes_max: usize = 30 * MIB,

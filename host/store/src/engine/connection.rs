@@ -28,8 +28,6 @@ pub(crate) struct Connection<'c> {
     target: Target<'c>,
     buffered: Vec<Command<'static>>,
     time: Option<Timestamp>,
-    #[cfg(test)]
-    round_trips: u64,
 }
 
 enum Target<'c> {
@@ -52,8 +50,6 @@ impl<'c> Connection<'c> {
             target,
             buffered: Vec::new(),
             time: None,
-            #[cfg(test)]
-            round_trips: 0,
         }
     }
 }
@@ -65,12 +61,6 @@ impl Connection<'_> {
             Target::Sqlite(_) => Engine::Sqlite,
             Target::Server(session) => session.engine(),
         }
-    }
-
-    /// Returns how often this borrow has sent statements.
-    #[cfg(test)]
-    pub(crate) fn round_trips(&self) -> u64 {
-        self.round_trips
     }
 
     /// Reborrows the connection for the duration of one transaction.
@@ -197,10 +187,6 @@ impl Connection<'_> {
             let mut all: Vec<Command<'a>> = std::mem::take(&mut self.buffered);
             let (buffered, clock) = (all.len(), all.iter().rposition(|command| command.template == SELECT_NOW));
             all.extend(commands);
-            #[cfg(test)]
-            {
-                self.round_trips += u64::from(!all.is_empty());
-            }
             let mut outputs = match &mut self.target {
                 Target::Sqlite(connection) => run_sqlite(connection, all).await?,
                 Target::Server(session) => session.run(all).await?,

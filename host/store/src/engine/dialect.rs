@@ -190,8 +190,8 @@ impl Shape {
                         format!("UPDATE {table} SET {set} FROM ({list}) AS {name} WHERE {on}")
                     }
                     Engine::MySql { .. } => {
-                        // Only MySQL needs, and accepts, qualified targets. The table may be followed by a hint.
-                        let target = table.split(' ').next().unwrap_or(table);
+                        // Only MySQL needs, and accepts, qualified targets.
+                        let target = without_hint(table);
                         let set = comma_separated(assignments(set).map(|assignment| format!("{target}.{assignment}")));
                         format!("UPDATE ({list}) AS {name} STRAIGHT_JOIN {table} ON {on} SET {set}")
                     }
@@ -218,10 +218,15 @@ Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN (?{})", ", ?".re
 /// With outdated statistics, it would scan an index that it believes to be empty. `IS TRUE` hides the other columns
 /// from the planner, and `ANY` keeps it from starting with the table.
 fn by_key(table: &str, batch: &str, on: &str) -> String {
+    let table = without_hint(table);
     match ["ordinal", "id"].iter().find(|key| on.starts_with(&format!("{table}.{key} = {batch}.{key}"))) {
         Some(key) => format!("{table}.{key} = ANY (ARRAY[{batch}.{key}]) AND ({on}) IS TRUE"),
         None => on.to_owned(),
     }
+}
+
+fn without_hint(table: &str) -> &str {
+    table.split(' ').next().unwrap_or(table)
 }
 
 /// Splits `name (a, b)` into the name and the column list.

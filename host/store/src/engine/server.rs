@@ -14,7 +14,7 @@ use super::session::{Session, SessionOptions};
 use super::timeouts::TransactionTimeouts;
 use super::url::DatabaseUrl;
 use super::values::values;
-use crate::StoreError;
+use crate::{PACKET_BYTES_MIN, StoreError};
 
 /// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
 /// statement is written for index lookups in a fixed join order, so the planner is given no alternatives.
@@ -30,13 +30,19 @@ const POSTGRES_SETTINGS: [&str; 8] = [
 ];
 
 /// Session variables for the MySQL family. Each is set if the server has it.
-const MYSQL_SETTINGS: [(&str, &str); 5] = [
+const MYSQL_SETTINGS: [(&str, &str); 7] = [
     ("autocommit", "1"),
     ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
     ("sql_safe_updates", "0"),
+    // Without these, a join scans and locks a whole table if it is small or if the indexed column is mostly NULL.
+    ("max_seeks_for_key", "1"),
+    ("join_cache_level", "0"),
     ("tidb_txn_mode", "'pessimistic'"),
     ("tidb_opt_enable_hash_join", "OFF"),
 ];
+
+/// Flags of `optimizer_switch` that let the server scan a table instead of looking up each key of a batch.
+const MYSQL_SCAN_STRATEGIES: [&str; 3] = ["block_nested_loop", "semijoin", "materialization"];
 
 /// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
 const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
@@ -81,7 +87,7 @@ impl Server {
     /// Connects, applies pending migrations and probes the server.
     pub(crate) async fn open(
         url: &DatabaseUrl,
-        packet_bytes_min: u64,
+        
         timeouts: TransactionTimeouts,
     ) -> Result<Self, StoreError> {
         if url.lacks_tls_mode() {
@@ -90,9 +96,9 @@ impl Server {
         migrate(url).await?;
         let server = Self { timeouts, ..Self::for_repair(url).await?.probe().await? };
         let bytes = server.packet_bytes();
-        if bytes < packet_bytes_min {
+        if bytes < PACKET_BYTES_MIN {
             return Err(StoreError::InvalidState(format!(
-                "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {packet_bytes_min}"
+                "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {PACKET_BYTES_MIN}"
             )));
         }
         Ok(server)
@@ -104,7 +110,7 @@ impl Server {
         if url.engine() != Engine::Postgres {
             let mut session = session(url).await?;
             let names = MYSQL_SETTINGS.map(|(name, _)| name);
-            let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "tidb_txn_entry_size_limit"]].concat();
+            let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "optimizer_switch"]].concat();
             let sql = format!("SHOW VARIABLES WHERE Variable_name IN ('{}')", names.join("', '"));
             variables.extend(session.connection().read_all::<(String, Option<String>)>(&sql, values![]).await?);
             session.close().await;
@@ -177,6 +183,9 @@ impl Server {
         };
         let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
         options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
+        let switches = self.variables.get("optimizer_switch").and_then(Option::as_deref).unwrap_or_default();
+        let enabled = MYSQL_SCAN_STRATEGIES.iter().filter(|flag| switches.contains(&format!(",{flag}=on")));
+        options.on_connect.extend(enabled.map(|flag| format!("SET SESSION optimizer_switch = '{flag}=off'")));
         options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
         options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
         options.on_connect.extend(send.map(|send| format!("SET SESSION net_write_timeout = {send}")));

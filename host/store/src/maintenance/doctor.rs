@@ -76,7 +76,7 @@ async fn contents(connection: &mut Connection<'_>, schema: &MigrationReport) -> 
 pub struct DatabaseServerInfo {
     /// Version string reported by the server.
     pub version: String,
-    /// The server's `max_allowed_packet`.
+    /// Size of the largest request that the server accepts.
     pub packet_bytes: u64,
     /// Offset of the server's clock from the local clock. Positive if the server is ahead.
     pub clock_ahead_ms: i64,
@@ -93,8 +93,6 @@ pub struct DatabaseServerInfo {
 pub struct ServerCapabilities {
     /// Whether shared locks block writers. If not, exclusive locks are used.
     pub shared_locks: bool,
-    /// Whether the server can abort idle transactions, which quickly releases the locks of a crashed host.
-    pub aborts_idle_transactions: bool,
 }
 
 /// Inspects the database at `url`, or the SQLite database in `data` if `url` is `None`.
@@ -119,7 +117,7 @@ async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, 
     let mut info = server_info(&mut session.connection(), server.packet_bytes(), env).await?;
     if schema.from > 0 && info.setting_problems.iter().all(|problem| problem.risk != SettingRisk::Unusable) {
         let shared_locks = !matches!(server.probe().await?.engine(), Engine::MySql { shared_locks: false, .. });
-        info.capabilities = Some(ServerCapabilities { shared_locks, aborts_idle_transactions: true });
+        info.capabilities = Some(ServerCapabilities { shared_locks });
     }
     let contents = contents(&mut session.connection(), &schema).await?;
     session.close().await;

@@ -33,7 +33,7 @@ impl RawConnection {
     async fn open_with(fixture: &Fixture, isolation: Isolation) -> Self {
         if let Some(url) = &fixture.options.database_url {
             let timeouts = TransactionTimeouts { idle: None, ..fixture.options.timeouts };
-            let server = Server::open(url, 0, timeouts).await.unwrap();
+            let server = Server::open(url, timeouts).await.unwrap();
             return Self::Server(server.connect(isolation).await.unwrap());
         }
         // Use the writer's settings, so that measured statements get the same query plans.

@@ -228,10 +228,10 @@ async fn live_server_can_be_inspected() {
     let server = report.server.unwrap();
     if let Some(product) = Backend::current().product() {
         assert_eq!(server.version.contains("MariaDB"), product == database::Product::MariaDb, "{server:?}");
-        assert_eq!(server.packet_bytes, node.store.packet_bytes().unwrap());
+        assert!(server.packet_bytes >= PACKET_BYTES_MIN);
         assert_eq!(
             server.capabilities,
-            Some(ServerCapabilities { shared_locks: true, aborts_idle_transactions: true })
+            Some(ServerCapabilities { shared_locks: true })
         );
     }
     assert!(server.clock_ahead_ms.abs() < 1_000, "the server shares our clock: {server:?}");

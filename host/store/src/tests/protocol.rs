@@ -203,3 +203,28 @@ async fn probe_rejects_tables_without_transactions() {
     let error = server.probe().await.err().unwrap();
     assert!(error.to_string().contains("use InnoDB"), "{error}");
 }
+
+// ADM-4: an oversized packet would close the connection and fail the whole group.
+#[tokio::test]
+async fn oversized_packet_is_rejected_before_sending() {
+    let fixture = Fixture::on_server().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let packet = usize::try_from(raw.count("SELECT @@max_allowed_packet").await).unwrap();
+    let error = raw.connection().execute("SELECT length(?)", values!["x".repeat(packet)]).await.unwrap_err();
+    assert!(matches!(error.into(), StoreError::Unstorable(reason) if reason.contains("max_allowed_packet")));
+    assert_eq!(raw.count("SELECT 1").await, 1, "the connection should still work");
+}
+
+// ADM-4: the body does not compress, and exceeds MariaDB's default packet limit and TiDB's row limit.
+#[apply(server_engines)]
+#[tokio::test]
+async fn body_larger_than_a_packet_is_stored() {
+    let fixture = start().await;
+    let mut part = vec![0_u8; 1 << 20];
+    StdRng::seed_from_u64(14).fill(&mut part[..]);
+    let body = Bytes::from(part.repeat(17));
+    let delivery = fixture.delivery(vec![NewEvent { body: body.clone(), ..fixture.event("d-1", None, "") }]);
+    fixture.store.enqueue(delivery).await.unwrap();
+    let item = fixture.claim(1).await.pop().unwrap();
+    assert!(fixture.store.event(item.event_id).await.unwrap().unwrap().event.body == body);
+}

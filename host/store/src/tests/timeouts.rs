@@ -61,7 +61,7 @@ async fn server_aborts_idle_transaction() {
     fixture.deliver("d-1", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let url = fixture.options.database_url.clone().unwrap();
-    let server = Server::open(&url, 0, fixture.options.timeouts).await.unwrap();
+    let server = Server::open(&url, fixture.options.timeouts).await.unwrap();
     let mut idle_connection = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut session = idle_connection.connection();
     session.begin().await.unwrap();
@@ -119,23 +119,6 @@ async fn unresponsive_server_times_out_and_recovers() {
     fixture.assert_counters_match().await;
 }
 
-// ADM-4: an oversized packet would close the connection and fail the whole group.
-#[apply(server_engines)]
-#[tokio::test]
-async fn oversized_packet_is_rejected_before_sending() {
-    let fixture = Fixture::on_server().await;
-    let packet = usize::try_from(fixture.store.packet_bytes().unwrap()).unwrap();
-    let body = |bytes: usize| bytes::Bytes::from(vec![0; bytes]);
-    let event = |key: &str, bytes: usize| NewEvent { body: body(bytes), ..fixture.event(key, None, key) };
-    // An Event is stored in parts, so it is never too large.
-    let stored = fixture.store.enqueue(fixture.delivery(vec![event("d-1", packet + 1)])).await;
-    assert!(matches!(stored, Ok(EnqueueOutcome::Stored { .. })), "{stored:?}");
-    let item = fixture.claim(1).await.pop().unwrap();
-    let message = forebay_core::model::message::NewMessage { body: body(packet), ..fixture.message("sink", START) };
-    let rejected = fixture.store.finish(fixture.finish_request(&item, done(vec![message]))).await;
-    assert!(matches!(&rejected, Err(StoreError::Unstorable(_))), "{rejected:?}");
-}
-
 // CLM-3: an item that stays in its lane reads the lane row without locking it.
 #[apply(server_engines)]
 #[tokio::test]
@@ -167,7 +150,7 @@ async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
     fixture.deliver("d-1", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let url = fixture.options.database_url.as_ref().unwrap();
-    let server = Server::open(url, 0, fixture.options.timeouts).await.unwrap();
+    let server = Server::open(url, fixture.options.timeouts).await.unwrap();
     let mut session = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut peer = session.connection();
     peer.begin().await.unwrap();

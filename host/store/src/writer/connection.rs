@@ -10,7 +10,6 @@ use super::class::WriteClass;
 use super::durability::WalFile;
 use super::wal_checkpoint;
 use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
 use crate::engine::file_identity::FileIdentity;
 use crate::engine::readers::ReaderPool;
 use crate::engine::schema;

@@ -169,7 +169,7 @@ impl DatabaseServer {
     fn launch(&mut self) -> anyhow::Result<()> {
         // `--user` permits running as root and is ignored for other users.
         const MYSQL_FAMILY: &str = "--no-defaults --user=root --datadir=~/data --socket=~/socket --pid-file=~/pid \
-             --bind-address=127.0.0.1 --skip-name-resolve --max-allowed-packet=64M --innodb-buffer-pool-size=256M";
+             --bind-address=127.0.0.1 --skip-name-resolve --innodb-buffer-pool-size=256M";
         let (base, tls, signal) = match self.product {
             // SIGQUIT is PostgreSQL's crash: unlike SIGKILL it also ends the backends and frees the shared memory.
             Product::Postgres => (
