@@ -462,7 +462,7 @@ CREATE TABLE legacy_event (
     content_type    MEDIUMTEXT NOT NULL,
     headers         MEDIUMTEXT NOT NULL,
     body            LONGBLOB NOT NULL,
-    KEY legacy_event_poll (pack, status, received_at, ordinal),
+    KEY legacy_event_poll (pack, status, received_at, ordinal, mirror, execution_owner),
     KEY legacy_event_mirror (mirror, pack, received_at, ordinal),
     KEY legacy_event_source (source_key, status, received_at),
     CONSTRAINT legacy_event_status

@@ -131,6 +131,7 @@ impl Submission {
             ordering: route.ordering,
             coalescing: route.coalescing,
             reused_key: route.reused_key,
+            is_tick: false,
             events,
         }
     }

@@ -129,6 +129,7 @@ impl ScheduleRunner {
             ordering: Ordering::Source,
             coalescing: Coalescing::LatestBySource,
             reused_key: ReusedKey::NewEvent,
+            is_tick: true,
             events: vec![event],
         }
     }

@@ -211,7 +211,7 @@ fn recorded_digest(item: &WorkItemDetail) -> Result<[u8; 32], String> {
         return Err(format!("the work item is {}: only successful runs have an output", item.state.as_str()));
     }
     let recorded = item.output_digest.ok_or_else(|| {
-        "no output digest was recorded: the event was superseded, or an older host version ran it".to_owned()
+        "no output digest was recorded: the event was superseded, or a legacy worker ran it".to_owned()
     })?;
     match item.reads {
         RecordedReads::Retained(_) => Ok(recorded),

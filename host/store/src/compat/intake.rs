@@ -51,7 +51,7 @@ impl Offers {
     }
 
     pub(crate) fn mode(&self, delivery: &Delivery) -> ExecutionMode {
-        self.modes.get(&delivery.pack).copied().unwrap_or_default()
+        self.modes.get(&delivery.pack).filter(|_| !delivery.is_tick).copied().unwrap_or_default()
     }
 
     /// Offers a new Event to legacy workers if its pack's mode calls for that.

@@ -12,7 +12,7 @@ use forebay_core::model::work_item::WorkState;
 
 use super::stats::Stats;
 use crate::engine::codes::sql;
-use crate::engine::connection::database_now;
+use crate::engine::connection::{Connection, database_now};
 use crate::engine::row::{Column, Columns, Sum, corrupt};
 use crate::engine::values::values;
 use crate::{Store, StoreError, compat};
@@ -97,7 +97,7 @@ macro_rules! overdue {
              FROM work_item_counter, (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class \
              WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = ",
             $state,
-            ") AS scope {join} work_item ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
+            ") AS scope {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
              AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = scope.state \
              AND work_item.queue_class = scope.code AND work_item.ready_namespace = '' AND work_item.turn < ? LIMIT 10000) AS overdue"
         )
@@ -138,12 +138,21 @@ impl Store {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
-        let query = match precision {
-            Precision::Exact => (EXACT, values![now, now, pack, pack, pack, pack]),
-            Precision::Cheap => (CHEAP, values![pack, pack, pack, now.as_millis() + 1, pack, now]),
-        };
-        Ok(compat::stats::read(&mut connection, query, pack, precision, now).await?)
+        Ok(read(&mut connection, pack, precision, now).await?)
     }
+}
+
+pub(crate) async fn read(
+    connection: &mut Connection<'_>,
+    pack: Option<&PackName>,
+    precision: Precision,
+    now: Timestamp,
+) -> Result<ExactStats, sqlx::Error> {
+    let query = match precision {
+        Precision::Exact => (EXACT, values![now, now, pack, pack, pack, pack]),
+        Precision::Cheap => (CHEAP, values![pack, pack, pack, now.as_millis() + 1, pack, now]),
+    };
+    compat::stats::read(connection, query, pack, precision, now).await
 }
 
 impl ExactStats {

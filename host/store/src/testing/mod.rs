@@ -238,6 +238,7 @@ impl Fixture {
             ordering: pack::Ordering::Source,
             coalescing: pack::Coalescing::None,
             reused_key: pack::ReusedKey::NewEvent,
+            is_tick: false,
             events,
         }
     }

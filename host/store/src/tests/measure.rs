@@ -10,6 +10,7 @@ use super::*;
 use crate::engine::sequences::Sequences;
 use crate::engine::values::values;
 use crate::query::listing;
+use crate::query::live;
 use crate::retention;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::{Attempt, Attempted};
@@ -168,6 +169,14 @@ impl Fixture {
         self.search_costs(async |tx, page| listing::messages(&mut tx.connection, filter, page).await.unwrap()).await
     }
 
+    pub(super) async fn cheap_stats_cost(&self) -> u64 {
+        self.measure(async |tx, meter| {
+            live::read(&mut tx.connection, None, live::Precision::Cheap, self.now()).await.unwrap();
+            meter.lap(tx).await
+        })
+        .await
+    }
+
     async fn search_costs<T, Id>(
         &self,
         search: impl AsyncFn(&mut Transaction<'_>, PageRequest<Id>) -> Page<T, Id>,
@@ -223,8 +232,10 @@ impl Fixture {
             }
             // Concurrent tests can evict a table definition from the server's cache. Reloading its statistics would add
             // about 50 row reads to the next statement.
-            RawConnection::Server(_) if Backend::current() == Backend::MariaDb => { raw.execute("SET SESSION use_stat_tables = NEVER").await; }
-RawConnection::Server(_) => {}
+            RawConnection::Server(_) if Backend::current() == Backend::MariaDb => {
+                raw.execute("SET SESSION use_stat_tables = NEVER").await;
+            }
+            RawConnection::Server(_) => {}
         }
         let mut connection = raw.connection();
         connection.begin().await.unwrap();

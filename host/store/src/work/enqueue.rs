@@ -42,6 +42,8 @@ pub struct Delivery {
     pub coalescing: Coalescing,
     /// What happens to an event that has a known key but a different payload.
     pub reused_key: ReusedKey,
+    /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers.
+    pub is_tick: bool,
     /// Events in payload order. Must not be empty.
     pub events: Vec<NewEvent>,
 }

@@ -392,3 +392,11 @@ async fn events_that_legacy_workers_completed_expire() {
     assert_eq!(run_retention(&test.fixture, &POLICY).await.events, 1);
     assert_eq!((test.count("1 = 1").await, test.count("delivery_key = 'b'").await), (3, 0));
 }
+
+#[tokio::test]
+async fn ticks_are_not_offered_to_legacy_workers() {
+    let mut test = Cutover::legacy().await;
+    let tick = test.fixture.delivery(vec![test.fixture.event("tick", None, "{}")]);
+    test.fixture.store.enqueue(Delivery { is_tick: true, ..tick }).await.unwrap();
+    assert_eq!((test.count("1 = 1").await, test.status().await.unfinished_work_items), (0, 1));
+}

@@ -158,9 +158,28 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
 #[apply(all_engines)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
-    let (small, large) =
-        (retention_costs_with_backlog(SMALL_BACKLOG).await, retention_costs_with_backlog(large_backlog().min(50_000)).await);
+    let (small, large) = (
+        retention_costs_with_backlog(SMALL_BACKLOG).await,
+        retention_costs_with_backlog(large_backlog().min(50_000)).await,
+    );
     for (small, large) in small.into_iter().flatten().zip(large.into_iter().flatten()) {
         assert!(large * 20 <= small * 23, "cost is {large:?} in a large store but {small:?} in a small one");
     }
+}
+
+// STA-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn cheap_stats_do_not_read_the_backlog() {
+    let fixture = start().await;
+    fill(&fixture, "head", 2, |_| None).await;
+    fixture.finish_next(Disposition::Retry { failure: failure(), run_after: START + DAY, leaves_lane: false }).await;
+    fixture.claim(1).await;
+    let idle = fixture.cheap_stats_cost().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.add_backlog(BacklogShape::ManyLanes, 5_000).await;
+    let analyze = raw.connection().engine().select("SELECT 1", "ANALYZE TABLE work_item", "ANALYZE");
+    raw.connection().execute_raw(analyze).await.unwrap();
+    let busy = fixture.cheap_stats_cost().await;
+    assert!(busy < idle + 500, "{busy} with a backlog, {idle} without");
 }
