@@ -316,7 +316,15 @@ CREATE TABLE message_payload (
     response_max    BIGINT,
     content_type    TEXT NOT NULL,
     headers         MEDIUMBLOB NOT NULL,
+    body_bytes      BIGINT NOT NULL,
+    codec           BIGINT NOT NULL,
     body            LONGBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE message_body (
+    id    BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    codec BIGINT NOT NULL,
+    bytes LONGBLOB NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE message_counter (

@@ -324,8 +324,16 @@ CREATE TABLE message_payload (
     response_max    BIGINT,
     content_type    TEXT NOT NULL,
     headers         BYTEA NOT NULL,
+    body_bytes      BIGINT NOT NULL,
+    codec           BIGINT NOT NULL,
     body            BYTEA NOT NULL
 );
+
+CREATE TABLE message_body (
+    id    BIGINT PRIMARY KEY,
+    codec BIGINT NOT NULL,
+    bytes BYTEA NOT NULL
+) WITH (toast_tuple_target = 8160);
 
 CREATE TABLE message_counter (
     state  BIGINT NOT NULL,

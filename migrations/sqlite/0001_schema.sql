@@ -406,7 +406,17 @@ CREATE TABLE message_payload (
     response_max    INTEGER,
     content_type    TEXT NOT NULL,
     headers         BLOB NOT NULL,
+    body_bytes      INTEGER NOT NULL,
+    -- The first part of the body.
+    codec           INTEGER NOT NULL,
     body            BLOB NOT NULL
+) STRICT;
+
+-- The parts of a message's body after the first, laid out like `event_body`.
+CREATE TABLE message_body (
+    id    INTEGER PRIMARY KEY,
+    codec INTEGER NOT NULL,
+    bytes BLOB NOT NULL
 ) STRICT;
 
 -- Like work_item_counter.

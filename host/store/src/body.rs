@@ -12,7 +12,7 @@ use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 
 /// Uncompressed size of every part but the last.
-const PART_BYTES: usize = 1024 * 1024;
+pub(crate) const PART_BYTES: usize = 1024 * 1024;
 
 /// A part's id is its owner's ordinal times this value, plus its position. SQL refers to it as `{body_parts}`.
 const PARTS_MAX: i64 = 4_096;
@@ -33,7 +33,7 @@ pub(crate) struct Part {
 }
 
 impl EncodedBody {
-    /// Splits and compresses `body`. Callers do this before they submit a request, to keep the work off the writer.
+    /// Splits and compresses `body`. Intake does this before it submits a request, to keep the work off the writer.
     ///
     /// # Panics
     ///
@@ -119,6 +119,21 @@ impl BodyTable {
             rows.extend(body.into_parts().map(|(position, part)| (owner * PARTS_MAX + position, part)));
         }
         self.insert.write(connection, rows, |values, (id, part)| Part::bind(values.push(id), Some(part))).await
+    }
+
+    /// Inserts all parts but the first, which it returns for the caller to store in the owner's row.
+    pub(crate) async fn insert_rest(
+        &'static self,
+        connection: &mut Connection<'_>,
+        owner: i64,
+        body: EncodedBody,
+    ) -> Result<Option<Part>, sqlx::Error> {
+        let mut parts = body.into_parts().map(|(position, part)| (owner * PARTS_MAX + position, part));
+        let first = parts.next().map(|(_, part)| part);
+        self.insert
+            .write(connection, parts.collect(), |values, (id, part)| Part::bind(values.push(id), Some(part)))
+            .await?;
+        Ok(first)
     }
 
     /// Returns the whole body, given its decoded first part. Most bodies have no other, and need no query.

@@ -24,5 +24,6 @@ mod quick_start;
 mod recovery;
 mod retention;
 mod rollout;
+mod shards;
 mod shutdown;
 mod startup;

@@ -358,6 +358,8 @@ impl Claims {
                     | MessageState::Dead
                     | MessageState::HandedOff => Disposition::Remove,
                 },
+                // An operator's retry keeps its place. Hold the lane until the feed delivers it.
+                Some(row) if !superseded && entry.order == Some(row.position) => continue,
                 // Rescheduled or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
             };

@@ -18,6 +18,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
 use sha2::{Digest, Sha256};
 
+use super::bodies;
+use crate::body::Part;
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
@@ -66,7 +68,7 @@ static LOAD: Statement = Statement::select(
 
 static INPUTS: Statement = Statement::select(
     "(id)",
-    "SELECT work_item.id, message.id, message.action, payload.body, message.due_at FROM requested \
+    "SELECT work_item.id, message.id, message.action, payload.codec, payload.body, message.due_at FROM requested \
      {join} work_item ON work_item.id = requested.id {join} message ON message.ordinal = work_item.action \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
@@ -84,7 +86,11 @@ impl Store {
             return Ok(HashMap::new());
         }
         let mut reader = self.reader().await?;
-        let actions = INPUTS.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, decode_due_action).await?;
+        let mut actions =
+            INPUTS.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, decode_due_action).await?;
+        for (_, action) in &mut actions {
+            bodies::complete(&mut reader.connection(), action.id, &mut action.body).await?;
+        }
         Ok(actions.into_iter().collect())
     }
 
@@ -174,5 +180,5 @@ impl FromColumns for ActionRow {
 fn decode_due_action(columns: &mut Columns<'_>) -> Result<(WorkItemId, DueAction), sqlx::Error> {
     let work_item_id = columns.next()?;
     let (id, name, body, due_at) = columns.next()?;
-    Ok((work_item_id, DueAction { id, name, body, due_at }))
+    Ok((work_item_id, DueAction { id, name, body: Part::decode(body)?, due_at }))
 }

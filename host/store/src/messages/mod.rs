@@ -2,6 +2,7 @@
 
 pub(super) mod actions;
 pub(super) mod attempts;
+pub(super) mod bodies;
 pub(super) mod feed;
 pub(super) mod outbox;
 pub(super) mod sequencer;
@@ -16,6 +17,7 @@ use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, Too
 use forebay_core::model::time::Timestamp;
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
+use crate::body::Part;
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
@@ -186,7 +188,11 @@ impl Store {
     /// Returns the payloads for `ids`. Missing messages are omitted.
     pub async fn payloads(&self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
         self.read_with_timeout("payloads", async |connection| {
-            Ok(PAYLOADS.fetch(connection, ids.to_vec(), Values::bind_one, FromColumns::read).await?)
+            let mut payloads = PAYLOADS.fetch(connection, ids.to_vec(), Values::bind_one, Payload::read).await?;
+            for payload in &mut payloads {
+                bodies::complete(connection, payload.id, &mut payload.body).await?;
+            }
+            Ok(payloads)
         })
         .await
     }
@@ -215,7 +221,7 @@ static ENTRIES: Statement = Statement::select(
 
 static PAYLOADS: Statement = Statement::select(
     "(id)",
-    "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
+    "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.codec, payload.body, \
      message.failed_attempts, message.step, payload.method, payload.path, payload.response_max \
      FROM requested {join} message ON message.id = requested.id \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal",
@@ -256,7 +262,7 @@ impl FromColumns for Payload {
             idempotency_key: columns.next()?,
             content_type: columns.next()?,
             headers: columns.next()?,
-            body: columns.next()?,
+            body: columns.next::<Part>()?.decode()?,
             failed_attempts: columns.next()?,
             step: decode_call(columns)?,
         })

@@ -9,7 +9,9 @@ use std::collections::HashSet;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 
+use super::bodies;
 use super::sequencer::{self, Pending};
+use crate::body::{EncodedBody, Part};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::Statement;
@@ -36,7 +38,7 @@ static INSERT: Statement = Statement::insert(
 );
 
 static INSERT_PAYLOADS: Statement = Statement::insert(
-    "message_payload (ordinal, idempotency_key, content_type, headers, body, method, path, response_max)",
+    "message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path, response_max)",
     Conflict::Fail,
 );
 
@@ -123,7 +125,16 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         let body = std::mem::take(&mut message.body);
         let header_bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let bytes = u32::try_from(body.len() + header_bytes).unwrap_or(u32::MAX);
-        payloads.push((sequenced.ordinal, key, content_type, headers, body, message.step.clone()));
+        let first =
+            bodies::OVERFLOW.insert_rest(&mut tx.connection, sequenced.ordinal, EncodedBody::new(&body)).await?;
+        payloads.push((
+            sequenced.ordinal,
+            key,
+            content_type,
+            headers,
+            (body.len() as u64, first),
+            message.step.clone(),
+        ));
         if let Ok(seq) = u64::try_from(sequenced.seq) {
             tx.feeds.append(sequenced.shard, feed_entry(&sequenced.emitted, seq, bytes));
         }
@@ -145,8 +156,9 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         })
         .await?;
     INSERT_PAYLOADS
-        .write(&mut tx.connection, payloads, |values, (ordinal, key, content_type, headers, body, step)| {
-            values.push(ordinal).push(key).push(content_type).push(headers.as_slice()).push(body);
+        .write(&mut tx.connection, payloads, |values, (ordinal, key, content_type, headers, (length, first), step)| {
+            values.push(ordinal).push(key).push(content_type).push(headers.as_slice());
+            Part::bind(values.push(length), first);
             let (method, limit) = step.as_ref().map(|step| (step.method.as_str(), step.response_bytes_max)).unzip();
             values.push(method).push(step.as_ref().map(|step| step.path.as_str())).push(limit);
         })

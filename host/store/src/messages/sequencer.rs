@@ -46,12 +46,13 @@ static INSERT: Statement = Statement::insert("message_outbox (shard, ordinal, ge
 const OLDEST: &str = concat!(
     "SELECT pending.id, pending.generation, message.ordinal, ",
     entry_columns!(),
-    " FROM (SELECT id, ordinal, generation FROM message_outbox WHERE shard = ? ORDER BY id {limit}) AS pending \
+    " FROM (SELECT id, ordinal, generation FROM message_outbox {index:message_outbox_shard} \
+     WHERE shard = ? ORDER BY id {limit}) AS pending \
      LEFT JOIN message ON message.ordinal = pending.ordinal"
 );
 
 static ASSIGN: Statement = Statement::update(
-    "message",
+    "message {index:PRIMARY}",
     "seq = assigned.seq, lane_seq = assigned.lane_seq",
     "assigned (ordinal, generation, seq, lane_seq)",
     "message.ordinal = assigned.ordinal AND message.generation = assigned.generation",

@@ -92,7 +92,7 @@ static LOAD: Statement = Statement::lock(
      message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
      coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
      message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END \
-     FROM requested {join} message ON message.id = requested.id",
+     FROM requested {join} message {index:message_id} ON message.id = requested.id",
     Lock::Update,
 );
 
@@ -116,14 +116,14 @@ macro_rules! update_fragment {
 }
 
 static UPDATE: Statement = Statement::update(
-    "message",
+    "message {index:PRIMARY}",
     update_fragment!(set),
     concat!("updated (", update_fragment!(columns), ")"),
     update_fragment!(on),
 );
 
 static RESEQUENCE: Statement = Statement::update(
-    "message",
+    "message {index:PRIMARY}",
     concat!(
         update_fragment!(set),
         ", seq = coalesce(updated.seq, message.seq), generation = updated.generation, due_at = updated.due_at, lane_seq = updated.lane_seq"
@@ -134,7 +134,7 @@ static RESEQUENCE: Statement = Statement::update(
 
 /// The rows must already be locked.
 static SET_ACTION_GENERATION: Statement = Statement::update(
-    "message",
+    "message {index:PRIMARY}",
     "action_generation = drained.action_generation",
     "drained (ordinal, action_generation)",
     "message.ordinal = drained.ordinal AND message.action_generation IS NOT NULL",

@@ -278,8 +278,10 @@ impl Store {
 
     /// Looks up a message by id.
     pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
-        let Some(detail) = self.find::<MessageDetail>(MESSAGE, values![id]).await? else { return Ok(None) };
-        let attempts = crate::messages::attempts::load(&mut self.reader().await?.connection(), id).await?;
+        let Some(mut detail) = self.find::<MessageDetail>(MESSAGE, values![id]).await? else { return Ok(None) };
+        let mut reader = self.reader().await?;
+        crate::messages::bodies::complete(&mut reader.connection(), id, &mut detail.payload.body).await?;
+        let attempts = crate::messages::attempts::load(&mut reader.connection(), id).await?;
         Ok(Some(MessageDetail { attempts, ..detail }))
     }
 
@@ -338,8 +340,8 @@ const MESSAGE: &str = concat!(
     "SELECT ",
     entry_columns!(),
     ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
-     message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.body, \
-     message.failed_attempts, message.step, payload.method, payload.path, payload.response_max, \
+     message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, \
+     payload.codec, payload.body, message.failed_attempts, message.step, payload.method, payload.path, payload.response_max, \
      message.action, message.action_pack, message.action_generation, \
      (SELECT work_item.id FROM work_item WHERE work_item.handoff_action = message.ordinal) FROM message \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"

@@ -11,12 +11,14 @@ use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 
 use super::items::{self, Item, decode_item, item_columns};
 use super::{DeletedRows, ReadMode, sorted_unique};
+use crate::body::PART_BYTES;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::timers;
+use crate::messages::bodies;
 use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
 
@@ -24,8 +26,8 @@ use crate::transaction::{Transaction, check_row_count};
 const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "SELECT message.ordinal, message.shard, message.seq, message.state, message.finished_at, \
-     message.failed_attempts, CASE WHEN message.action IS NOT NULL THEN message.id END \
-     FROM requested {join} message ON message.ordinal = requested.ordinal";
+     message.failed_attempts, message.bytes, CASE WHEN message.action IS NOT NULL THEN message.id END \
+     FROM requested {join} message {index:PRIMARY} ON message.ordinal = requested.ordinal";
 static SELECT_MESSAGES: Statement = Statement::select("(ordinal)", MESSAGES);
 static LOCK_MESSAGES: Statement = Statement::lock("(ordinal)", MESSAGES, Lock::Update);
 
@@ -72,6 +74,8 @@ struct Candidate {
     failed_attempts: u32,
     /// The id, if the message is an action.
     action: Option<MessageId>,
+    /// Size of the body and headers.
+    bytes: u64,
     items: Vec<Item>,
 }
 
@@ -126,6 +130,9 @@ pub(super) async fn remove(
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
     let actions = candidates.iter().filter_map(|message| message.action).collect();
     timers::DELETE_BY_MESSAGE.write(&mut tx.connection, actions, Values::bind_one).await?;
+    let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
+    let large = large.map(|message| (message.ordinal, message.bytes)).collect();
+    bodies::OVERFLOW.delete(&mut tx.connection, large).await?;
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
     let expected = ordinals.len();
     DELETE_ATTEMPTS.write(&mut tx.connection, with_failures, Values::bind_one).await?;
@@ -164,6 +171,7 @@ fn decode_message(columns: &mut Columns<'_>) -> Result<Candidate, sqlx::Error> {
         seq,
         status,
         failed_attempts: columns.next()?,
+        bytes: columns.next()?,
         action: columns.next()?,
         items: Vec::new(),
     })

@@ -446,3 +446,35 @@ fn adopted_admission_is_resolved_like_a_claim() {
     batch.commit().unwrap();
     harness.assert_empty();
 }
+
+// LAN-4
+#[test]
+fn resolved_head_is_not_overtaken_before_the_feed_delivers_it() {
+    let ordering = forebay_core::model::destination_lane::Ordering::Exact;
+    let mut harness = Harness::with_destinations([Destination { ordering, ..destination("sink") }], CLAIMS_MAX);
+    let keyed = |number, seq| MessageEntry {
+        ordering_key: Some("key".to_owned()),
+        ..row(number, seq, 1, MessageState::RetryWait)
+    };
+    harness.apply(&[keyed(1, 1), keyed(2, 2)]);
+    assert_eq!(harness.claim().len(), 1);
+    harness.settle(1, 1, ClaimResult::Stale);
+    let resolved = MessageEntry { generation: 2, ..keyed(1, 1) };
+    let keys = harness.claims.next_unresolved(10);
+    let mut batch = harness.index.begin();
+    harness.claims.resolve(&mut batch, &mut harness.schedule, &keys, std::slice::from_ref(&resolved));
+    harness.schedule.refresh(&mut batch, NOW);
+    batch.commit().unwrap();
+    assert_eq!(harness.claim(), []);
+    harness.apply(&[MessageEntry { seq: 3, ..resolved.clone() }]);
+    assert_eq!(harness.claim(), [(resolved.id, 2)]);
+}
+
+// TL-6
+#[test]
+fn command_that_arrives_during_an_attempt_does_not_drop_its_retry() {
+    let mut harness = harness_with_claim();
+    harness.apply(&[row(1, 99, 1, MessageState::Publishing)]);
+    harness.settle(1, 1, retry_at(NOW));
+    assert_eq!(harness.pending(), 1);
+}

@@ -394,3 +394,36 @@ async fn attempt_log_is_deleted_with_its_message() {
     assert_eq!(raw.count("SELECT count(*) FROM message_attempt").await, 1);
     raw.close().await;
 }
+
+#[apply(all_engines)]
+#[tokio::test]
+async fn message_bodies_are_compressed_in_parts_and_deleted_with_their_message() {
+    const PART: usize = crate::body::PART_BYTES;
+    let fixture = start().await;
+    for length in [0, PART, 2 * PART + 1] {
+        let body = bytes::Bytes::from(b"1234567".repeat(length.div_ceil(7))).slice(..length);
+        let ids = fixture.emit(vec![NewMessage { body: body.clone(), ..fixture.message("sink", START) }]).await;
+        assert!(fixture.store.payloads(&ids).await.unwrap()[0].body == body);
+        assert!(fixture.store.message(ids[0]).await.unwrap().unwrap().payload.body == body);
+        fixture.store.cancel(ids[0], START).await.unwrap();
+    }
+    let mut raw = RawConnection::open(&fixture).await;
+    assert!(raw.count("SELECT sum(length(body)) FROM message_payload").await < 10_000);
+    assert_eq!(raw.count("SELECT count(*) FROM message_body").await, 2);
+    add_newer_rows(&fixture).await;
+    fixture.advance(31 * DAY);
+    assert_eq!(run_retention(&fixture, &POLICY).await.messages, 3);
+    assert_eq!(raw.count("SELECT count(*) FROM message_body").await, 0);
+}
+
+// TL-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn feed_reports_gap_if_a_command_is_deleted_before_it_is_read() {
+    let fixture = start().await;
+    let ids = fixture.emit(vec![fixture.message("sink", START), fixture.message("sink", START)]).await;
+    fixture.store.cancel(ids[0], START).await.unwrap();
+    fixture.advance(31 * DAY);
+    assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
+    assert!(fixture.store.feed(ShardId(shard(&fixture)), 2, false, 9).await.unwrap().has_gap);
+}
