@@ -1,5 +1,6 @@
 //! `forebay event`: inspects, prioritizes, replays and verifies events.
 
+mod fixture;
 mod verify;
 
 use std::fmt::Write;
@@ -40,9 +41,12 @@ pub(super) enum Command {
     /// Replay one finished event, or all that match the filters
     #[command(after_help = REPLAY_HELP)]
     Replay(ReplayArguments),
-    /// Re-run finished work items with the same reads and generation, and compare the outputs
+    /// Re-run finished work items with the same inputs and generation, and compare the outputs
     #[command(after_help = verify::HELP)]
     Verify(verify::Arguments),
+    /// Print a stored event and its journal as a fixture for `pack test`
+    #[command(after_help = fixture::HELP)]
+    Fixture(fixture::Arguments),
 }
 
 const SHOW_HELP: &str = "\
@@ -127,6 +131,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
             Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
         }
+        Command::Fixture(args) => fixture::export(args).await,
         Command::Verify(args) => verify::verify(args).await,
     }
 }

@@ -1,17 +1,24 @@
-//! Pack fixtures: sample webhook requests stored next to the manifest.
+//! Pack fixtures: sample webhooks and scenarios stored next to the manifest.
+
+pub(super) mod scenario;
+mod stubs;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
+use forebay_core::model::event::Header;
 use forebay_core::model::pack::{Manifest, Route};
+use forebay_core::model::time::Timestamp;
+use forebay_server::admin::wire::fixture::{Entry, Response, Scenario};
 use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use serde::Deserialize;
-use serde_json::value::RawValue;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde::de::IgnoredAny;
 
 /// Name of the fixtures directory within a pack.
 pub(super) const DIR: &str = "fixtures";
@@ -33,48 +40,13 @@ pub(super) struct Fixture<'m> {
     pub(super) headers: HeaderMap,
     /// Request body, exactly as written in the file.
     pub(super) body: Bytes,
-    /// Canned responses for each reader, in call order.
-    pub(super) responses: BTreeMap<String, Vec<RecordedResponse>>,
-}
-
-/// A canned provider response to a reader call.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RecordedResponse {
-    status: u16,
-    #[serde(default)]
-    headers: BTreeMap<String, String>,
-    body: Option<Box<RawValue>>,
-    body_text: Option<String>,
 }
 
 /// Contents of `NAME.request.json`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RequestFile {
-    route: Option<String>,
-    #[serde(default)]
-    headers: BTreeMap<String, String>,
-    body: Option<Box<RawValue>>,
-    body_text: Option<String>,
-    #[serde(default)]
-    responses: BTreeMap<String, Vec<RecordedResponse>>,
-}
-
-impl RecordedResponse {
-    /// Converts to the response type that readers consume.
-    pub(super) fn into_response(self) -> anyhow::Result<ReadResponse> {
-        let mut headers = HeaderMap::new();
-        for (name, value) in &self.headers {
-            headers.append(HeaderName::from_bytes(name.as_bytes())?, HeaderValue::from_str(value)?);
-        }
-        let body = match (self.body, self.body_text) {
-            (Some(json), None) => Bytes::from(json.get().to_owned()),
-            (None, text) => Bytes::from(text.unwrap_or_default()),
-            (Some(_), Some(_)) => anyhow::bail!("a response cannot have both `body` and `body_text`"),
-        };
-        Ok(ReadResponse { status: StatusCode::from_u16(self.status)?, headers, body })
-    }
+pub(super) struct FixtureFile {
+    pub(super) scenario: Scenario,
+    /// Whether the file consists of a single entry.
+    pub(super) is_short_form: bool,
 }
 
 /// Returns the sorted names of the fixtures in `dir`. Fails if there are none.
@@ -94,14 +66,10 @@ pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Loads the fixture `name` and resolves its route against `manifest`.
-pub(super) fn read<'m>(dir: &Path, name: &str, manifest: &'m Manifest) -> anyhow::Result<Fixture<'m>> {
-    let file = request_file(dir, name);
-    read_text(&file).and_then(|text| parse(&text, manifest)).with_context(|| file.display().to_string())
-}
-
-fn request_file(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{name}{REQUEST_SUFFIX}"))
+/// Loads the fixture `name`.
+pub(super) fn read(dir: &Path, name: &str) -> anyhow::Result<FixtureFile> {
+    let file = dir.join(format!("{name}{REQUEST_SUFFIX}"));
+    parse(&read_text(&file)?).with_context(|| file.display().to_string())
 }
 
 /// Reads a fixture file, enforcing the size limit.
@@ -113,9 +81,25 @@ pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     fs::read_to_string(file).with_context(|| file.display().to_string())
 }
 
-fn parse<'m>(text: &str, manifest: &'m Manifest) -> anyhow::Result<Fixture<'m>> {
-    let request: RequestFile = serde_json::from_str(text)?;
-    let route: &Route = match (&request.route, &manifest.routes[..]) {
+fn parse(text: &str) -> anyhow::Result<FixtureFile> {
+    let is_short_form = !serde_json::from_str::<BTreeMap<String, IgnoredAny>>(text)?.contains_key("scenario");
+    let scenario = if is_short_form {
+        Scenario { scenario: vec![serde_json::from_str(text)?], ..Scenario::default() }
+    } else {
+        serde_json::from_str(text)?
+    };
+    ensure!(!scenario.scenario.is_empty(), "`scenario` is empty");
+    Ok(FixtureFile { scenario, is_short_form })
+}
+
+/// Returns the request that an entry sends to intake, or `None` if it is not a webhook.
+pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Option<Fixture<'m>>> {
+    if entry.advance.is_some() || entry.schedule.is_some() || entry.timer.is_some() || entry.stored.is_some() {
+        return Ok(None);
+    }
+    ensure!(entry.source.is_none(), "a webhook has no `source`: its route extracts the key");
+    let route: &Route = match (&entry.route, &manifest.routes[..]) {
+        (_, []) => bail!("the pack has no routes: use `schedule` or `advance`"),
         (None, [only]) => only,
         (None, _) => bail!("the pack has several routes: select one with `route`"),
         (Some(name), routes) => routes
@@ -123,17 +107,35 @@ fn parse<'m>(text: &str, manifest: &'m Manifest) -> anyhow::Result<Fixture<'m>> 
             .find(|route| route.path.as_str() == name)
             .with_context(|| format!("pack.toml declares no route `{name}`"))?,
     };
-    let mut headers = HeaderMap::new();
-    for (name, value) in &request.headers {
-        headers.append(HeaderName::from_bytes(name.as_bytes())?, HeaderValue::from_str(value)?);
+    let mut headers = header_map(entry.headers.as_ref())?;
+    if entry.body.is_some() {
+        headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
     }
-    let body = match (request.body, request.body_text) {
-        (Some(json), None) => {
-            headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
-            Bytes::from(json.get().to_owned())
-        }
-        (None, Some(text)) => Bytes::from(text),
-        _ => bail!("set exactly one of `body` (JSON) and `body_text`"),
-    };
-    Ok(Fixture { route, headers, body, responses: request.responses })
+    Ok(Some(Fixture { route, headers, body: entry.bytes()?.context("a webhook needs `body` (JSON) or `body_text`")? }))
+}
+
+/// Converts a stub to the response type that readers consume.
+pub(super) fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
+    let status = StatusCode::from_u16(response.status.context("a response needs a `status`")?)?;
+    Ok(ReadResponse {
+        status,
+        headers: header_map(response.headers.as_ref())?,
+        body: response.bytes()?.unwrap_or_default(),
+    })
+}
+
+fn header_map(headers: Option<&BTreeMap<String, String>>) -> anyhow::Result<HeaderMap> {
+    headers.into_iter().flatten().map(|(name, value)| Ok((name.parse()?, value.parse()?))).collect()
+}
+
+fn header_list(headers: &HeaderMap) -> Vec<Header> {
+    headers
+        .iter()
+        .map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() })
+        .collect()
+}
+
+fn parse_time(text: &str) -> anyhow::Result<Timestamp> {
+    let time: jiff::Timestamp = text.parse().with_context(|| format!("`{text}` is not an RFC 3339 time"))?;
+    Ok(Timestamp::from_millis(time.as_millisecond()))
 }

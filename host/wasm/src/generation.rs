@@ -22,11 +22,10 @@ use super::imports::{CallState, EntryPoint};
 use super::journal::Stop;
 use super::long_calls::LongCallLimiter;
 use super::output::{validate_output, validate_reads};
-use super::reads::{DecodedRecords, ReadRequest, replay_reads, validate_records, validate_request};
+use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
 use super::{GuestOptions, Invocation, LimitCeilings, LoadError, RunOutcome, check, engine};
-use forebay_core::model::time::Timestamp;
 use http::header;
 use tokio::time::Instant;
 
@@ -288,15 +287,15 @@ impl LoadedGeneration {
         call.finish(&self.manifest.limits, result)?
     }
 
-    /// Calls `encode-read` to build the request for `keys`. The guest's clock returns `now`.
+    /// Calls `encode-read` to build the request for `keys`.
     pub async fn encode_read(
         &self,
         reader: &Reader,
         keys: &[String],
-        now: Timestamp,
+        context: &ReadContext,
         deadline: Instant,
     ) -> Result<ReadRequest, Failure> {
-        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, now, EntryPoint::EncodeRead);
+        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
         let mut call = self.start_call(state, deadline).await?;
         let result = with_deadline(deadline, call.connector.encode_read(&mut call.store, reader, keys)).await;
         validate_request(call.finish(&self.manifest.limits, result)?, reader, self.manifest())
@@ -308,12 +307,12 @@ impl LoadedGeneration {
         reader: &Reader,
         keys: &[String],
         mut response: ReadResponse,
-        now: Timestamp,
+        context: &ReadContext,
         deadline: Instant,
     ) -> Result<DecodedRecords, Failure> {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
-        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, now, EntryPoint::DecodeRead);
+        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
         let mut call = self.start_call(state, deadline).await?;
         let result =
             with_deadline(deadline, call.connector.decode_read(&mut call.store, reader, keys, &response)).await;

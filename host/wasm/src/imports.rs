@@ -91,7 +91,7 @@ impl CallState {
         number: GenerationNumber,
         reader: &Reader,
         keys: &[String],
-        now: Timestamp,
+        context: &crate::ReadContext,
         entry: EntryPoint,
     ) -> Self {
         let origin = LogOrigin {
@@ -107,7 +107,7 @@ impl CallState {
         let mut seed = [0; 16];
         seed.copy_from_slice(&digest.finalize()[..16]);
         let random = DeterministicRng { seed, generation: number.0, call: entry.as_str(), counter: 0 };
-        Self::new(manifest, origin, now, random)
+        Self { setting_overrides: context.settings.clone(), ..Self::new(manifest, origin, context.now, random) }
     }
 
     /// Creates the state for a trial instantiation, in which no export is called.

@@ -57,7 +57,7 @@ pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest};
 pub use self::package::PACK_BYTES_MAX;
-pub use self::reads::{DecodedRecords, ReadRequest};
+pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
 
 /// Configuration of a [`GuestHost`].

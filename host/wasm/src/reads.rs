@@ -3,11 +3,13 @@
 //! This module performs no network I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::time::Timestamp;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::uri::{Authority, PathAndQuery};
 use http::{Method, header};
@@ -26,6 +28,22 @@ const RESERVED_HEADERS: [HeaderName; 8] = [
     header::EXPECT,
     header::PROXY_AUTHORIZATION,
 ];
+
+/// What a guest sees while it encodes or decodes a batch read.
+#[derive(Debug, Clone)]
+pub struct ReadContext {
+    /// The guest's clock.
+    pub now: Timestamp,
+    /// The namespace's overrides of the pack's settings.
+    pub settings: Option<Arc<BTreeMap<String, String>>>,
+}
+
+impl ReadContext {
+    /// Creates a context without overrides.
+    pub fn at(now: Timestamp) -> Self {
+        Self { now, settings: None }
+    }
+}
 
 /// A validated batch read request to a host that the manifest declares.
 #[derive(Debug, Clone)]
@@ -125,7 +143,7 @@ pub(super) fn validate_records(
 }
 
 /// Resolves the reads of a dry run from those recorded by the original run. Fails if a key was not recorded.
-pub(super) fn replay_reads(requests: &[RequestedRead], reads: &RecordedReads) -> Result<Vec<Reading>, Failure> {
+pub fn replay_reads(requests: &[RequestedRead], reads: &RecordedReads) -> Result<Vec<Reading>, Failure> {
     let missing = |message: String| Failure::new(FailureClass::ReadRejected, message);
     if requests.is_empty() {
         return Ok(Vec::new());

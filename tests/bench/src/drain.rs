@@ -92,6 +92,7 @@ async fn drain(queue: &Queue, args: &Arguments) -> anyhow::Result<(Duration, u64
     let generations = Generations::default();
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(NoopFlow::new(Arc::new(manifest(queue)))));
     let deps = ExecutorDeps {
+        resources: None,
         pack: queue.pack.clone(),
         options: ExecuteOptions { slots: args.workers, ..ExecuteOptions::default() },
         service: WorkItemService::new(queue.store.clone()),

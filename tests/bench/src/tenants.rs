@@ -103,6 +103,7 @@ async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handl
     let flow = BusyFlow { manifest: Arc::new(manifest(queue)), duration, env: env.clone() };
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(flow));
     let deps = ExecutorDeps {
+        resources: None,
         pack: queue.pack.clone(),
         options: ExecuteOptions::default(),
         service: WorkItemService::new(store.clone()),

@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command as StdCommand, Stdio};
 
+use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::process::free_address;
+use forebay_testkit::receiver::Reply;
+use forebay_testkit::sink::Sink;
 use forebay_tests::{paths, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -155,5 +158,31 @@ async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
     session.wait_for_output("read_failed: reader `contacts`: provider returned HTTP 429", 1).await?;
     let output = session.interrupt().await?;
     assert!(!output.contains("missing secret") && !output.contains("no response for reader"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_repeats_a_scenario_from_fresh_state() -> anyhow::Result<()> {
+    let (dir, bot) = (tempfile::tempdir()?, paths::root().join("guest-examples/pr-bot"));
+    let expected = std::fs::read_to_string(bot.join("fixtures/opened_pushed_closed.expected.json"))?;
+    let mut session = Session::start_with_pack(&bot, dir.path(), &["--send", "opened_pushed_closed"])?;
+    session.wait_for_output(expected.trim_end(), 1).await?;
+    session.send_line("").await?;
+    session.wait_for_output(expected.trim_end(), 2).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
+    let (sink, bot) = (Sink::start().await?, paths::root().join("guest-examples/pr-bot"));
+    let settings = format!("{LOOPBACK_ALLOWED}{}", destination("forge", sink.address(), ""));
+    let deployment = Deployment::new(paths::binary(), Vec::new(), &settings)?;
+    sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
+    let args = ["--config", "forebay.toml", "--secrets", "secrets", "--send", "opened_pushed_closed"];
+    let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
+    // The first flow dies, which must not block the second one of the same source.
+    session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;
+    session.interrupt().await?;
     Ok(())
 }

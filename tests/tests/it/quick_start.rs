@@ -70,21 +70,26 @@ async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
     let build_output = forebay(dir.path(), &["pack", "build", "orders"]);
     let stderr = String::from_utf8_lossy(&build_output.stderr);
     assert!(!build_output.status.success() && stderr.contains("pack.ts:3"), "{stderr}");
-    test_examples(&["cart-reminder", "deal-sync"])
+    test_examples("src/pack.ts")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn example_packs_pass_their_fixtures() -> anyhow::Result<()> {
-    test_examples(&["comment-poller", "dunning", "github", "hello", "hubspot", "pr-bot", "relay"])
+    test_examples("src/lib.rs")
 }
 
-fn test_examples(examples: &[&str]) -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    for example in examples {
-        let source = paths::root().join("guest-examples").join(example);
-        let source = source.to_str().expect("path is not UTF-8");
-        let test_output = forebay(dir.path(), &["pack", "test", source, "--output", "tested.fpk"]);
-        assert!(test_output.status.success(), "{example}: {test_output:?}");
+/// Runs `pack test` on every example that has this source file, except the packs that exist only to test the host.
+fn test_examples(source_file: &str) -> anyhow::Result<()> {
+    let (dir, mut tested) = (tempfile::tempdir()?, 0);
+    for entry in std::fs::read_dir(paths::root().join("guest-examples"))? {
+        let example = entry?.path();
+        if example.join(source_file).exists() && !example.ends_with("hostile") && !example.ends_with("scripted") {
+            let example = example.to_str().expect("path is not UTF-8");
+            let test_output = forebay(dir.path(), &["pack", "test", example, "--output", "tested.fpk"]);
+            assert!(test_output.status.success(), "{example}: {test_output:?}");
+            tested += 1;
+        }
     }
+    assert!(tested > 0);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Sends a fixture to the dev host and reports the outcome.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use anyhow::{Context, bail};
 use forebay_core::model::pack::Manifest;
 use forebay_platform::env::{self, Env};
 use forebay_server::admin::wire;
+use forebay_wasm::PackFile;
 
 use super::provider::MockProvider;
 use super::sign;
 use crate::client::{Client, http_client};
 use crate::exit::CliError;
-use crate::fixture::{self, Fixture};
+use crate::fixture::{self, Fixture, FixtureFile, scenario};
 
 /// Maximum time to wait for an event's outcome.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,12 +38,34 @@ pub(super) struct FixtureSender {
 }
 
 impl FixtureSender {
-    /// Signs and sends a fixture of the pack in `dir`, waits for its events to run, and returns a report.
-    pub(super) async fn send(&self, dir: &std::path::Path, name: &str, manifest: &Manifest) -> anyhow::Result<String> {
-        let mut fixture = fixture::read(&dir.join(fixture::DIR), name, manifest)?;
-        if let Some(provider) = &self.provider {
-            provider.set_responses(manifest.name.as_str(), std::mem::take(&mut fixture.responses))?;
+    /// Runs a fixture of the pack that was built from `dir` into `built`, and returns a report.
+    pub(super) async fn send(
+        &self,
+        dir: &Path,
+        built: &Path,
+        name: &str,
+        manifest: &Manifest,
+    ) -> anyhow::Result<String> {
+        let file = fixture::read(&dir.join(fixture::DIR), name)?;
+        if self.provider.is_some() && needs_simulation(&file, manifest)? {
+            let flow = scenario::load(PackFile::parse(&std::fs::read(built)?)?, &built.with_extension("cache")).await?;
+            return Ok(format!("> {name}: simulated\n{}", scenario::play(&flow, &file).await?.text));
         }
+        let mut text = String::new();
+        for entry in &file.scenario.scenario {
+            if let Some(provider) = &self.provider {
+                provider.set_responses(manifest.name.as_str(), entry.responses.clone().unwrap_or_default())?;
+            }
+            text += &match fixture::webhook(entry, manifest)? {
+                Some(webhook) => self.send_webhook(name, webhook).await?,
+                None => format!("> {name}: skipped an entry; with --config, only webhooks are sent\n"),
+            };
+        }
+        Ok(text)
+    }
+
+    /// Signs and sends a webhook, and waits for its events to run.
+    async fn send_webhook(&self, name: &str, mut fixture: Fixture<'_>) -> anyhow::Result<String> {
         let now = self.env.now();
         sign::refresh_delivery_key(&mut fixture, now)?;
         if let Some(secret) = fixture.route.verification.secret() {
@@ -94,10 +117,20 @@ impl FixtureSender {
         loop {
             let detail: wire::EventDetail = self.get_json(&format!("/api/v1/events/{event}")).await?;
             if let Some(item) = detail.work_items.first()
-                && (matches!(item.state.as_str(), "done" | "dead") || item.failure.is_some())
+                && (matches!(item.state.as_str(), "done" | "dead")
+                    || item.failure.is_some()
+                    || item.steps.iter().any(|step| last_error(step).is_some()))
             {
                 let mut text = format!("  {event} {}\n", format_outcome(item));
+                text.extend(item.steps.iter().map(format_step));
+                if item.state == "dead" {
+                    // Unblock the source for the next try. This is refused if the item blocks nothing.
+                    let _ = self.client.post(&format!("/api/v1/work-items/{}/skip", item.id)).await;
+                }
                 for message in &detail.messages {
+                    if item.steps.iter().any(|step| step.message_id == message.id) {
+                        continue;
+                    }
                     let message: wire::MessageDetail =
                         self.get_json(&format!("/api/v1/messages/{}", message.id)).await?;
                     text.push_str(&format_message(&message));
@@ -105,7 +138,10 @@ impl FixtureSender {
                 return Ok(text);
             }
             if self.env.clock.monotonic() > deadline {
-                bail!("{event} did not finish within {} s", OUTCOME_TIMEOUT.as_secs());
+                bail!(
+                    "{event} did not finish within {} s: see `forebay event show {event}`",
+                    OUTCOME_TIMEOUT.as_secs()
+                );
             }
             env::sleep(POLL_INTERVAL).await;
         }
@@ -115,6 +151,27 @@ impl FixtureSender {
         let to_anyhow = |error: CliError| anyhow::anyhow!("{}", error.message());
         self.client.get(path).await.map_err(to_anyhow)?.json().map_err(to_anyhow)
     }
+}
+
+/// Returns `true` if the fixture needs fresh state, a simulated clock or stubbed destinations to be repeatable.
+fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<bool> {
+    let entry = &file.scenario.scenario[0];
+    let is_mocked = |name: &str| manifest.reader(name).is_some_and(|reader| reader.destination.is_none());
+    Ok(!file.is_short_form
+        || manifest.state.is_some()
+        || entry.records.is_some()
+        || entry.responses.iter().flatten().any(|(name, _)| !is_mocked(name))
+        || fixture::webhook(entry, manifest)?.is_none())
+}
+
+fn last_error(step: &wire::Step) -> Option<&str> {
+    step.waiting.as_ref()?.last_error.as_deref()
+}
+
+fn format_step(step: &wire::Step) -> String {
+    let error = step.error.as_ref().map(|error| error.message.as_str()).or(last_error(step)).unwrap_or("waiting");
+    let result = step.status.map_or_else(|| error.to_owned(), |status| status.to_string());
+    format!("  step {} to {}: {} {}: {result}\n", step.number, step.destination, step.method, step.path)
 }
 
 fn format_outcome(item: &wire::WorkItem) -> String {

@@ -47,7 +47,8 @@ use super::serve::ShutdownSignals;
 const HELP: &str = "\
 Runs an in-process host, in a temporary data directory unless --data is given. Without --config, it generates secrets \
 to sign fixtures with, serves each fixture's \"responses\" to readers, and prints emitted messages as they reach a \
-local receiver.
+local receiver. Scenarios, stubbed steps and packs with state are simulated afresh each time, as in `pack test`. With \
+--config, steps call the real destinations.
 
 Interactive commands (followed by Enter):
   NAME or number   send that fixture
@@ -282,10 +283,14 @@ impl DevSession {
         }
     }
 
+    fn pack_file(&self, index: PackIndex) -> PathBuf {
+        self.temp_dir.path().join(format!("{index}.fpk"))
+    }
+
     fn build(&self, index: PackIndex) {
         let dir = self.packs[index].dir.clone();
         print_line(&format!("building {}", dir.display()));
-        let output = self.temp_dir.path().join(format!("{index}.fpk"));
+        let output = self.pack_file(index);
         let (builder, build_tx) = (self.builder.clone(), self.build_tx.clone());
         drop(env::spawn("dev build", async move {
             let outcome = builder.build(dir, output).await;
@@ -298,9 +303,10 @@ impl DevSession {
         let pack = &self.packs[fixture.pack];
         let Some(manifest) = pack.manifest.clone() else { return };
         let (sender, send_lock, dir) = (self.sender.clone(), self.send_lock.clone(), pack.dir.clone());
+        let built = self.pack_file(fixture.pack);
         drop(env::spawn("dev fixture", async move {
             let _guard = send_lock.lock().await;
-            match sender.send(&dir, &fixture.name, &manifest).await {
+            match sender.send(&dir, &built, &fixture.name, &manifest).await {
                 Ok(text) => print_line(text.trim_end()),
                 Err(error) => print_line(&format!("> {}: {error:#}", fixture.name)),
             }

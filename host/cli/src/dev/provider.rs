@@ -8,13 +8,14 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use forebay_server::admin::wire::fixture;
 use forebay_wasm::ReadResponse;
 use http::{StatusCode, Uri};
 use parking_lot::Mutex;
 
 use super::print_line;
 use super::server::LocalServer;
-use crate::fixture::RecordedResponse;
+use crate::fixture::read_response;
 
 /// Remaining responses, keyed by pack and reader.
 type Responses = BTreeMap<(String, String), VecDeque<ReadResponse>>;
@@ -45,11 +46,11 @@ impl MockProvider {
     pub(super) fn set_responses(
         &self,
         pack: &str,
-        responses: BTreeMap<String, Vec<RecordedResponse>>,
+        responses: BTreeMap<String, Vec<fixture::Response>>,
     ) -> anyhow::Result<()> {
         let mut parsed = Responses::new();
         for (reader, responses) in responses {
-            let responses = responses.into_iter().map(RecordedResponse::into_response).collect::<anyhow::Result<_>>();
+            let responses = responses.iter().map(read_response).collect::<anyhow::Result<_>>();
             let responses = responses.with_context(|| format!("invalid responses for `{reader}`"))?;
             parsed.insert((pack.to_owned(), reader), responses);
         }

@@ -2,7 +2,6 @@
 
 mod build;
 mod diff;
-mod dry_run;
 mod new;
 mod preview;
 mod rollout;

@@ -13,8 +13,8 @@ use crate::exit::CliError;
 use crate::output::{print, sanitize_multiline};
 
 pub(super) const HELP: &str = "\
-Runs the candidate and the baseline on the same stored events, using the recorded reads. Nothing is stored, sent, \
-fetched or logged.
+Runs the candidate and the baseline on the same stored events, using the recorded state, reads and responses, and \
+compares their requests and outputs. Nothing is stored, sent, fetched or logged.
 
 Examples:
   forebay pack preview orders-1.3.0.fpk --last 1000
@@ -77,7 +77,8 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
 fn format_preview(preview: &wire::Preview) -> String {
     let mut text = String::new();
     for difference in &preview.differences {
-        let _ = writeln!(text, "{} ({})", difference.event_id, difference.route);
+        let timer = difference.timer.as_ref().map(|name| format!(", timer {name}")).unwrap_or_default();
+        let _ = writeln!(text, "{} ({}{timer})", difference.event_id, difference.route);
         text.push_str(&diff(&pretty(&difference.before), &pretty(&difference.after)));
         text.push('\n');
     }

@@ -1,31 +1,18 @@
 //! `forebay pack test`: runs a pack's fixtures in the real engine, under the manifest's limits.
-//!
-//! Intake's own rules split each request into events. Each event is dry-run as a first attempt, with fixed IDs and
-//! timestamps so that results are reproducible.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use forebay_core::model::anomaly::Anomaly;
-use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::Sample;
-use forebay_platform::env::Env;
-use forebay_server::admin::wire;
-use forebay_wasm::{
-    GuestHost, GuestOptions, InstantiationCheck, LimitCeilings, LoadedGeneration, PackBuildOptions, PackFile,
-    build_pack,
-};
+use forebay_inbound::execute::Flow;
+use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
 use serde::Serialize;
 
 use super::diff::diff;
-use super::dry_run::{self, RecordedCall, RecordedProvider};
 use crate::exit::CliError;
-use crate::fixture::{self, EXPECTED_SUFFIX, Fixture};
+use crate::fixture::{self, EXPECTED_SUFFIX, scenario};
 use crate::output::{print, sanitize_multiline};
 
 pub(super) const HELP: &str = "\
@@ -36,22 +23,19 @@ A fixture is a pair of files in the pack's fixtures/ directory. NAME.request.jso
 NAME.expected.json holds the expected result, and --bless updates it. `body` is sent exactly as written; use \
 `body_text` for non-JSON bodies. `route` is optional if the pack has only one. Signatures are not required.
 
-`responses` lists the canned responses for each reader, in call order:
+`responses` lists the canned responses for each destination or reader, in call order:
 
   \"responses\": { \"contacts\": [ { \"status\": 200, \"body\": { \"results\": [] } } ] }
 
-The readers' requests are included in the result.
+The requests are included in the result. A scenario plays several entries that share state, timers and a simulated clock:
+
+  { \"scenario\": [ { \"body\": { \"order\": 7 } }, { \"advance\": \"25h\" }, { \"schedule\": \"poll\" } ] }
 
 Examples:
   forebay pack test orders
   forebay pack test orders --bless
 
 Exit code 6: a result differs from the expected one, or the expected file is missing.";
-
-/// Longer than the host's default, since no other pack is waiting to compile.
-const COMPILATION_TIME_MAX: Duration = Duration::from_secs(600);
-/// Fixed receive time for all fixtures: 2023-11-14T22:13:20Z.
-const RECEIVED_AT: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -72,17 +56,6 @@ pub(crate) struct Arguments {
     json: bool,
 }
 
-/// Contents of `NAME.expected.json`: the anomalies, reads and event outcomes.
-#[derive(Debug, Serialize)]
-struct FixtureOutput {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    anomalies: Vec<&'static str>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    reads: Vec<RecordedCall>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    events: Vec<wire::Outcome>,
-}
-
 /// Results of all fixtures.
 #[derive(Serialize)]
 struct Report {
@@ -94,7 +67,7 @@ struct Report {
 #[derive(Serialize)]
 struct FixtureResult {
     name: String,
-    /// `same`, `differs` or `blessed`.
+    /// `same`, `differs`, `blessed`, or `failed` if a response is missing or unused.
     status: &'static str,
     /// Diff from the expected result to the actual one. Empty if they match.
     diff: String,
@@ -107,6 +80,9 @@ pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
         print(&format!("{text}\n"))?;
     } else {
         print(&sanitize_multiline(&format_report(&report)))?;
+    }
+    if let Some(FixtureResult { name, .. }) = report.fixtures.iter().find(|fixture| fixture.status == "failed") {
+        return Err(CliError::Differs(format!("the `responses` of fixture {name} do not match the pack's requests")));
     }
     match report.fixtures.iter().filter(|fixture| fixture.status == "differs").count() {
         0 => Ok(()),
@@ -128,17 +104,7 @@ async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
     let pack = PackFile::parse(&fs::read(&built.file)?)?;
     let cache = tempfile::tempdir()?;
-    let options = GuestOptions {
-        cache_dir: cache.path().to_owned(),
-        instances_max: 1,
-        long_calls_max: 1,
-        memory_bytes_max: pack.manifest.limits.memory_bytes,
-        ceilings: LimitCeilings::UNLIMITED,
-        compilations_max: 1,
-        compilation_timeout: COMPILATION_TIME_MAX,
-    };
-    let guests = GuestHost::start(options, Env::system())?;
-    let generation = guests.load(GenerationNumber(1), Arc::new(pack.manifest), pack.component).await?;
+    let generation = scenario::load(pack, cache.path()).await?;
     let mut fixtures = Vec::with_capacity(names.len());
     for name in names {
         let result = run_fixture(&args.dir.join(fixture::DIR), name, &generation, args.bless).await?;
@@ -151,21 +117,16 @@ async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
 async fn run_fixture(
     dir: &Path,
     name: String,
-    generation: &Arc<LoadedGeneration>,
+    generation: &Arc<dyn Flow>,
     bless: bool,
 ) -> anyhow::Result<FixtureResult> {
-    let mut fixture = fixture::read(dir, &name, generation.manifest())?;
-    let responses = std::mem::take(&mut fixture.responses);
-    let provider = RecordedProvider::new(responses).with_context(|| format!("fixture {name}"))?;
-    let (events, anomalies) = sample(fixture, generation)?.events();
-    let (reads, outcomes) = dry_run::run_batch(generation, &events, provider).await;
-    let anomalies = anomalies.iter().map(Anomaly::as_str).collect();
-    let actual = FixtureOutput { anomalies, reads, events: outcomes.iter().map(wire::Outcome::from).collect() };
-    let actual = format!("{}\n", serde_json::to_string_pretty(&actual)?);
+    let transcript = scenario::play(generation, &fixture::read(dir, &name)?).await;
+    let scenario::Transcript { text: actual, is_complete } = transcript.with_context(|| format!("fixture {name}"))?;
     let expected_file = dir.join(format!("{name}{EXPECTED_SUFFIX}"));
     let expected = if expected_file.exists() { fixture::read_text(&expected_file)? } else { String::new() };
     let diff = diff(&expected, &actual);
     let status = match (diff.is_empty(), bless) {
+        _ if !is_complete => "failed",
         (true, _) => "same",
         (false, false) => "differs",
         (false, true) => {
@@ -174,19 +135,6 @@ async fn run_fixture(
         }
     };
     Ok(FixtureResult { name, status, diff })
-}
-
-/// Converts a fixture to an intake request.
-fn sample<'g>(fixture: Fixture<'g>, generation: &LoadedGeneration) -> anyhow::Result<Sample<'g>> {
-    Ok(Sample {
-        namespace: "test".parse()?,
-        pack: generation.manifest().name.clone(),
-        generation: generation.number(),
-        route: fixture.route,
-        headers: fixture.headers,
-        body: fixture.body,
-        received_at: RECEIVED_AT,
-    })
 }
 
 fn format_report(report: &Report) -> String {

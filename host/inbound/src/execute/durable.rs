@@ -3,6 +3,8 @@
 //! The first suspension records the state, settings and batch reads that the flow saw. Every later execution gets the
 //! recorded values, so that only a guest's own fault can make it diverge from its journal.
 
+use std::sync::Arc;
+
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState};
@@ -13,6 +15,7 @@ use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
 use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_tenants::Settings;
 use forebay_wasm::{Invocation, RunOutcome, StateChange};
 
 use super::inputs::Input;
@@ -33,6 +36,7 @@ impl<'a> Execution<'a> {
         item: &'a ClaimedWorkItem,
         input: &'a Input,
         manifest: &'a Manifest,
+        settings: Option<Arc<Settings>>,
         now: Timestamp,
     ) -> Result<Self, Failure> {
         check_journal_size(item.journal_bytes, manifest)?;
@@ -47,7 +51,7 @@ impl<'a> Execution<'a> {
         let fresh = || RecordedInput {
             started_at: now,
             state: input.state.clone().filter(|_| manifest.state.is_some()),
-            settings: None,
+            settings,
         };
         Ok(Self { item, input, manifest, seen: journal.input.clone().unwrap_or_else(fresh), entries })
     }

@@ -23,6 +23,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{Disposition, Finish, NamespaceShares, SuccessorLease};
+use forebay_tenants::{Mirror, Settings};
 use forebay_wasm::TimerChange;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -68,6 +69,8 @@ pub struct ExecutorDeps {
     pub env: Env,
     /// Transport for batch reads.
     pub transport: Arc<dyn ReadTransport>,
+    /// Source of per-namespace settings, if there are any.
+    pub resources: Option<Arc<Mirror>>,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
 }
@@ -602,7 +605,7 @@ impl Shared {
         let deadline = env::deadline(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let execution = Execution::new(item, input, flow.manifest(), self.deps.env.now())?;
+            let execution = Execution::new(item, input, flow.manifest(), self.settings(event)?, self.deps.env.now())?;
             let readings = if execution.is_resumed() {
                 drop(ticket);
                 input.journal.readings.clone()
@@ -630,6 +633,13 @@ impl Shared {
         }
     }
 
+    fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {
+        let Some(mirror) = &self.deps.resources else { return Ok(None) };
+        mirror
+            .settings(&event.namespace, &event.pack)
+            .map_err(|error| Failure::new(FailureClass::Host, error.to_string()))
+    }
+
     /// Performs the event's reads together with those of the rest of its batch.
     async fn read(
         &self,
@@ -648,6 +658,7 @@ impl Shared {
             generation: item.generation,
             namespace: event.namespace.clone(),
             received_at: event.received_at,
+            settings: self.settings(event)?,
             reads,
             deadline,
         };

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_core::model::time::Timestamp;
-use forebay_wasm::{DecodedRecords, FlowOutput, Invocation, LoadedGeneration, ReadRequest, ReadResponse, RunOutcome};
+use forebay_wasm::{
+    DecodedRecords, FlowOutput, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, RunOutcome,
+};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -23,12 +24,12 @@ pub trait Flow: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>>;
 
-    /// Builds the request that looks up `keys`. `now` is the guest's clock. Only called on flows with readers.
+    /// Builds the request that looks up `keys`. Only called on flows with readers.
     fn encode_read<'a>(
         &'a self,
         reader: &'a Reader,
         _keys: &'a [String],
-        _now: Timestamp,
+        _context: &'a ReadContext,
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         ready(Err(no_reader(reader))).boxed()
@@ -40,7 +41,7 @@ pub trait Flow: Send + Sync {
         reader: &'a Reader,
         _keys: &'a [String],
         _response: ReadResponse,
-        _now: Timestamp,
+        _context: &'a ReadContext,
         _deadline: Instant,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
         ready(Err(no_reader(reader))).boxed()
@@ -72,10 +73,10 @@ impl Flow for LoadedGeneration {
         &'a self,
         reader: &'a Reader,
         keys: &'a [String],
-        now: Timestamp,
+        context: &'a ReadContext,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
-        LoadedGeneration::encode_read(self, reader, keys, now, deadline).boxed()
+        LoadedGeneration::encode_read(self, reader, keys, context, deadline).boxed()
     }
 
     fn decode_read<'a>(
@@ -83,10 +84,10 @@ impl Flow for LoadedGeneration {
         reader: &'a Reader,
         keys: &'a [String],
         response: ReadResponse,
-        now: Timestamp,
+        context: &'a ReadContext,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
-        LoadedGeneration::decode_read(self, reader, keys, response, now, deadline).boxed()
+        LoadedGeneration::decode_read(self, reader, keys, response, context, deadline).boxed()
     }
 
     fn run<'a>(

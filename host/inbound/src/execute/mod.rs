@@ -31,6 +31,7 @@ mod metrics;
 mod outcome;
 mod reads;
 mod run;
+pub mod simulation;
 mod slots;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]

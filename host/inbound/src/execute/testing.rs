@@ -173,6 +173,7 @@ impl Harness {
 
     pub fn deps(&self, options: ExecuteOptions) -> ExecutorDeps {
         ExecutorDeps {
+            resources: None,
             pack: pack(),
             options,
             service: WorkItemService::new(self.store.clone()),

@@ -30,6 +30,8 @@ pub struct Sample<'s> {
     pub body: Bytes,
     /// The simulated arrival time.
     pub received_at: Timestamp,
+    /// Distinguishes the IDs of samples that arrive at the same time.
+    pub entropy: [u8; 10],
 }
 
 impl Sample<'_> {
@@ -47,7 +49,7 @@ impl Sample<'_> {
             body: self.body,
             secrets: Arc::new([]),
             now: self.received_at,
-            entropy: [[0; 10]; 3],
+            entropy: [self.entropy; 3],
         };
         let delivery = submission.into_delivery();
         let to_event = |new_event: &forebay_store::NewEvent| Event {

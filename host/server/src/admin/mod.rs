@@ -27,6 +27,7 @@ mod diagnosis;
 mod error;
 mod error_codes;
 mod events;
+mod fixture;
 mod health;
 mod lanes;
 mod listener;

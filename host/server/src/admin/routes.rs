@@ -127,6 +127,14 @@ fn event_routes() -> Vec<Operation> {
             .response::<wire::EventDetail>("The event.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
+        get("/api/v1/events/{id}/fixture", "export_fixture", super::fixture::export)
+            .summary("Exports a run as a fixture for `forebay pack test`")
+            .description("It contains the complete event, state, settings, records and step responses.")
+            .path_param("id", "Event ID.", event_id())
+            .query_param("work_item", "The run to export. Defaults to the latest that is not a timer.", id_schema("wi"))
+            .raw_response("application/json", "The contents of `NAME.request.json`.")
+            .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
+            .errors(codes::STORE_ERRORS),
         post("/api/v1/events/{id}/run", "run_event", events::run)
             .summary("Claims an event's work item ahead of all others")
             .description(

@@ -216,6 +216,7 @@ impl RunningApp {
         self.guest_runtime = Some(threads);
         let (store, env) = (self.store.clone(), self.env.clone());
         let deps = SupervisorDeps {
+            resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().mirror())),
             service: WorkItemService::new(store.clone()),
             store,
             guests,

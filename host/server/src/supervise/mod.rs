@@ -26,6 +26,7 @@ mod pools;
 mod preview;
 mod readiness;
 mod reconciler;
+mod recording;
 mod retention;
 mod rollout;
 mod routes;
@@ -52,6 +53,7 @@ use forebay_inbound::intake::{RouteConflict, RouteTable};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
+use forebay_tenants::Mirror;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
@@ -59,6 +61,7 @@ pub use preview::{
     Cost, Difference, PREVIEW_EVENTS_MAX, Preview, PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX,
 };
 pub use readiness::Readiness;
+pub(crate) use recording::Recording;
 pub use retention::{CompletedPass, PassStats, RetentionOptions, RetentionPhase, RetentionProgress, RetentionTask};
 pub use rollout::{GenerationSwitch, InstalledPack, RolloutError, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
@@ -133,6 +136,8 @@ impl Default for SuperviseOptions {
 /// Dependencies of a [`Supervisor`].
 #[derive(Clone)]
 pub struct SupervisorDeps {
+    /// Source of per-namespace settings, if there are any.
+    pub resources: Option<Arc<Mirror>>,
     /// Database handle.
     pub store: Store,
     /// The service that worker pools use.

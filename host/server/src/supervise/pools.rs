@@ -170,6 +170,7 @@ impl Pools {
 
     fn executor_deps(&self, pack: &PackName) -> ExecutorDeps {
         ExecutorDeps {
+            resources: self.deps.resources.clone(),
             pack: pack.clone(),
             options: self.options.execute.clone(),
             service: self.deps.service.clone(),

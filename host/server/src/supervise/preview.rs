@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A preview has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
 //!   so re-running them is safe.
-//! - Reads are served from the recording of the original run. No provider is called.
+//! - State, settings, reads and step responses come from the recording of the original run. No provider is called.
 //! - Event count, duration, reported differences and flow concurrency are bounded. Only one preview runs at a time.
 
 use std::collections::BTreeMap;
@@ -15,15 +15,17 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::step::{JournalEntry, StepRequest};
+use forebay_inbound::execute::simulation::FlowTrace;
 use forebay_platform::env::{self, Env};
-use forebay_store::{EventFilter, PageRequest, Store, WorkItemDetail};
-use forebay_wasm::{Invocation, LoadedGeneration, Outcome};
+use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
+use forebay_tenants::Mirror;
+use forebay_wasm::{DryRunResult, Invocation, LoadedGeneration, RunOutcome};
 use futures_util::{StreamExt, stream};
 
-use super::SupervisorDeps;
 use super::loader::{GenerationKey, GenerationLoadError, Loader};
 use super::rollout::{RolloutError, UploadPermit, parse_pack_file, require_generation};
+use super::{Recording, SupervisorDeps};
 use tokio::runtime::Handle;
 
 /// Maximum number of events in one preview.
@@ -68,10 +70,12 @@ pub struct Difference {
     pub event: EventId,
     /// Route on which the event arrived.
     pub route: RouteName,
+    /// Name of the timer, if the difference is in one that the event set.
+    pub timer: Option<String>,
     /// Outcome of the baseline.
-    pub before: Outcome,
+    pub before: FlowTrace,
     /// Outcome of the candidate.
-    pub after: Outcome,
+    pub after: FlowTrace,
 }
 
 /// Result of a preview.
@@ -97,6 +101,7 @@ pub struct Preview {
 #[derive(Clone)]
 pub struct Previewer {
     store: Store,
+    resources: Option<Arc<Mirror>>,
     env: Env,
     guest_runtime: Handle,
     loader: Loader,
@@ -107,6 +112,7 @@ impl Previewer {
     pub(super) fn new(deps: &SupervisorDeps, loader: Loader, deadline_max: Duration) -> Self {
         Self {
             store: deps.store.clone(),
+            resources: deps.resources.clone(),
             env: deps.env.clone(),
             guest_runtime: deps.guest_runtime.clone(),
             loader,
@@ -167,13 +173,14 @@ impl Previewer {
         while remaining > 0 {
             let limit = remaining.min(EVENTS_PER_PAGE);
             let page = self.store.list_events(&filter, PageRequest { after, limit }).await?;
-            let ids: Vec<EventId> = page.items.iter().map(|event| event.id).collect();
-            let mut pairs = Vec::with_capacity(ids.len());
-            for event in self.store.load_events(&ids).await? {
-                pairs.push((baselines.for_event(&event).await?, event));
+            let mut pairs = Vec::with_capacity(page.items.len());
+            for event in &page.items {
+                if let Some(detail) = self.store.event(event.id).await? {
+                    pairs.push((baselines.for_event(&detail.event).await?, detail));
+                }
             }
             remaining -= u32::try_from(pairs.len()).unwrap_or(remaining).min(remaining);
-            self.compare_page(&candidate, pairs, &mut preview).await;
+            self.compare_page(&candidate, pairs, deadline, &mut preview).await?;
             preview.timed_out = self.env.clock.monotonic() > deadline;
             after = page.next;
             if after.is_none() || preview.timed_out {
@@ -186,57 +193,110 @@ impl Previewer {
     async fn compare_page(
         &self,
         candidate: &Arc<LoadedGeneration>,
-        pairs: Vec<(Arc<LoadedGeneration>, Event)>,
+        pairs: Vec<(Arc<LoadedGeneration>, EventDetail)>,
+        deadline: Duration,
         preview: &mut Preview,
-    ) {
-        let flows = pairs.into_iter().map(|(baseline, event)| {
+    ) -> Result<(), StoreError> {
+        let flows = pairs.into_iter().map(|(baseline, detail)| {
             let (previewer, candidate) = (self.clone(), Arc::clone(candidate));
+            let remaining = deadline.saturating_sub(self.env.clock.monotonic());
             // Guests may be CPU-bound, so run them on their dedicated runtime.
             env::spawn_on(&self.guest_runtime, "preview", async move {
-                let reads = previewer.recorded_reads(&event, [&baseline, &candidate]).await;
-                let before = previewer.dry_run(&baseline, &event, &reads).await;
-                let after = previewer.dry_run(&candidate, &event, &reads).await;
-                (event, before, after)
+                tokio::time::timeout(remaining, previewer.compare(&baseline, &candidate, &detail)).await
             })
         });
         let mut results = stream::iter(flows).buffered(CONCURRENT_FLOWS_MAX);
         while let Some(flow) = results.next().await {
-            // A panic has already been logged. Skip the event without counting it.
-            if let Ok((event, before, after)) = flow {
-                preview.add(&event, before, after);
+            // A panic has already been logged, and the caller reports a timeout. Neither counts the event.
+            if let Ok(Ok(comparison)) = flow {
+                preview.add(comparison?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs an event, and then the timers that it has fired, up to the first difference.
+    async fn compare(
+        &self,
+        baseline: &LoadedGeneration,
+        candidate: &LoadedGeneration,
+        detail: &EventDetail,
+    ) -> Result<Comparison, StoreError> {
+        let (mut comparison, event) = (Comparison::default(), &detail.event);
+        for item in &detail.work_items {
+            if item.replayed_at.is_some() {
+                continue;
+            }
+            let recording =
+                Recording::load(&self.store, self.resources.as_deref(), event, item, self.env.now()).await?;
+            let Some(recording) = recording else { continue };
+            let before = self.dry_run(baseline, &recording, &mut comparison.before).await;
+            let after = self.dry_run(candidate, &recording, &mut comparison.after).await;
+            if before != after {
+                let timer = recording.timer.map(|timer| timer.name);
+                comparison.difference =
+                    Some(Difference { event: event.id, route: event.route.clone(), timer, before, after });
+                break;
+            }
+        }
+        Ok(comparison)
+    }
+
+    /// Resumes a flow for as long as the recording has responses to its steps.
+    async fn dry_run(&self, generation: &LoadedGeneration, recording: &Recording, cost: &mut Cost) -> FlowTrace {
+        let (manifest, route) = (generation.manifest(), &recording.event.route);
+        if manifest.schedule(route).is_none() && manifest.routes.iter().all(|declared| declared.path != *route) {
+            cost.failures += 1;
+            let reason = format!("the pack does not declare the route `{route}`");
+            return FlowTrace { steps: Vec::new(), outcome: Err(Failure::new(FailureClass::Host, reason)) };
+        }
+        let (mut unused, mut journal, mut steps) = (recording.journal.clone(), Vec::new(), Vec::new());
+        let state = recording.state.as_deref().filter(|_| manifest.state.is_some());
+        loop {
+            let (start, deadline) =
+                (self.env.clock.monotonic(), env::deadline(manifest.limits.deadline.min(self.deadline_max)));
+            let invocation = Invocation { state, journal: &journal, ..recording.invocation() };
+            let DryRunResult { outcome, fuel } = generation.dry_run(invocation, &recording.reads, deadline).await;
+            cost.add(Cost {
+                fuel,
+                time: self.env.clock.monotonic().saturating_sub(start),
+                failures: outcome.is_err().into(),
+            });
+            let Ok(RunOutcome::Suspended { steps: requests, .. }) = &outcome else {
+                return FlowTrace { steps, outcome };
+            };
+            for request in requests {
+                let entry = take_response(&mut unused, request);
+                steps.push((request.clone(), entry.as_ref().map(|entry| entry.outcome.clone())));
+                journal.extend(entry);
+            }
+            if journal.len() < steps.len() {
+                return FlowTrace { steps, outcome };
             }
         }
     }
+}
 
-    /// Returns the reads recorded by the event's last completed run. Skips the lookup if neither generation has
-    /// readers.
-    async fn recorded_reads(&self, event: &Event, generations: [&LoadedGeneration; 2]) -> RecordedReads {
-        if generations.iter().all(|generation| generation.manifest().readers.is_empty()) {
-            return RecordedReads::NONE;
-        }
-        match self.store.event(event.id).await {
-            Ok(Some(detail)) => {
-                let executed = |item: &WorkItemDetail| item.output_digest.is_some();
-                let last = detail.work_items.into_iter().rfind(executed);
-                last.map_or(RecordedReads::NONE, |item| item.reads)
-            }
-            // The flow will then fail on an unrecorded read, which surfaces the problem.
-            Ok(None) | Err(_) => RecordedReads::NONE,
-        }
-    }
+/// Takes the recorded response to the same request or else to the same endpoint, so that a changed body, header or query
+/// does not hide the rest of the flow.
+fn take_response(recorded: &mut Vec<JournalEntry>, request: &StepRequest) -> Option<JournalEntry> {
+    let is_same_endpoint = |JournalEntry { request: old, .. }: &JournalEntry| {
+        (&old.destination, &old.method) == (&request.destination, &request.method)
+            && old.path.split('?').next() == request.path.split('?').next()
+    };
+    let index = recorded
+        .iter()
+        .position(|entry| entry.request == *request)
+        .or_else(|| recorded.iter().position(is_same_endpoint))?;
+    Some(JournalEntry { request: request.clone(), inherited: false, ..recorded.remove(index) })
+}
 
-    async fn dry_run(&self, generation: &LoadedGeneration, event: &Event, reads: &RecordedReads) -> (Outcome, Cost) {
-        if !generation.manifest().routes.iter().any(|route| route.path == event.route) {
-            let reason = format!("the pack does not declare the route `{}`", event.route);
-            return (Err(Failure::new(FailureClass::Host, reason)), Cost { failures: 1, ..Cost::default() });
-        }
-        let limit = generation.manifest().limits.deadline.min(self.deadline_max);
-        let start = self.env.clock.monotonic();
-        let result = generation.dry_run(Invocation::new(event, 1), reads, env::deadline(limit)).await;
-        let failures = u64::from(result.outcome.is_err());
-        let time = self.env.clock.monotonic().saturating_sub(start);
-        (result.outcome, Cost { fuel: result.fuel, time, failures })
-    }
+/// Result for one event.
+#[derive(Default)]
+struct Comparison {
+    before: Cost,
+    after: Cost,
+    difference: Option<Difference>,
 }
 
 /// Loads a generation for a dry run, without registering it for execution.
@@ -253,17 +313,13 @@ pub(super) async fn load_for_dry_run(
 }
 
 impl Preview {
-    fn add(&mut self, event: &Event, before: (Outcome, Cost), after: (Outcome, Cost)) {
+    fn add(&mut self, Comparison { before, after, difference }: Comparison) {
         self.events += 1;
-        self.before.add(before.1);
-        self.after.add(after.1);
-        let (before, after) = (before.0, after.0);
-        if before == after {
-            return;
-        }
-        self.changed += 1;
+        self.before.add(before);
+        self.after.add(after);
+        self.changed += u64::from(difference.is_some());
         if self.differences.len() < REPORTED_DIFFERENCES_MAX {
-            self.differences.push(Difference { event: event.id, route: event.route.clone(), before, after });
+            self.differences.extend(difference);
         }
     }
 }

@@ -38,6 +38,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         compilation_timeout: Duration::from_secs(120),
     };
     SupervisorDeps {
+        resources: None,
         store: harness.store.clone(),
         service: WorkItemService::new(harness.store.clone()),
         guests: GuestHost::start(guests, harness.env.clone()).unwrap(),

@@ -1,5 +1,5 @@
 //! Verifies determinism by re-running completed work items and comparing output digests. Each run uses its original
-//! generation and its recorded reads.
+//! generation and its recorded state, settings, reads and steps.
 //!
 //! Invariants:
 //! - Verification has no side effects: nothing is stored, sent or fetched, and guest logs are discarded.
@@ -9,22 +9,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::RecordedReads;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::{self, Env};
-use forebay_store::{EventDetail, EventFilter, PageRequest, Store, WorkItemDetail};
-use forebay_wasm::{Invocation, LoadedGeneration, Outcome};
-use futures_util::{StreamExt, stream};
+use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError, WorkItemDetail};
+use forebay_wasm::{LoadedGeneration, Outcome};
 
-use super::SupervisorDeps;
 use super::loader::{GenerationKey, Loader};
-use super::preview::{CONCURRENT_FLOWS_MAX, EVENTS_PER_PAGE, PREVIEW_EVENTS_MAX, PREVIEW_TIMEOUT, load_for_dry_run};
+use super::preview::{EVENTS_PER_PAGE, PREVIEW_EVENTS_MAX, PREVIEW_TIMEOUT, load_for_dry_run};
 use super::rollout::{RolloutError, UploadPermit};
+use super::{Recording, SupervisorDeps};
 use tokio::runtime::Handle;
 
 /// Maximum number of runs reported in detail. The rest are only counted.
@@ -108,7 +106,7 @@ impl Verifier {
     pub async fn verify_event(&self, id: EventId) -> Result<Option<Verification>, RolloutError> {
         let Some(detail) = self.store.event(id).await? else { return Ok(None) };
         let mut verification = Verification::default();
-        for run in self.verify_detail(detail, &mut GenerationCache::default()).await {
+        for run in self.verify_detail(detail, &mut GenerationCache::default()).await? {
             verification.add(run, true);
         }
         Ok(Some(verification))
@@ -131,7 +129,7 @@ impl Verifier {
             let page = self.store.list_events(&filter, PageRequest { after, limit }).await?;
             for event in &page.items {
                 let Some(detail) = self.store.event(event.id).await? else { continue };
-                for run in self.verify_detail(detail, &mut cache).await {
+                for run in self.verify_detail(detail, &mut cache).await? {
                     verification.add(run, false);
                 }
             }
@@ -145,53 +143,35 @@ impl Verifier {
         Ok(verification)
     }
 
-    async fn verify_detail(&self, detail: EventDetail, cache: &mut GenerationCache) -> Vec<VerifiedRun> {
-        let EventDetail { event, work_items, .. } = detail;
-        let event = Arc::new(event);
+    async fn verify_detail(
+        &self,
+        detail: EventDetail,
+        cache: &mut GenerationCache,
+    ) -> Result<Vec<VerifiedRun>, StoreError> {
         let mut runs = Vec::new();
-        for item in work_items.into_iter().filter(|item| item.work_type == WorkType::ConnectorEvent) {
-            let flow = match recorded_digest(&item) {
-                Ok(recorded) => {
-                    cache.get(&self.loader, (item.pack.clone(), item.generation)).await.map(|flow| (flow, recorded))
-                }
-                Err(reason) => Err(reason),
+        for item in &detail.work_items {
+            let Some(recording) = Recording::load(&self.store, None, &detail.event, item, self.env.now()).await? else {
+                continue;
             };
-            let (verifier, event) = (self.clone(), Arc::clone(&event));
-            // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
-            runs.push(async move {
-                let report = |result| VerifiedRun {
-                    event: item.event_id,
-                    work_item: item.id,
-                    generation: item.generation,
-                    result,
-                };
-                let (flow, recorded) = match flow {
-                    Ok(run) => run,
-                    Err(reason) => return report(RunComparison::Unknown { reason }),
-                };
-                let (attempt, reads) = (item.attempt, item.reads.clone());
-                let runtime = &verifier.guest_runtime;
-                let task_verifier = verifier.clone();
-                let task = env::spawn_on(runtime, "verify", async move {
-                    task_verifier.rerun(&flow, &event, attempt, &reads, recorded).await
+            let compare = async {
+                let recorded = recorded_digest(item)?;
+                let (flow, verifier) =
+                    (cache.get(&self.loader, (item.pack.clone(), item.generation)).await?, self.clone());
+                // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
+                let task = env::spawn_on(&self.guest_runtime, "verify", async move {
+                    verifier.rerun(&flow, &recording, recorded).await
                 });
-                let on_panic = |_| RunComparison::Unknown { reason: "the host panicked during the re-run".to_owned() };
-                report(task.await.unwrap_or_else(on_panic))
-            });
+                task.await.map_err(|_| "the host panicked during the re-run".to_owned())
+            };
+            let result = compare.await.unwrap_or_else(|reason| RunComparison::Unknown { reason });
+            runs.push(VerifiedRun { event: item.event_id, work_item: item.id, generation: item.generation, result });
         }
-        stream::iter(runs).buffered(CONCURRENT_FLOWS_MAX).collect().await
+        Ok(runs)
     }
 
-    async fn rerun(
-        &self,
-        flow: &LoadedGeneration,
-        event: &Event,
-        attempt: u32,
-        reads: &RecordedReads,
-        recorded: [u8; 32],
-    ) -> RunComparison {
+    async fn rerun(&self, flow: &LoadedGeneration, recording: &Recording, recorded: [u8; 32]) -> RunComparison {
         let limit = flow.manifest().limits.deadline.min(self.deadline_max);
-        let outcome = flow.dry_run(Invocation::new(event, attempt), reads, env::deadline(limit)).await.outcome;
+        let outcome = flow.dry_run(recording.invocation(), &recording.reads, env::deadline(limit)).await.outcome;
         if let Err(failure) = &outcome
             && matches!(failure.class, FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host)
         {

@@ -29,11 +29,19 @@ fn response(body: &str) -> ReadResponse {
 }
 
 async fn encode(generation: &LoadedGeneration, requested: &[&str]) -> Result<ReadRequest, Failure> {
-    generation.encode_read(&reader(generation), &keys(requested), NOW, far_deadline()).await
+    generation.encode_read(&reader(generation), &keys(requested), &crate::ReadContext::at(NOW), far_deadline()).await
 }
 
 async fn decode(generation: &LoadedGeneration, requested: &[&str], body: &str) -> Result<DecodedRecords, Failure> {
-    generation.decode_read(&reader(generation), &keys(requested), response(body), NOW, far_deadline()).await
+    generation
+        .decode_read(
+            &reader(generation),
+            &keys(requested),
+            response(body),
+            &crate::ReadContext::at(NOW),
+            far_deadline(),
+        )
+        .await
 }
 
 fn far_deadline() -> Instant {

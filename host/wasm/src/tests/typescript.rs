@@ -99,10 +99,18 @@ async fn check_reads_and_effects(generation: &LoadedGeneration) {
     let timer = DueAction { id: MessageId::from_bytes([5; 16]), name: "t".to_owned(), body: Bytes::new(), due_at: now };
     let invocation = Invocation { state: Some(b"1"), timer: Some(&timer), ..Invocation::new(&event, 1) };
     let keys = generation.prepare(invocation, deadline).await.unwrap().remove(0).keys;
-    assert_eq!(generation.encode_read(reader, &keys, now, deadline).await.unwrap().path, "/records?id=a");
+    assert_eq!(
+        generation.encode_read(reader, &keys, &crate::ReadContext::at(now), deadline).await.unwrap().path,
+        "/records?id=a"
+    );
     let response =
         ReadResponse { status: http::StatusCode::OK, headers: http::HeaderMap::new(), body: r#"{"a":2}"#.into() };
-    let value = generation.decode_read(reader, &keys, response, now, deadline).await.unwrap().records.remove("a");
+    let value = generation
+        .decode_read(reader, &keys, response, &crate::ReadContext::at(now), deadline)
+        .await
+        .unwrap()
+        .records
+        .remove("a");
 
     let readings = [Reading { reader: reader.name.clone(), key: "a".to_owned(), value }];
     let output = completed(generation.run(invocation, &readings, deadline).await.unwrap());

@@ -39,15 +39,20 @@ async fn v0_2_bindings_convert_all_calls() {
     let reads = generation.prepare(invocation, call_deadline).await.unwrap();
     assert_eq!((reads.len(), reads[0].reader.as_str(), &reads[0].keys[..]), (1, "records", &["a".to_owned()][..]));
     let reader: Reader = generation.manifest().reader("records").unwrap().clone();
-    let request = generation.encode_read(&reader, &reads[0].keys, read_event.received_at, call_deadline).await.unwrap();
+    let request = generation
+        .encode_read(&reader, &reads[0].keys, &crate::ReadContext::at(read_event.received_at), call_deadline)
+        .await
+        .unwrap();
     assert_eq!((request.method.as_str(), request.path.as_str(), &request.body[..]), ("POST", "/records", &b"a"[..]));
     let response = ReadResponse {
         status: http::StatusCode::OK,
         headers: http::HeaderMap::new(),
         body: Bytes::from("record value"),
     };
-    let decoded =
-        generation.decode_read(&reader, &reads[0].keys, response, read_event.received_at, call_deadline).await.unwrap();
+    let decoded = generation
+        .decode_read(&reader, &reads[0].keys, response, &crate::ReadContext::at(read_event.received_at), call_deadline)
+        .await
+        .unwrap();
     let value = Some(decoded.records["a"].clone());
     let readings = [Reading { reader: reader.name, key: "a".to_owned(), value }];
     let output = completed(generation.run(invocation, &readings, call_deadline).await.unwrap());

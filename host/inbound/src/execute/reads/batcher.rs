@@ -14,6 +14,8 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_tenants::Settings;
+use forebay_wasm::ReadContext;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::SelectAll;
@@ -54,6 +56,7 @@ pub(in crate::execute) struct EventReads {
     pub(in crate::execute) generation: GenerationNumber,
     pub(in crate::execute) namespace: Namespace,
     pub(in crate::execute) received_at: Timestamp,
+    pub(in crate::execute) settings: Option<Arc<Settings>>,
     pub(in crate::execute) reads: Vec<RequestedRead>,
     pub(in crate::execute) deadline: Instant,
 }
@@ -142,6 +145,7 @@ impl Drop for BatchTicket {
 pub async fn read_all(
     flow: &Arc<dyn Flow>,
     generation: GenerationNumber,
+    settings: Option<Arc<Settings>>,
     events: Vec<(Namespace, Timestamp, Vec<RequestedRead>)>,
     transport: Arc<dyn ReadTransport>,
     env: Env,
@@ -154,7 +158,15 @@ pub async fn read_all(
         let (reply, receiver) = oneshot::channel();
         let flow = Arc::clone(flow);
         waiters.push(Waiter {
-            request: EventReads { flow, generation, namespace, received_at, reads: specs, deadline },
+            request: EventReads {
+                flow,
+                generation,
+                namespace,
+                received_at,
+                settings: settings.clone(),
+                reads: specs,
+                deadline,
+            },
             reply,
         });
         receivers.push(receiver);
@@ -180,6 +192,7 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let (flow, namespace) = (Arc::clone(&first.request.flow), first.request.namespace.clone());
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = partition.iter().map(|waiter| waiter.request.deadline).max().unwrap_or(first.request.deadline);
+    let context = ReadContext { now, settings: first.request.settings.clone() };
     let manifest = Arc::clone(flow.manifest());
     let mut pending = PendingReads::new(partition);
     let mut calls = SelectAll::new();
@@ -191,7 +204,8 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
             continue;
         };
         for keys in keys.chunks(reader.keys_max.max(1) as usize) {
-            let group = ReadGroup { flow: flow.as_ref(), namespace: &namespace, reader, now, deadline };
+            let group =
+                ReadGroup { flow: flow.as_ref(), namespace: &namespace, reader, context: context.clone(), deadline };
             let name = name.clone();
             calls.push(batch_reader.read(group, keys.to_vec()).map(move |results| (name.clone(), results)).boxed());
         }

@@ -9,9 +9,8 @@ use forebay_core::lanes::NamespaceWeights;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{Namespace, PackName, ReaderName};
 use forebay_core::model::pack::Reader;
-use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_wasm::DecodedRecords;
+use forebay_wasm::{DecodedRecords, ReadContext};
 use futures_util::stream::{Stream, unfold};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -50,8 +49,7 @@ pub(super) struct ReadGroup<'a> {
     pub(super) flow: &'a dyn Flow,
     pub(super) namespace: &'a Namespace,
     pub(super) reader: &'a Reader,
-    /// The time reported by the guest's clock.
-    pub(super) now: Timestamp,
+    pub(super) context: ReadContext,
     pub(super) deadline: Instant,
 }
 
@@ -131,9 +129,9 @@ impl BatchReader {
         keys: &[String],
         bisection: &Bisection,
     ) -> Result<DecodedRecords, ReadCallError> {
-        let ReadGroup { flow, namespace, reader, now, deadline } = *group;
+        let ReadGroup { flow, namespace, reader, ref context, deadline } = *group;
         let guest_error = |function| move |failure| ReadCallError::guest(reader, function, failure);
-        let request = flow.encode_read(reader, keys, now, deadline).await.map_err(guest_error("encode-read"))?;
+        let request = flow.encode_read(reader, keys, context, deadline).await.map_err(guest_error("encode-read"))?;
         let semaphore = self.semaphore(&reader.name);
         let timeout_error =
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
@@ -143,7 +141,7 @@ impl BatchReader {
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response = self.transport.call(call, env::partial_deadline(deadline, numerator, denominator)).await?;
         check_status(reader, response.status, &response.headers, self.env.now())?;
-        flow.decode_read(reader, keys, response, now, deadline).await.map_err(guest_error("decode-read"))
+        flow.decode_read(reader, keys, response, context, deadline).await.map_err(guest_error("decode-read"))
     }
 }
 

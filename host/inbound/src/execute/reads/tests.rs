@@ -94,7 +94,7 @@ impl Flow for ReadingFlow {
         &'a self,
         reader: &'a Reader,
         keys: &'a [String],
-        _: Timestamp,
+        _: &'a forebay_wasm::ReadContext,
         _: Instant,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         let request = ReadRequest {
@@ -112,7 +112,7 @@ impl Flow for ReadingFlow {
         _: &'a Reader,
         _: &'a [String],
         response: ReadResponse,
-        _: Timestamp,
+        _: &'a forebay_wasm::ReadContext,
         _: Instant,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
         let text = String::from_utf8(response.body.to_vec()).unwrap();
@@ -424,7 +424,8 @@ async fn namespaces_do_not_share_calls() {
         .map(|(tenant, key)| (tenant.parse().unwrap(), harness.now(), reads_for(&[key])));
     let transport = Arc::clone(&provider) as Arc<dyn ReadTransport>;
     let env = harness.env.clone();
-    let results = read_all(&flow, harness.generation, events.to_vec(), transport, env, deadline(LONG_DEADLINE)).await;
+    let results =
+        read_all(&flow, harness.generation, None, events.to_vec(), transport, env, deadline(LONG_DEADLINE)).await;
     assert!(results.iter().all(|readings| readings.as_ref().is_ok_and(|readings| readings.len() == 1)), "{results:?}");
     let calls: BTreeMap<String, Vec<String>> = provider.calls.lock().iter().cloned().collect();
     assert_eq!(calls["acme"], ["a", "b"]);

@@ -1,5 +1,9 @@
 //! Request and response types for previews and flow outcomes. Pack test fixtures use the same outcome format.
 
+use forebay_core::model::event::Header;
+use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::step::StepRequest;
+use forebay_inbound::execute::simulation::FlowTrace;
 use forebay_wasm::{self as guest, Due, RunOutcome, StateChange, TimerChange};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -56,15 +60,24 @@ pub struct Difference {
     pub event_id: String,
     /// Route on which the event arrived.
     pub route: String,
+    /// Name of the timer, if the difference is in one that the event set.
+    #[schema(required = true)]
+    pub timer: Option<String>,
     /// Result of the baseline.
     pub before: Outcome,
     /// Result of the previewed generation.
     pub after: Outcome,
 }
 
-/// Outcome of a flow. At most one of `ignored` and `failure` is present.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+/// Outcome of a flow. At most one of `waiting`, `ignored` and `failure` is present.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Outcome {
+    /// Requests that the flow awaited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<RequestedStep>,
+    /// Reason why the flow could not be run to its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
     /// Reason why the flow ignored the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ignored: Option<String>,
@@ -83,6 +96,27 @@ pub struct Outcome {
     /// The new state, encoded in the same way as a message body, or `deleted`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<serde_json::Value>,
+}
+
+/// A request that a flow awaits.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RequestedStep {
+    /// Destination name.
+    pub destination: String,
+    /// Method, path and query.
+    pub request: String,
+    /// Headers, each formatted as `name: value`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<String>,
+    /// Request body, encoded in the same way as a message body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<serde_json::Value>,
+    /// Whether the flow handles an uncertain attempt itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub report_uncertain: bool,
+    /// The status or the kind of error that the flow received, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<String>,
 }
 
 /// A change to a timer.
@@ -151,21 +185,46 @@ impl From<supervise::Difference> for Difference {
         Self {
             event_id: difference.event.to_string(),
             route: difference.route.to_string(),
+            timer: difference.timer,
             before: (&difference.before).into(),
             after: (&difference.after).into(),
         }
     }
 }
 
+impl From<&FlowTrace> for Outcome {
+    fn from(trace: &FlowTrace) -> Self {
+        Self { steps: trace.steps.iter().map(RequestedStep::from).collect(), ..Self::from(&trace.outcome) }
+    }
+}
+
+impl From<&(StepRequest, Option<StepOutcome>)> for RequestedStep {
+    fn from((request, outcome): &(StepRequest, Option<StepOutcome>)) -> Self {
+        let content_type =
+            (!request.content_type.is_empty()).then(|| format!("content-type: {}", request.content_type));
+        Self {
+            destination: request.destination.to_string(),
+            request: format!("{} {}", request.method, request.path).trim_end().to_owned(),
+            headers: content_type.into_iter().chain(request.headers.iter().map(format_header)).collect(),
+            body: (!request.body.is_empty()).then(|| body_to_json(&request.body)),
+            report_uncertain: request.report_uncertain,
+            result: outcome.as_ref().map(|outcome| match outcome {
+                Ok(response) => response.status.to_string(),
+                Err(error) => <&str>::from(error.kind).to_owned(),
+            }),
+        }
+    }
+}
+
 impl From<&guest::Outcome> for Outcome {
     fn from(outcome: &guest::Outcome) -> Self {
-        let empty =
-            Self { ignored: None, failure: None, note: None, messages: Vec::new(), timers: Vec::new(), state: None };
+        let empty = Self::default();
         match outcome {
             Ok(RunOutcome::Ignored { reason }) => Self { ignored: Some(reason.clone()), ..empty },
             Err(failure) => Self { failure: Some(failure.to_string()), ..empty },
-            Ok(RunOutcome::Suspended { .. } | RunOutcome::RetryStep { .. }) => {
-                Self { failure: Some("the flow awaits a step".to_owned()), ..empty }
+            Ok(RunOutcome::Suspended { .. }) => Self { waiting: Some("a step has no response".to_owned()), ..empty },
+            Ok(RunOutcome::RetryStep { index, reason, .. }) => {
+                Self { waiting: Some(format!("step {index} is retried: {reason}")), ..empty }
             }
             Ok(RunOutcome::Completed(output)) => Self {
                 note: output.note.clone(),
@@ -184,10 +243,6 @@ impl From<&guest::Outcome> for Outcome {
 
 impl From<&guest::EmittedMessage> for Message {
     fn from(message: &guest::EmittedMessage) -> Self {
-        let header = |header: &forebay_core::model::event::Header| {
-            let HeaderValue { name, value } = header.clone().into();
-            format!("{name}: {}", value.unwrap_or_default())
-        };
         Self {
             destination: message.destination.to_string(),
             due: format_due(message.due),
@@ -195,7 +250,7 @@ impl From<&guest::EmittedMessage> for Message {
             ordering_key: message.ordering_key.clone(),
             idempotency_key: message.idempotency_key.clone(),
             content_type: message.content_type.clone(),
-            headers: message.headers.iter().map(header).collect(),
+            headers: message.headers.iter().map(format_header).collect(),
             body: body_to_json(&message.body),
         }
     }
@@ -210,6 +265,11 @@ impl From<&TimerChange> for Timer {
             TimerChange::Cancel { name } => Self { name: name.clone(), due: "cancelled".to_owned(), body: None },
         }
     }
+}
+
+fn format_header(header: &Header) -> String {
+    let HeaderValue { name, value } = header.clone().into();
+    format!("{name}: {}", value.unwrap_or_default())
 }
 
 fn format_due(due: Due) -> String {

@@ -53,8 +53,20 @@ async fn differences_include_both_outcomes() {
         assert_eq!((preview.events, preview.changed), (5, 5));
         assert_eq!((preview.before.failures, preview.after.failures), (0, 5));
         let difference = &preview.differences[0];
-        assert!(matches!(difference.before, Ok(RunOutcome::Completed(_))), "{difference:?}");
-        assert!(matches!(&difference.after, Err(failure) if failure.to_string().contains(reason)));
+        assert!(matches!(difference.before.outcome, Ok(RunOutcome::Completed(_))), "{difference:?}");
+        assert!(matches!(&difference.after.outcome, Err(failure) if failure.to_string().contains(reason)));
     }
+    node.supervisor.drain().await;
+}
+
+// GST-5
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_recording_fails_the_preview() {
+    let node = node_with_events().await;
+    let mut database = forebay_store::testing::RawConnection::open(&node.fixture).await;
+    database.execute("ALTER TABLE step RENAME TO unreadable").await;
+    let permit = node.supervisor.rollouts().try_acquire_upload().unwrap();
+    let result = node.supervisor.previewer().preview_file(version(2), PreviewBaseline::Active, 5, &permit).await;
+    assert!(matches!(result, Err(RolloutError::Store(_))), "{result:?}");
     node.supervisor.drain().await;
 }

@@ -50,6 +50,7 @@ impl TestNode {
         };
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();
         let deps = SupervisorDeps {
+            resources: None,
             store: fixture.store.clone(),
             service: WorkItemService::new(fixture.store.clone()),
             guests: guests.clone(),

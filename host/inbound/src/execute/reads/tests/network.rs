@@ -141,7 +141,8 @@ async fn provider_error_on_one_key_fails_only_its_events() {
         let events = keys.map(|key| ("acme".parse().unwrap(), NOW, reads_for(&[key]))).to_vec();
         let flow = ReadingFlow::with_limits(100, LONG_DEADLINE);
         let generation = GenerationNumber(1);
-        let results = read_all(&flow, generation, events, transport, Env::system(), deadline(BISECT_DEADLINE)).await;
+        let results =
+            read_all(&flow, generation, None, events, transport, Env::system(), deadline(BISECT_DEADLINE)).await;
         for (key, readings) in keys.into_iter().zip(results) {
             match readings {
                 Ok(readings) => assert_eq!(readings[0].value, Some(Bytes::from(format!("of {key}")))),
