@@ -133,3 +133,7 @@ recovery-long: test-setup pack-hostile ## Search a million events, and replay 10
 cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker under faults (EVENTS=100000)
 	FOREBAY_CUTOVER_EVENTS=$(or $(EVENTS),100000) cargo test --locked --workspace --test it -- \
 	  --test-threads 1 --nocapture finalized_by_one_side
+
+.PHONY: cluster-long
+cluster-long: test-setup pack-github pack-hostile ## Run the full sequence of cluster faults on every database server
+	FOREBAY_CLUSTER_LONG=1 cargo test --locked --workspace --test it cluster::

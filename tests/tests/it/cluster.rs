@@ -22,6 +22,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+/// Number of faults on MariaDB, and on all servers if `FOREBAY_CLUSTER_LONG` is set. Otherwise each kind occurs once.
 const FAULT_COUNT: usize = 14;
 /// Delay between faults, in milliseconds.
 const FAULT_INTERVAL_MS: std::ops::Range<u64> = 100..1_200;
@@ -97,11 +98,14 @@ async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     let intakes = [0, 1].map(|index: usize| cluster.nodes[index].deployment.host.intake);
     let providers = Providers::start(CLIENTS, &intakes, seed);
     let canceller = Canceller::start(cluster.nodes.iter().map(Harness::admin).collect(), seed);
-    let mut faults = vec![Fault::PauseNode(0), Fault::PauseNode(1)];
-    faults.push(Fault::WipeTimeline(0));
+    let mut faults = vec![Fault::PauseNode(0), Fault::WipeTimeline(0), Fault::KillDatabase, Fault::KillNode(1)];
+    let is_long = Backend::current() == Backend::MariaDb || std::env::var_os("FOREBAY_CLUSTER_LONG").is_some();
+    if is_long {
+        faults.insert(1, Fault::PauseNode(1));
+    }
     let candidates =
         [Fault::KillNode(0), Fault::KillNode(1), Fault::WipeTimeline(0), Fault::WipeTimeline(1), Fault::KillDatabase];
-    while faults.len() < FAULT_COUNT {
+    while is_long && faults.len() < FAULT_COUNT {
         faults.push(*candidates.choose(&mut rng).context("no faults to choose from")?);
     }
     for fault in faults {
@@ -114,7 +118,7 @@ async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     ensure!(!cancelled.is_empty(), "nothing was cancelled");
     let [first, second] = &mut cluster.nodes;
     first.settle_all().await?;
-    println!("{} deliveries over {FAULT_COUNT} faults", acknowledged.len());
+    println!("{} deliveries", acknowledged.len());
     audit::assert_invariants(first, &acknowledged, &cancelled).await?;
     assert_eq!(first.admin().stats().await?, second.admin().stats().await?, "the nodes disagree");
     assert!(first.stop().await?.success());

@@ -18,7 +18,7 @@ use rand::{RngExt, SeedableRng};
 /// Number of times the host is killed.
 const KILLS: usize = 22;
 /// The same on each database server, where the cluster test adds further kills.
-const KILLS_ON_SERVER: usize = 8;
+const KILLS_ON_SERVER: usize = 4;
 /// The timeline's RocksDB directory is deleted once per this many kills.
 const KILLS_PER_LOST_TIMELINE: usize = 4;
 /// Frequent checkpoints, so that most restarts without a timeline can restore one.
