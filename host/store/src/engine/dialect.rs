@@ -195,14 +195,16 @@ impl Shape {
                         let set = comma_separated(assignments(set).map(|assignment| format!("{target}.{assignment}")));
                         format!("UPDATE ({list}) AS {name} STRAIGHT_JOIN {table} ON {on} SET {set}")
                     }
-                    Engine::Postgres => format!("UPDATE {table} SET {set} FROM ({list}) AS {rows} WHERE {}", by_key(table, name, on)),
+                    Engine::Postgres => {
+                        format!("UPDATE {table} SET {set} FROM ({list}) AS {rows} WHERE {}", by_key(table, name, on))
+                    }
                 }
             }
             Shape::Delete { table, key } => {
                 let list = list(engine, key, size);
                 match engine {
                     Engine::Sqlite => format!("DELETE FROM {table} WHERE {key} IN ({list})"),
-Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN (?{})", ", ?".repeat(size - 1)),
+                    Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN (?{})", ", ?".repeat(size - 1)),
                     // With an `IN` list, the planner may choose to scan and lock the whole table.
                     Engine::MySql { .. } => format!(
                         "DELETE {table} FROM ({list}) AS deleted STRAIGHT_JOIN {table} ON {table}.{key} = deleted.{key}"
@@ -219,7 +221,8 @@ Engine::Postgres => format!("DELETE FROM {table} WHERE {key} IN (?{})", ", ?".re
 /// from the planner, and `ANY` keeps it from starting with the table.
 fn by_key(table: &str, batch: &str, on: &str) -> String {
     let table = without_hint(table);
-    match ["ordinal", "id"].iter().find(|key| on.starts_with(&format!("{table}.{key} = {batch}.{key}"))) {
+    match ["ordinal", "id", "work_item_id"].iter().find(|key| on.starts_with(&format!("{table}.{key} = {batch}.{key}")))
+    {
         Some(key) => format!("{table}.{key} = ANY (ARRAY[{batch}.{key}]) AND ({on}) IS TRUE"),
         None => on.to_owned(),
     }

@@ -59,7 +59,8 @@ impl Statement {
 
     /// Creates a batched update. `rows` is the batch's alias and columns, for example `moved (id, head)`.
     ///
-    /// Expressions must qualify any column of `table` that has the same name as a batch column.
+    /// Expressions must qualify any column of `table` that has the same name as a batch column. Start `on` with the
+    /// table's key, so that PostgreSQL looks rows up by it.
     pub(crate) const fn update(table: &'static str, set: &'static str, rows: &'static str, on: &'static str) -> Self {
         Self::new(Shape::Update { table, set, rows, on })
     }

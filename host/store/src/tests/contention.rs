@@ -195,7 +195,7 @@ fn conflicts() -> u64 {
 }
 
 // MAT-3, CLM-1, CLM-3, TL-2: no operation fails, and no feed reader skips a message.
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contending_writers_never_fail() {
     let first = Arc::new(start_node(LeaseClock::Node).await);

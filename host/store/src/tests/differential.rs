@@ -95,7 +95,7 @@ fn env_u64(name: &str, default: u64) -> u64 {
 }
 
 // ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn engines_agree_after_every_step() {
     let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", 2);

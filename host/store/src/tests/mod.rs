@@ -36,7 +36,7 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkState, WorkType};
 use forebay_platform::env::ManualClock;
 use forebay_testkit::database::{self, Backend};
 use forebay_testkit::proxy::Proxy;
-use forebay_testkit::{all_engines, apply, local_servers, server_engines};
+use forebay_testkit::{all_engines, apply, local_servers, server_dialects, server_engines};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 

@@ -20,7 +20,7 @@ pub(super) async fn start_node(lease_clock: LeaseClock) -> Fixture {
 }
 
 // CLM-1
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn two_nodes_never_claim_same_row() {
     let first = Arc::new(start_node(LeaseClock::Node).await);
@@ -45,7 +45,7 @@ async fn two_nodes_never_claim_same_row() {
 }
 
 // MAT-3, MAT-4, ADM-5
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn deliveries_are_deduplicated_across_nodes() {
     let first = start_node(LeaseClock::Node).await;
@@ -69,7 +69,7 @@ async fn deliveries_are_deduplicated_across_nodes() {
 }
 
 // RPL-1
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn replays_from_two_nodes_create_one_child() {
     let first = start_node(LeaseClock::Node).await;
@@ -93,7 +93,7 @@ async fn replays_from_two_nodes_create_one_child() {
 }
 
 // RET-5: the passes contend on events, messages and shared receipts while deliveries arrive.
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once() {
     const EVENTS: u64 = 240;
@@ -151,7 +151,7 @@ async fn concurrent_retention_deletes_each_row_once() {
 }
 
 // CLM-5: leases expire by the database clock.
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn clock_skew_cannot_steal_lease() {
     let first = start_node(LeaseClock::Database).await;
@@ -229,10 +229,7 @@ async fn live_server_can_be_inspected() {
     if let Some(product) = Backend::current().product() {
         assert_eq!(server.version.contains("MariaDB"), product == database::Product::MariaDb, "{server:?}");
         assert!(server.packet_bytes >= PACKET_BYTES_MIN);
-        assert_eq!(
-            server.capabilities,
-            Some(ServerCapabilities { shared_locks: true })
-        );
+        assert_eq!(server.capabilities, Some(ServerCapabilities { shared_locks: true }));
     }
     assert!(server.clock_ahead_ms.abs() < 1_000, "the server shares our clock: {server:?}");
 
@@ -280,7 +277,7 @@ async fn revoked_privilege_is_a_capability_gap() {
 }
 
 // RDY-3, MAT-6
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_racing_redelivery_creates_one_item_each() {
     let node = Arc::new(start_node(LeaseClock::Node).await);
@@ -428,7 +425,7 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
 }
 
 // STA-1: the missing counter has no row that a repair could lock.
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_repairs_correct_a_counter_once() {
     let node = start_node(LeaseClock::Node).await;

@@ -51,7 +51,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
 }
 
 // CLM-3: simulates a node that disappears in the middle of a transaction.
-#[apply(server_engines)]
+#[apply(server_dialects)]
 #[tokio::test]
 async fn server_aborts_idle_transaction() {
     let second = Duration::from_secs(1);

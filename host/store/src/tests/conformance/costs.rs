@@ -59,11 +59,9 @@ fn large_backlog() -> u32 {
 #[apply(all_engines)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
-    let measured = BacklogShape::ALL.map(async |shape| {
+    for shape in BacklogShape::ALL {
         let small = costs_with_backlog(start().await, shape, SMALL_BACKLOG).await;
-        (shape, small, costs_with_backlog(start().await, shape, large_backlog()).await)
-    });
-    for (shape, small, large) in join_all(measured).await {
+        let large = costs_with_backlog(start().await, shape, large_backlog()).await;
         for ((operation, small), (_, large)) in small.named().into_iter().zip(large.named()) {
             assert!(
                 large * 20 <= small * 21,

@@ -291,14 +291,13 @@ async fn counters_match_rows_under_random_workload() {
 /// Returns the ordinal and a content fingerprint of every Event.
 async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     let mut connection = raw.connection();
-    let digest = connection.engine().select(
-        "SELECT ordinal, hex(id) || hex(payload_digest) || hex(body) || delivery_key || coalesce(source_key, '') || receipt || route FROM event \
-         ORDER BY ordinal",
-        "SELECT ordinal, CONCAT_WS('/', HEX(id), HEX(payload_digest), HEX(body), delivery_key, source_key, receipt, route) FROM event \
-         ORDER BY ordinal",
-"SELECT ordinal, event::text FROM event ORDER BY ordinal",
+    let hex = connection.engine().select("hex", "hex", "");
+    let from = crate::engine::codes::sql!("event {join} event_body ON event_body.id = event.ordinal * {body_parts}");
+    let digest = format!(
+        "SELECT ordinal, concat_ws('/', {hex}(event.id), {hex}(payload_digest), {hex}(bytes), delivery_key, \
+         source_key, receipt, route) FROM {from} ORDER BY ordinal"
     );
-    connection.read_all(digest, values![]).await.unwrap()
+    connection.read_all(&digest, values![]).await.unwrap()
 }
 
 // COA-4: includes replays and supersession. Triggers turn any attempt to modify an Event into an error.
