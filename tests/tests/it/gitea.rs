@@ -191,6 +191,7 @@ async fn wait_for_webhook(harness: &Harness, commit: &str) -> anyhow::Result<()>
 }
 
 /// Opens `FOREBAY_PULL_REQUESTS` pull requests (default 2) and pushes to each, killing the host after every webhook.
+// STP-4, STT-1, TMR-3
 #[tokio::test(flavor = "multi_thread")]
 async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {
     let Some(gitea) = Gitea::start().await? else { return Ok(()) };

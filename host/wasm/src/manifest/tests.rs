@@ -555,6 +555,7 @@ fn secret_headers_cannot_be_renamed() {
     );
 }
 
+// STT-1
 #[test]
 fn state_requires_serial_routes() {
     let ordered = "verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }";

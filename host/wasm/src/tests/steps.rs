@@ -58,7 +58,7 @@ async fn flow_resumes_with_the_same_clock_and_randomness() {
     assert_eq!((output.state, output.steps), (StateChange::Set(r#""1""#.into()), 3));
 }
 
-// GST-5
+// STP-6, STP-7
 #[tokio::test]
 async fn divergence_fails_unless_the_journal_is_inherited() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -77,6 +77,7 @@ async fn divergence_fails_unless_the_journal_is_inherited() {
     assert_eq!(completed(shorter.run().await.unwrap()).steps, 1);
 }
 
+// STP-5
 #[tokio::test]
 async fn guest_can_retry_one_of_joined_steps() {
     let generation = TestEngine::start().load("scripted", |_| ()).await;
@@ -86,7 +87,7 @@ async fn guest_can_retry_one_of_joined_steps() {
     assert_eq!(flow.run().await, Ok(RunOutcome::RetryStep { index: 1, delay, reason }));
 }
 
-// GST-3, GST-4
+// GST-3, GST-4, STP-6, STT-1
 #[tokio::test]
 async fn steps_and_state_are_validated() {
     let generation = TestEngine::start().load("scripted", |manifest| manifest.limits.journal_bytes = 100).await;
