@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -39,6 +39,7 @@ struct State {
     trigger: Option<Trigger>,
     stopped: bool,
     round_trips: u64,
+    depth: u64,
     links: BTreeMap<usize, Arc<Link>>,
 }
 
@@ -48,6 +49,8 @@ struct Link {
     server: TcpStream,
     frozen: AtomicBool,
     awaits_response: AtomicBool,
+    /// The proxy's depth when the client sent its latest request.
+    sent_at_depth: AtomicU64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,7 +64,8 @@ impl Proxy {
     pub fn start(target: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let (latency, links) = (Duration::ZERO, BTreeMap::new());
-        let state = State { target, latency, frozen: false, trigger: None, stopped: false, round_trips: 0, links };
+        let state =
+            State { target, latency, frozen: false, trigger: None, stopped: false, round_trips: 0, depth: 0, links };
         let shared = Arc::new(Shared { state: Mutex::new(state), thawed: Condvar::new() });
         let proxy = Self { address: listener.local_addr()?, shared: Arc::clone(&shared) };
         thread::spawn(move || {
@@ -101,6 +105,11 @@ impl Proxy {
     /// Returns how often a response has followed a request, over all connections.
     pub fn round_trips(&self) -> u64 {
         self.shared.state.lock().round_trips
+    }
+
+    /// Returns the length of the longest chain of round trips in which each started after the previous one ended.
+    pub fn sequential_round_trips(&self) -> u64 {
+        self.shared.state.lock().depth
     }
 
     /// Closes all current connections.
@@ -173,7 +182,13 @@ impl Shared {
         let server = TcpStream::connect(target)?;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
-        let link = Arc::new(Link { client, server, frozen: false.into(), awaits_response: false.into() });
+        let link = Arc::new(Link {
+            client,
+            server,
+            frozen: false.into(),
+            awaits_response: false.into(),
+            sent_at_depth: 0.into(),
+        });
         self.state.lock().links.insert(id, Arc::clone(&link));
         thread::scope(|scope| {
             scope.spawn(|| self.forward(&link, Direction::Request));
@@ -195,6 +210,9 @@ impl Shared {
             scope.spawn(move || {
                 let mut buffer = vec![0; CHUNK_BYTES];
                 while let Ok(length @ 1..) = source.read(&mut buffer) {
+                    if direction == Direction::Request {
+                        link.sent_at_depth.store(self.state.lock().depth, Ordering::Relaxed);
+                    }
                     let due = Instant::now() + self.state.lock().latency / 2;
                     if sender.send((due, buffer[..length].to_vec())).is_err() {
                         break;
@@ -224,7 +242,10 @@ impl State {
     fn observe(&mut self, link: &Link, direction: Direction, chunk: &[u8]) {
         let is_request = direction == Direction::Request;
         let was_request = link.awaits_response.swap(is_request, Ordering::Relaxed);
-        self.round_trips += u64::from(was_request && !is_request);
+        if was_request && !is_request {
+            self.round_trips += 1;
+            self.depth = self.depth.max(link.sent_at_depth.load(Ordering::Relaxed) + 1);
+        }
         if is_request && self.trigger.take_if(|trigger| trigger(chunk)).is_some() {
             link.frozen.store(true, Ordering::Relaxed);
         }

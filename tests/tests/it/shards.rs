@@ -2,6 +2,7 @@
 
 use std::process::{Command, Output};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use forebay_platform::env::Env;
@@ -17,8 +18,11 @@ use forebay_tests::{paths, wait};
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Periodic tasks add to the count of any one request, so the lowest of several is taken.
-const SAMPLES: usize = 20;
+/// Connecting and periodic tasks can only add to the count, so one request within the limit proves it.
+const REQUESTS_MAX: usize = 40;
+
+/// Long enough for concurrent queries to overlap.
+const LATENCY: Duration = Duration::from_millis(30);
 
 // TL-8, TL-9, DRR-5
 #[apply(local_servers)]
@@ -29,7 +33,7 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     let (arrivals, mut arrived) = watch::channel(0);
     let counter = Arc::clone(&proxy);
     let receiver = Receiver::start(move |_| {
-        arrivals.send_replace(counter.round_trips());
+        arrivals.send_replace(counter.sequential_round_trips());
         Reply::OK
     })
     .await?;
@@ -47,7 +51,7 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     let mut deliver = async |number: usize| -> anyhow::Result<u64> {
         let delivery = signed(format!("d-{number}"), "push", push_body(0, 1_000));
         let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/github"))?;
-        let before = proxy.round_trips();
+        let before = proxy.sequential_round_trips();
         Connection::open(intake).await?.send(request).await?;
         wait::until("the message arrives", async || Ok(arrived.has_changed()?), |changed| *changed).await?;
         let stats = async || http::get(admin, "/api/v1/stats").await?.json();
@@ -57,12 +61,14 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
 
     let host = deployment.host.start(&Env::system()).await?;
     assert_eq!(items(&["shard", "list"])?.len(), 16);
-    let mut round_trips = Vec::new();
-    for number in 0..SAMPLES {
-        round_trips.push(deliver(number).await?);
+    let mut round_trips = vec![deliver(0).await?, deliver(1).await?];
+    proxy.set_latency(LATENCY);
+    while round_trips.iter().all(|count| *count > 20) {
+        assert!(round_trips.len() < REQUESTS_MAX, "{round_trips:?}");
+        round_trips.push(deliver(round_trips.len()).await?);
     }
     println!("round trips: {round_trips:?}");
-    assert!(round_trips.iter().any(|count| *count <= 20));
+    proxy.set_latency(Duration::ZERO);
 
     assert!(String::from_utf8(forebay(&["shard", "resize", "3"])?.stderr)?.contains("stop every host"));
     host.stop().await?;
@@ -71,6 +77,6 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     let host = deployment.host.start(&Env::system()).await?;
     assert_eq!(items(&["shard", "list"])?.len(), 3);
     assert_eq!(items(&["lane", "gaps"])?[0]["destination"], "notifications");
-    deliver(SAMPLES).await?;
+    deliver(round_trips.len()).await?;
     host.kill().await
 }

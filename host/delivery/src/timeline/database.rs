@@ -108,7 +108,8 @@ pub(super) struct Database {
 impl Database {
     /// Opens the database at `path`, creating it if necessary.
     pub(super) fn open(path: &Path, memory: &MemoryBudget) -> Result<Self, IndexError> {
-        let mut options = Options::default();
+        // Preallocated logs would take several megabytes for each idle shard.
+        let mut options = Options::default().get_options_from_string("allow_fallocate=false")?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&memory.buffers);

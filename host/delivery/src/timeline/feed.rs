@@ -33,6 +33,8 @@ pub(super) struct Page {
     pub through: u64,
     /// Distance from `through` to the end of the feed, in sequence numbers.
     pub lag: u64,
+    /// Changes that are still in the outbox. Counted only after a full page.
+    pub unsequenced: u64,
     /// Whether retention deleted unread rows, so that terminal transitions may be missing.
     pub has_gap: bool,
 }
@@ -120,9 +122,10 @@ impl FeedReader {
         let read_through = rows.last().filter(|_| is_full).map_or(end.max(self.cursor), |row| row.seq);
         let through = if rebuilding { read_through.min(self.rebuild_through) } else { read_through };
         rows.retain(|row| row.seq <= through);
+        let unsequenced = if is_full && self.store.is_shared() { self.store.outbox_len(self.shard).await? } else { 0 };
         self.cursor = through;
         // A rebuild starts from an empty index, so deleted rows cannot leave stale entries.
-        Ok(Page { rows, through, lag: end.saturating_sub(through), has_gap: has_gap && !rebuilding })
+        Ok(Page { rows, through, lag: end.saturating_sub(through), unsequenced, has_gap: has_gap && !rebuilding })
     }
 }
 

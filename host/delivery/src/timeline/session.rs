@@ -404,7 +404,7 @@ impl<'s> Session<'s> {
             return Err(SessionEnd::Trimmed);
         }
         let amount = Amount { records: page.rows.len(), bytes: page.bytes() };
-        self.metrics.set_applied_lag(page.lag);
+        self.metrics.set_applied_lag(page.lag + page.unsequenced);
         self.catch_up.record_page(&page);
         self.queues.apply(&page.rows, Some(page.through), self.config.destinations(), self.clock.now())?;
         Ok(amount)

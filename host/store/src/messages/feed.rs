@@ -98,6 +98,8 @@ const TRIMMED: &str = "SELECT seq FROM shard_trim WHERE shard = ?";
 const POSITIONS: &str =
     "SELECT id, last_seq, (SELECT 1 FROM message_outbox WHERE message_outbox.shard = shard.id LIMIT 1) FROM shard";
 
+const OUTBOX_LEN: &str = "SELECT count(*) FROM (SELECT 1 FROM message_outbox WHERE shard = ? LIMIT 10000) AS pending";
+
 impl Store {
     /// Returns the page of a shard's feed that follows sequence number `after`. An index rebuild starts at 0 with
     /// `nonterminal_only`.
@@ -152,6 +154,14 @@ impl Store {
             has_work |= self.writer.notifiers.notify_feed(shard, update) && outbox.is_some();
         }
         Ok(has_work)
+    }
+
+    /// Returns the number of changes, up to 10,000, that await their place in a shard's feed.
+    pub async fn outbox_len(&self, shard: ShardId) -> Result<u64, StoreError> {
+        self.read_with_timeout("outbox_len", async |connection| {
+            Ok(connection.read_one(OUTBOX_LEN, values![shard]).await?)
+        })
+        .await
     }
 
     /// Returns the last sequence number allocated in a shard.

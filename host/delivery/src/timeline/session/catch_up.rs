@@ -22,7 +22,7 @@ impl CatchUp {
 
     /// Records a page that is about to be applied.
     pub(super) fn record_page(&mut self, page: &Page) {
-        self.lag = page.lag;
+        self.lag = page.lag + page.unsequenced;
         if !self.is_done {
             self.rows_read += page.rows.len() as u64;
         }

@@ -28,6 +28,7 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
     }
     holder.unlock().await;
     assert_eq!(first.store.count_pending(&"sink".parse().unwrap()).await.unwrap().messages, 6);
+    assert_eq!(first.store.outbox_len(ShardId(shard(&first))).await.unwrap(), 6);
 
     // Two hosts may both believe that they own the shard.
     let read = async |node: &Fixture| node.store.feed(ShardId(shard(node)), 0, false, 100).await.unwrap();

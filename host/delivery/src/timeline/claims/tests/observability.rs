@@ -152,6 +152,8 @@ fn reports_retry_backoff_and_failure_age() {
     let lines = [
         "forebay_timeline_blocked_messages{shard=\"7\",reason=\"retry_backoff\"} 3",
         "forebay_timeline_lane_pending{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 3",
+        "forebay_timeline_lane_pending_bytes{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 300",
+        "forebay_timeline_lane_in_flight_bytes{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 0",
         "forebay_timeline_oldest_retry_seconds{shard=\"7\"} 60",
     ];
     assert_has_lines(&output, &lines.map(str::to_owned));
