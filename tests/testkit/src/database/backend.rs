@@ -179,3 +179,14 @@ macro_rules! on_backends {
         }
     };
 }
+
+/// Runs a test on every [`Backend`] except SQLite.
+#[macro_export]
+macro_rules! server_dialects {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
+             #[ignore = "make test-database"] on_external External] $($test)*
+        }
+    };
+}
