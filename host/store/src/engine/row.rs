@@ -95,6 +95,11 @@ impl Columns<'_> {
         self.next += columns;
     }
 
+    /// Skips all remaining columns, such as those of an outer join without a match.
+    pub(crate) fn skip_rest(&mut self) {
+        self.next = self.row.len();
+    }
+
     fn finish(self) -> Result<(), sqlx::Error> {
         let selected = self.row.len();
         if self.next == selected {

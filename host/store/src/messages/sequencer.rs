@@ -160,6 +160,9 @@ impl FromColumns for OutboxRow {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (id, generation, ordinal): (i64, u32, Option<i64>) = columns.next()?;
         let message = ordinal.map(|ordinal| columns.next().map(|entry| (ordinal, entry))).transpose()?;
+        if message.is_none() {
+            columns.skip_rest();
+        }
         Ok(Self { id, generation, message })
     }
 }

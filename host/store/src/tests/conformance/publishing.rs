@@ -208,6 +208,7 @@ async fn commands_after_admission_are_too_late() {
 /// Creates a message that awaits a retry after an uncertain attempt, as under the `retry` policy.
 async fn uncertain_retry(fixture: &Fixture) -> (MessageId, ShardLease) {
     let (id, lease) = schedule_message(fixture).await;
+    fixture.store.sequence_all().await;
     admit(fixture, lease, id, 1).await;
     let unknown = OutcomeRecord { uncertain: true, ..outcome(id, 1, 1, AfterAttempt::RetryAt(NOW)) };
     assert!(record_outcome(fixture, lease, unknown).await);
@@ -252,6 +253,7 @@ async fn resolving_uncertain_retry_keeps_its_position() {
         assert_eq!(fixture.store.resolve(id, resolution, fixture.now()).await.unwrap(), ResolveOutcome::Resolved);
         // The acknowledged resolution invalidates any earlier claim.
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "{resolution:?}");
+        fixture.store.sequence_all().await;
         let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
         let (generation, attempt) = if resolution == Resolution::Retry { (2, 0) } else { (1, 1) };
         assert_eq!(

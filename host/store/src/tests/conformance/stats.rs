@@ -417,7 +417,7 @@ async fn stats_ignore_unknown_work_types() {
         .execute(
             "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, lane_ordinal, \
              run_after, epoch, attempt, failures, created_at, ignored, blockers) SELECT ordinal + 2, \
-             X'000102030405060708090A0B0C0D0E0F', event_id, 3, namespace, pack, generation, state, turn, lane_ordinal, run_after, \
+             event_id, event_id, 3, namespace, pack, generation, state, turn, lane_ordinal, run_after, \
              epoch, attempt, failures, created_at, ignored, blockers FROM work_item",
         )
         .await;
