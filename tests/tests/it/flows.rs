@@ -59,10 +59,11 @@ fn timer(name: &str, ms: u64, ops: &Value) -> Value {
     json!({"set_timer": {"name": name, "ms": ms, "ops": ops}})
 }
 
-/// Writes a copy of the pack with `extra` appended to its `[limits]` table.
+/// Writes a copy of the pack with `extra` appended to its `[limits]` table, and no settings besides those.
 fn write_pack(harness: &Harness, extra: &str) -> anyhow::Result<PathBuf> {
     let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
-    let manifest = pack.manifest_text.replace("[state]", &format!("{extra}\n[state]\nttl_seconds = 3600"));
+    let tables: Vec<_> = pack.manifest_text.split("\n\n").filter(|table| !table.contains("[settings]")).collect();
+    let manifest = tables.join("\n\n").replace("[state]", &format!("{extra}\n[state]\nttl_seconds = 3600"));
     let path = harness.deployment.path().join("scripted.fpk");
     std::fs::write(&path, PackFile::encode(&manifest, &pack.component)?)?;
     Ok(path)
@@ -239,17 +240,17 @@ async fn second_host_finishes_the_flows_of_a_killed_one() -> anyhow::Result<()> 
     let join = json!({"join": [{"path": "/b"}, {"to": "sink"}, {"path": "/c"}]});
     let ops = json!([call("/a"), "increment", join, timer("idle", 600_000, &json!([]))]);
     let mut events = Vec::new();
-    for index in 0..24 {
-        events.push([&first, &second][index % 2].send(&(index % 3).to_string(), ops.clone()).await?);
+    for index in 0..18 {
+        events.push([&first, &second][index % 2].send(&(index % 6).to_string(), ops.clone()).await?);
     }
-    second.results(&events[5]).await?;
+    second.results(&events[0]).await?;
     first.harness.kill().await?;
     for (index, event) in events.iter().enumerate() {
-        assert_eq!(second.results(event).await?, ["200 a", &(index / 3 + 1).to_string(), "200 b", "200 ", "200 c"]);
+        assert_eq!(second.results(event).await?, ["200 a", &(index / 6 + 1).to_string(), "200 b", "200 ", "200 c"]);
     }
     second.requests.lock().append(&mut first.requests.lock());
     assert_eq!(second.count("/").1, 3 * events.len());
-    assert_eq!(second.harness.admin().scheduled_messages().await?.len(), 3, "one timer per source");
+    assert_eq!(second.harness.admin().scheduled_messages().await?.len(), 6, "one timer per source");
     Ok(())
 }
 
@@ -276,6 +277,10 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
         env.forebay(&format!("event replay {event}{option}")).await?;
         assert_eq!(env.finished(event, 1).await?["state"], "done");
         assert_eq!(env.forebay(&format!("event show {event}")).await?.matches("(reused)").count(), reused);
+    }
+    for event in &events {
+        let verified: Value = serde_json::from_str(&env.forebay(&format!("event verify {event} --json")).await?)?;
+        assert_eq!(verified["same"], 1, "{verified}");
     }
     assert_eq!(["/same", "/changed", "/restarted"].map(|path| env.count(path)), [(3, 3), (5, 5), (6, 6)]);
     Ok(())
@@ -343,6 +348,9 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     }
     env.forebay("lane resume sink").await?;
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
+    let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
+    let journal = format!("/api/v1/work-items/{}/journal", failed["id"].as_str().unwrap());
+    assert_eq!(env.harness.admin().get(&journal).await?["state"]["data"], "\"12\"");
     let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
     assert_eq!(env.results(&intruder).await?, [""]);
     let keyless = env.send_to(NAMESPACE, json!({"ops": ["increment"]})).await?;
@@ -381,6 +389,7 @@ async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
     env.item(&setting, 1, |item| item["state"] == "blocked").await?;
     env.forebay("lane resume sink").await?;
     assert_eq!(env.finished(&setting, 1).await?["ignored"], true);
+    env.forebay(&format!("event verify {setting}")).await?;
     assert_eq!(env.count("/never"), (0, 0));
     Ok(())
 }

@@ -32,7 +32,7 @@ pub type StepOutcome = Result<StepResponse, StepError>;
 /// Everything besides the Event that is needed to run a WorkItem again with the same result.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Journal {
-    /// Recorded when the flow first suspends, or when it completes after seeing state or settings.
+    /// Recorded when the flow first suspends, or when it ends after seeing state or settings.
     pub input: Option<RecordedInput>,
     /// Recorded batch reads.
     pub readings: Vec<Reading>,

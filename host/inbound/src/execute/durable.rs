@@ -21,6 +21,9 @@ use forebay_wasm::{Invocation, RunOutcome, StateChange};
 use super::inputs::Input;
 use super::outcome::ExecutionOutcome;
 
+/// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
+const STEP_BYTES_MAX: u64 = 5 << 20;
+
 /// One execution of a flow, from its beginning to its end or its next suspension.
 pub(super) struct Execution<'a> {
     item: &'a ClaimedWorkItem,
@@ -111,7 +114,7 @@ impl<'a> Execution<'a> {
     }
 
     /// Records the input of a flow that ends without ever suspending, if a preview would need it.
-    fn final_changes(&self) -> FlowChanges {
+    pub(super) fn final_changes(&self) -> FlowChanges {
         let is_needed = !self.is_resumed() && (self.seen.state.is_some() || self.seen.settings.is_some());
         FlowChanges { input: is_needed.then(|| self.seen.clone()), ..FlowChanges::default() }
     }
@@ -138,6 +141,12 @@ impl<'a> Execution<'a> {
             (plan(&journal, context)?, Some(self.seen.clone()), RecordedReads::Retained(journal.readings))
         };
         check_journal_size(update.bytes, self.manifest)?;
+        let body_max = STEP_BYTES_MAX.saturating_sub(limits.response_bytes);
+        if let Some(step) = update.steps.iter().find(|step| step.request.body.len() as u64 > body_max) {
+            let message =
+                format!("the body of step {} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`", step.number);
+            return Err(Failure::new(FailureClass::FlowLimit, message));
+        }
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
         Ok(ExecutionOutcome::Suspended { messages, reads, changes })
     }

@@ -15,6 +15,7 @@ use super::inputs::{Input, InputLoader, Inputs, LoadError, SMALL_BODY_BYTES};
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
@@ -532,8 +533,18 @@ impl Shared {
         };
         self.count_outcome(&outcome);
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
-        let disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
+        let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
+        if let Disposition::Dead { changes, .. } = &mut disposition {
+            *changes = self.unrecorded_input(item, &input, now);
+        }
         Some((disposition, policy, times))
+    }
+
+    /// Returns the state and settings that a failed flow saw, unless they are already recorded.
+    fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input, now: Timestamp) -> Option<Box<FlowChanges>> {
+        let flow = self.deps.generations.get(&self.deps.pack, item.generation)?;
+        let settings = self.settings(&input.event).ok()?;
+        Execution::new(item, input, flow.manifest(), settings, now).ok()?.final_changes().boxed()
     }
 
     /// Returns the row's flow and lane policy, or the outcome to record if the row cannot be executed.

@@ -93,7 +93,7 @@ pub(super) fn failure_disposition(
 ) -> Disposition {
     match after_failure(item.id, item.attempt, item.failures, &failure, retry, failed_head, now) {
         AfterFailure::Retry { run_after, leaves_lane } => Disposition::Retry { failure, run_after, leaves_lane },
-        AfterFailure::Dead { leaves_lane } => Disposition::Dead { failure, leaves_lane },
+        AfterFailure::Dead { leaves_lane } => Disposition::Dead { failure, leaves_lane, changes: None },
     }
 }
 

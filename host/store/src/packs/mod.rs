@@ -216,16 +216,19 @@ macro_rules! generation_columns {
 const ACTIONS: &str = "\
     SELECT action_pack, open_action, count(*) FROM message WHERE open_action IS NOT NULL GROUP BY action_pack, open_action";
 
-/// Selects generations that are active, or have claimable WorkItems or pending actions.
+/// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
 /// rows can be ignored, since each waits behind a head. The `LIMIT` keeps the subquery from being materialized.
+/// Waiting rows are not indexed, but their counter suffices: each becomes claimable before it needs its generation.
 pub(super) const SERVING: &str = sql!(
     "SELECT generation.pack, generation.number, generation.number = pack.active_generation \
     FROM generation JOIN pack ON pack.name = generation.pack \
     WHERE generation.number = pack.active_generation OR (SELECT work_item.ordinal FROM work_item WHERE work_item.pack = generation.pack \
     AND work_item.work_type IN ({any_work_type}) AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL \
     OR EXISTS (SELECT 1 FROM message WHERE message.action_pack = generation.pack AND message.open_action = generation.number) \
+    OR (SELECT sum(count) FROM work_item_counter AS counter WHERE counter.pack = generation.pack \
+    AND counter.work_type IN ({any_work_type}) AND counter.generation = generation.number AND counter.state = {waiting}) > 0 \
     ORDER BY generation.pack, generation.number"
 );
 

@@ -144,7 +144,7 @@ impl Worker {
         let disposition = match self.rng.random_range(0..10) {
             0 => Disposition::Release,
             1 => Disposition::Retry { failure: failure(), run_after: START, leaves_lane },
-            2 => Disposition::Dead { failure: failure(), leaves_lane },
+            2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
             sink => done(vec![self.node.message(&format!("sink-{}", sink % 3), START)]),
         };
         self.node.finish_request(item, disposition)

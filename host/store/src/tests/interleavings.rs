@@ -378,7 +378,7 @@ async fn skip_races_replay_on_dead_head() {
         let (first, second) = two_nodes().await;
         let head = first.deliver_strict("strict", "d-1", Some("repo")).await;
         let next = first.deliver_strict("strict", "d-2", Some("repo")).await;
-        first.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false }).await;
+        first.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         let query = "SELECT ordinal FROM work_item WHERE state = 5";
         let (skip, replay) = (first.store.skip_dead(head), second.replay_first(head));
         let child = if skip_first {

@@ -77,7 +77,7 @@ async fn replays_from_two_nodes_create_one_child() {
     for round in 0..20 {
         let (_, parent) = first.deliver(&format!("d-{round}"), Some("repo")).await;
         let item = first.claim(1).await.pop().unwrap();
-        first.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false }).await;
+        first.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         let (left, right) = tokio::join!(first.replay(parent), second.replay(parent));
         let (ReplayOutcome::Replayed(child) | ReplayOutcome::AlreadyReplayed(child), _) = (left, right) else {
             panic!("{left:?} {right:?}")

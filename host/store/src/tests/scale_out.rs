@@ -27,6 +27,7 @@ fn attempt(delivery: Delivery) -> Attempt<EncodedDelivery> {
     Attempt::first(EncodedDelivery::new(delivery))
 }
 
+// STP-9
 #[apply(server_engines)]
 #[tokio::test]
 async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
@@ -43,6 +44,7 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
         let heads = fixture.store.claim(ClaimRequest { budget, ..fixture.claim_request(64) }).await.unwrap();
         marks.push(url.round_trips());
         fixture.store.load_events(&[heads[0].event_id]).await.unwrap();
+        fixture.store.load_flows(FlowQuery::default(), START).await.unwrap();
         marks.push(url.round_trips());
         let finish = fixture.finish_request(&heads[0], done(vec![fixture.message("sink", START)]));
         fixture.store.finish(Finish { followers, ..finish }).await.unwrap();

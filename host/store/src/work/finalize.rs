@@ -372,7 +372,8 @@ impl ItemUpdate {
                 update.failures += u32::from(failure.class.spends_budget());
                 update.failure = Some(failure);
             }
-            Disposition::Dead { failure, leaves_lane } => {
+            Disposition::Dead { failure, leaves_lane, changes } => {
+                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Dead;
                 update.finished_at = Some(now);
                 update.leaves_lanes = leaves_lane;

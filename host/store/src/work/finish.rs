@@ -81,6 +81,8 @@ pub enum Disposition {
         failure: Failure,
         /// Whether the lane continues without this item.
         leaves_lane: bool,
+        /// Only the input that the flow saw, for reproducing the failure.
+        changes: Option<Box<FlowChanges>>,
     },
     /// The item was not executed. Reverts the claim, except for the epoch increment.
     Release,
@@ -101,9 +103,9 @@ impl Disposition {
     /// Returns the changes to state, timers and the journal.
     pub fn changes(&self) -> Option<&FlowChanges> {
         match self {
-            Disposition::Done { changes, .. } => changes.as_deref(),
+            Disposition::Done { changes, .. } | Disposition::Dead { changes, .. } => changes.as_deref(),
             Disposition::Wait { changes, .. } => Some(changes),
-            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => None,
+            Disposition::Retry { .. } | Disposition::Release => None,
         }
     }
 

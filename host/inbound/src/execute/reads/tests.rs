@@ -10,6 +10,7 @@ use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::deadline;
@@ -48,7 +49,7 @@ fn reader(keys_max: u32) -> Reader {
 
 /// A flow that reads the comma-separated keys in the body and reports the results in its note.
 ///
-/// The body `hang` makes `prepare` hang, and the body `ignore` is ignored.
+/// The body `hang` makes `prepare` hang, `ignore` is ignored, and `step` awaits a step.
 struct ReadingFlow(Arc<Manifest>);
 
 impl ReadingFlow {
@@ -135,6 +136,18 @@ impl Flow for ReadingFlow {
     ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
         if invocation.event.body == "ignore" {
             return async { Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }) }.boxed();
+        }
+        if invocation.event.body == "step" && invocation.journal.is_empty() {
+            let step = StepRequest {
+                destination: "sink".parse().unwrap(),
+                method: Method::GET,
+                path: String::new(),
+                content_type: String::new(),
+                headers: Vec::new(),
+                body: Bytes::new(),
+                report_uncertain: false,
+            };
+            return async { Ok(RunOutcome::Suspended { first: 0, steps: vec![step] }) }.boxed();
         }
         let format_reading = |reading: &Reading| match &reading.value {
             Some(value) => format!("{}={}", reading.key, String::from_utf8_lossy(value)),
@@ -430,4 +443,19 @@ async fn namespaces_do_not_share_calls() {
     let calls: BTreeMap<String, Vec<String>> = provider.calls.lock().iter().cloned().collect();
     assert_eq!(calls["acme"], ["a", "b"]);
     assert_eq!(calls["other"], ["a"]);
+}
+
+// STP-2, STP-9
+#[tokio::test]
+async fn resumed_flow_gets_its_recorded_reads() {
+    let provider = MockProvider::with_all_records();
+    let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["step"]).await;
+    assert_eq!(items[0].state, WorkState::Waiting);
+    harness.store.cancel(items[0].steps[0].message, harness.now()).await.unwrap();
+    // These executors cannot reach the provider.
+    let executors = harness.executors(1);
+    assert_eq!(harness.claim_into(&executors, 1).await, 1);
+    executors.idle().await;
+    let item = harness.detail(items[0].id).await;
+    assert_eq!((note(&item), &item.reads), ("step=of step", &items[0].reads));
 }

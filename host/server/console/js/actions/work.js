@@ -66,6 +66,9 @@ export function replayWorkItem(item) {
     title: `Replay work item ${item.id}`,
     paragraphs: [
       `Creates a new work item at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
+      ...(item.state === "dead" && item.steps.length > 0
+        ? ["Steps that succeeded are reused. To send them again, run the command with --from-start."]
+        : []),
     ],
     fields: [
       {

@@ -187,7 +187,7 @@ async fn only_dead_head_can_be_skipped() {
     let rejection = server.post(&path, "").await;
     expect![[r#"409 {"error":{"code":"not_skippable","message":"the work item is processing: only a dead work item that blocks its lane can be skipped","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
-    let dead = Disposition::Dead { failure, leaves_lane: false };
+    let dead = Disposition::Dead { failure, leaves_lane: false, changes: None };
     assert_eq!(server.fixture.finish(&head, dead).await, FinishOutcome::Applied);
     let stats = get_json(&server, "/api/v1/stats").await;
     assert_eq!((&stats["work_items"]["ready"], &stats["work_items"]["blocked"]), (&json!(0), &json!(1)));
@@ -209,7 +209,7 @@ async fn replay_is_idempotent() {
     let rejection = server.post(&path, "").await;
     expect![[r#"409 {"error":{"code":"not_finished","message":"the work item is processing: only a work item that is done or dead can be replayed","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
-    server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true }).await;
+    server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true, changes: None }).await;
 
     let first = server.post(&path, "").await.json().unwrap();
     assert_eq!(

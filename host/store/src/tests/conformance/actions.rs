@@ -105,7 +105,7 @@ async fn dead_action_is_listed_and_replayed_once() {
     let (id, work_item) = hand_off_action(&fixture).await;
     let item = claim_actions(&fixture).await.remove(0);
     assert_eq!(item.id, work_item);
-    let dead = Disposition::Dead { failure: failure(), leaves_lane: true };
+    let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
     assert_eq!(fixture.finish(&item, dead).await, FinishOutcome::Applied);
     let filter = EventFilter { state: Some(WorkState::Dead), ..EventFilter::default() };
     let listed = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();

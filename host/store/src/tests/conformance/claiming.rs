@@ -193,7 +193,7 @@ async fn reclaim_fences_previous_owner() {
     for disposition in [
         done(vec![fixture.message("sink", START)]),
         Disposition::Retry { failure: failure(), run_after, leaves_lane: true },
-        Disposition::Dead { failure: failure(), leaves_lane: true },
+        Disposition::Dead { failure: failure(), leaves_lane: true, changes: None },
         Disposition::Release,
     ] {
         assert_eq!(fixture.finish(&loser, disposition).await, FinishOutcome::LeaseLost);

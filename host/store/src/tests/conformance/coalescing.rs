@@ -114,7 +114,7 @@ async fn failure_does_not_supersede() {
     let item = fixture.claim(1).await.pop().unwrap();
     let lease = LeaseToken::new(fixture.now(), fixture.entropy());
     let successor = Some(SuccessorLease { lease, lease_duration: LEASE });
-    let dead = Disposition::Dead { failure: failure(), leaves_lane: true };
+    let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
     let finish = Finish { successor, ..fixture.finish_request(&item, dead) };
     assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::Applied);
     assert_eq!(fixture.state(third).await, WorkState::Blocked);

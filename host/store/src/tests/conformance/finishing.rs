@@ -93,7 +93,7 @@ async fn only_failures_consume_retry_budget() {
     fixture.advance(Duration::from_secs(5));
     let item = fixture.claim(1).await.pop().unwrap();
     assert_eq!((item.attempt, item.failures), (2, 1));
-    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true }).await;
+    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
     let dead = fixture.store.work_item(id).await.unwrap().unwrap();
     assert_eq!((dead.state, dead.failures, dead.finished_at), (WorkState::Dead, 2, Some(fixture.now())));
 }
@@ -136,7 +136,7 @@ async fn dead_head_blocks_lane_until_skipped() {
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
     assert!(!fixture.store.skip_dead(head).await.unwrap(), "not dead yet");
-    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false }).await;
+    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
     assert!(fixture.claim(10).await.is_empty());
     let (_, late) = fixture.deliver("d-3", Some("repo")).await;
     assert_eq!(fixture.state(late).await, WorkState::Blocked);
@@ -154,7 +154,7 @@ async fn dead_head_leaving_unblocks_lane() {
     fixture.deliver("d-1", Some("repo")).await;
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true }).await;
+    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
     assert_eq!(ids(&fixture.claim(10).await), [next]);
 }
 

@@ -87,7 +87,7 @@ async fn failed_head_blocks_both_lanes_or_neither() {
         fixture.advance(Duration::from_secs(5));
         let item = fixture.claim(10).await.pop().unwrap();
         assert_eq!(item.id, head);
-        fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false }).await;
+        fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         if !leaves_lane {
             assert!(fixture.claim(10).await.is_empty());
             assert!(fixture.store.skip_dead(head).await.unwrap());
@@ -106,7 +106,7 @@ async fn replay_of_dead_head_joins_tail_of_both_lanes() {
     let head = fixture.deliver_strict("strict", "d-1", Some("repo")).await;
     let route_item = fixture.deliver_strict("strict", "d-2", None).await;
     let (_, source_item) = fixture.deliver("d-3", Some("repo")).await;
-    fixture.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false }).await;
+    fixture.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
     assert!(fixture.claim(10).await.is_empty());
     let child = fixture.replay_first(head).await;
     let claimed = fixture.claim(10).await;

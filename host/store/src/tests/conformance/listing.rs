@@ -54,7 +54,7 @@ async fn events_filter_by_namespace_pack_route_and_state() {
     fixture.store.ensure_namespaces(&["umbrella".parse().unwrap()], START).await.unwrap();
     let (dead, _) = fixture.deliver("dead", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true }).await;
+    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
     let (plain, _) = fixture.deliver("plain", None).await;
     let mut other = fixture.delivery(vec![fixture.event("other", None, "body")]);
     other.namespace = "umbrella".parse().unwrap();
@@ -107,7 +107,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
     let claimed = fixture.store.claim(ClaimRequest { work_types, ..fixture.claim_request(16) }).await.unwrap();
     assert_eq!(claimed.len(), messages.len());
     for item in &claimed {
-        let dead = Disposition::Dead { failure: failure(), leaves_lane: true };
+        let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
         assert_eq!(fixture.finish(item, dead).await, FinishOutcome::Applied);
     }
     let dead = EventFilter { state: Some(WorkState::Dead), ..EventFilter::default() };
@@ -133,7 +133,9 @@ async fn events_filter_by_time_type_key_and_failure() {
         let event = NewEvent { event_type: Some(event_type.to_owned()), ..fixture.event(key, Some("repo"), key) };
         events.push(event.id);
         fixture.enqueue(vec![event]).await;
-        fixture.finish_next(Disposition::Dead { failure: Failure::new(class, ""), leaves_lane: true }).await;
+        fixture
+            .finish_next(Disposition::Dead { failure: Failure::new(class, ""), leaves_lane: true, changes: None })
+            .await;
         fixture.advance(Duration::from_millis(1));
     }
     let at = |millis| Some(START + Duration::from_millis(millis));

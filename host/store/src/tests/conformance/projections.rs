@@ -123,7 +123,7 @@ async fn event_without_source_is_not_projected() {
 #[tokio::test]
 async fn dead_generation_is_active_until_it_leaves_lane() {
     let fixture = start().await;
-    let dead = |leaves_lane| Disposition::Dead { failure: failure(), leaves_lane };
+    let dead = |leaves_lane| Disposition::Dead { failure: failure(), leaves_lane, changes: None };
     let first = deliver(&fixture, "d-1").await;
     let second = deliver(&fixture, "d-2").await;
     fixture.finish_next(dead(true)).await;

@@ -3,7 +3,7 @@
 use super::*;
 
 fn dead(leaves_lane: bool) -> Disposition {
-    Disposition::Dead { failure: failure(), leaves_lane }
+    Disposition::Dead { failure: failure(), leaves_lane, changes: None }
 }
 
 // RPL-1

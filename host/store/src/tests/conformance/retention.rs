@@ -144,8 +144,8 @@ async fn live_rows_are_never_deleted() {
 #[tokio::test]
 async fn dead_rows_are_kept_until_replayed_or_expired() {
     let fixture = start().await;
-    let dead = Disposition::Dead { failure: failure(), leaves_lane: true };
-    let blocking = Disposition::Dead { failure: failure(), leaves_lane: false };
+    let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
+    let blocking = Disposition::Dead { failure: failure(), leaves_lane: false, changes: None };
     let (_, replayed) = fixture.deliver("replayed", None).await;
     fixture.finish_next(dead.clone()).await;
     let (failed, _) = fixture.deliver("failed", None).await;

@@ -98,7 +98,7 @@ impl Workload {
         let disposition = match self.rng.random_range(0..6) {
             0 => Disposition::Release,
             1 => Disposition::Retry { failure: failure(), run_after, leaves_lane },
-            2 => Disposition::Dead { failure: failure(), leaves_lane },
+            2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
             _ => {
                 let destination = ["sink", "audit", "mail"].choose(&mut self.rng).unwrap();
                 let mut message = match self.rng.random_range(0..2) {

@@ -36,7 +36,7 @@ async fn sweep_leaves_healthy_lanes_unchanged() {
     let run_after = fixture.now() + Duration::from_secs(5);
     for (n, item) in items.iter().enumerate() {
         let disposition = match n % 5 {
-            0 => Disposition::Dead { failure: failure(), leaves_lane: false },
+            0 => Disposition::Dead { failure: failure(), leaves_lane: false, changes: None },
             1 => Disposition::Retry { failure: failure(), run_after, leaves_lane: false },
             2 => Disposition::Retry { failure: failure(), run_after, leaves_lane: true },
             3 => done(vec![]),

@@ -218,7 +218,9 @@ impl Runner {
                 run_after: now + Duration::from_millis(*after_ms),
                 leaves_lane: *leaves_lane,
             },
-            FinishSpec::Dead { leaves_lane } => Disposition::Dead { failure: failure(), leaves_lane: *leaves_lane },
+            FinishSpec::Dead { leaves_lane } => {
+                Disposition::Dead { failure: failure(), leaves_lane: *leaves_lane, changes: None }
+            }
             FinishSpec::Done { ignored, destinations, .. } => {
                 let messages = destinations.iter().map(|(destination, after_ms, expires)| {
                     let due_at = now + Duration::from_millis(*after_ms);
