@@ -250,6 +250,10 @@ async fn live_server_can_be_inspected() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn revoked_privilege_is_a_capability_gap() {
+    if Backend::current() == Backend::PgBouncer {
+        // The pooler admits only the users in its own file.
+        return;
+    }
     let url = create_database_url();
     let owner = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
     let user = database::name(&url);
