@@ -8,7 +8,9 @@ use crate::StoreError;
 use crate::engine::dialect::Engine;
 
 /// After this many deferrals, a request's transaction waits for its lanes, so that the request cannot starve.
-const DEFERRALS_MAX: u32 = 4;
+///
+/// This must be rare: a waiting group holds its other lanes, which causes more deferrals and so more waiting.
+const DEFERRALS_MAX: u32 = 12;
 
 /// A request that may be deferred.
 #[derive(Debug, Clone)]
