@@ -28,7 +28,7 @@ pub(crate) struct Recording {
 impl Recording {
     /// Loads the inputs of `item`. Returns `None` for a timer that was cancelled, or that retention has deleted.
     ///
-    /// An item that has neither succeeded nor suspended has recorded nothing. It gets the current state and settings,
+    /// An item that has neither finished nor suspended has recorded nothing. It gets the current state and settings,
     /// as its next attempt would.
     pub(crate) async fn load(
         store: &Store,
@@ -48,7 +48,7 @@ impl Recording {
         let journal = stored.entries();
         let (state, settings) = match stored.input {
             Some(input) => (input.state, input.settings),
-            None if item.state == WorkState::Done => (None, None),
+            None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
             None => {
                 let state = match SourceId::of(event) {
                     Some(source) => store.state(source, now).await?.map(|state| state.value),
