@@ -74,7 +74,7 @@ test: test-setup guests ## Run all tests
 test-database: export TEST_DATABASE_URL = $(value URL)
 test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database suites against your own server (URL=..)
 	@[ -n "$$TEST_DATABASE_URL" ] || { echo "usage: make test-database URL=postgres://user:password@host/database" >&2; exit 2; }
-	cargo test --locked --workspace --tests --no-fail-fast -- --ignored --test-threads=2 ::on_external
+	cargo test --locked --workspace --tests --features external-database --no-fail-fast -- --test-threads=2 ::on_external
 
 .PHONY: test-gitea
 test-gitea: test-setup pack-pr-bot pack-comment-poller ## Run the bot and the poller against Gitea, with 40 kills

@@ -45,7 +45,7 @@ pub enum Backend {
     Postgres,
     /// PostgreSQL behind PgBouncer in transaction pooling mode.
     PgBouncer,
-    /// The server at `TEST_DATABASE_URL`.
+    /// The server at `TEST_DATABASE_URL`. Its tests exist only with their crate's `external-database` feature.
     External,
 }
 
@@ -125,7 +125,7 @@ macro_rules! all_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
-             on_pgbouncer PgBouncer, #[ignore = "make test-database"] on_external External] $($test)*
+             on_pgbouncer PgBouncer, #[cfg(feature = "external-database")] on_external External] $($test)*
         }
     };
 }
@@ -136,7 +136,7 @@ macro_rules! server_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer,
-             #[ignore = "make test-database"] on_external External] $($test)*
+             #[cfg(feature = "external-database")] on_external External] $($test)*
         }
     };
 }
@@ -186,7 +186,7 @@ macro_rules! server_dialects {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
-             #[ignore = "make test-database"] on_external External] $($test)*
+             #[cfg(feature = "external-database")] on_external External] $($test)*
         }
     };
 }
