@@ -91,7 +91,7 @@ mod tests {
     use super::*;
     use crate::testing::{START, env};
 
-    // RDY-4
+    // RDY-7
     #[test]
     fn only_sustained_failures_are_reported() {
         let clock = Arc::new(ManualClock::at(START));

@@ -239,7 +239,6 @@ impl Store {
         !self.readers.engine().is_server()
     }
 
-
     /// Subscribes to commits that make work claimable. A notification is only a hint: a claim may still find nothing.
     pub fn subscribe_work(&self) -> watch::Receiver<u64> {
         self.writer.notifiers.work.subscribe()
@@ -269,7 +268,7 @@ impl Store {
         self.writer.control(|reply| Control::Probe((), reply)).await
     }
 
-    /// Describes each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-4).
+    /// Describes each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
     pub fn failing_operations(&self) -> Vec<String> {
         self.writer.health.failing()
     }

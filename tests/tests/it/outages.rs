@@ -65,7 +65,7 @@ async fn four_hosts_start_together_on_empty_database() -> anyhow::Result<()> {
     assert_recovered(&first, 4).await
 }
 
-// RDY-4: the server answers probes and accepts events, but rejects every finish.
+// RDY-7: the server answers probes and accepts events, but rejects every finish.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_finishes_reach_log_metrics_and_readiness() -> anyhow::Result<()> {

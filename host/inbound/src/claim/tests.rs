@@ -327,7 +327,7 @@ async fn released_rows_do_not_count_as_progress() {
     assert_eq!((executors.progress().last_progress_at(), executors.progress().finishes()), (Duration::ZERO, 0));
 }
 
-// RDY-4
+// RDY-7
 #[tokio::test]
 async fn waiting_for_abandoned_rows_does_not_count_as_progress() {
     let harness = Harness::new().await;

@@ -470,7 +470,7 @@ impl Supervisor {
         Readiness::from_reasons(reasons)
     }
 
-    /// Returns the problems with the store and the pools that keep work from being processed (RDY-4).
+    /// Returns the problems with the store and the pools that keep work from being processed (RDY-7).
     fn stalls(&self) -> Vec<String> {
         let mut reasons =
             Vec::from_iter(self.state().store_error.as_ref().map(|error| format!("store probe failed: {error}")));
