@@ -71,15 +71,22 @@ async fn documented_parameters_are_accepted_and_bounded() {
     let server = TestServer::start(None).await;
     for (method, path, operation) in documented_operations() {
         let body = if matches!(method.as_str(), "PUT" | "PATCH") { "{}" } else { "" };
+        // Returns the URL with this parameter and all other required ones.
+        let url = |name: &str, value: &str| {
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let required =
+                parameters.filter(|other| other["in"] == "query" && other["required"] == true && other["name"] != name);
+            required.fold(format!("{}?{name}={value}", with_ids(&path)), |url, other| {
+                format!("{url}&{}=missing", other["name"].as_str().unwrap())
+            })
+        };
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().unwrap();
             if parameter["in"] == "path" {
                 assert!(path.contains(&format!("{{{name}}}")), "{path}: {name}");
                 continue;
             }
-            let send = async |value: &str| {
-                server.request(&method, &format!("{}?{name}={value}", with_ids(&path)), &[], body).await
-            };
+            let send = async |value: &str| server.request(&method, &url(name, value), &[], body).await;
             let invalid = format_response(&send("!").await);
             assert!(!invalid.contains("unknown parameter"), "{method} {path}?{name}: {invalid}");
             for variant in parameter["schema"]["enum"].as_array().into_iter().flatten() {
@@ -105,7 +112,7 @@ async fn documented_parameters_are_accepted_and_bounded() {
                 );
             }
         }
-        let stray = server.request(&method, &format!("{}?stray=1", with_ids(&path)), &[], body).await;
+        let stray = server.request(&method, &url("stray", "1"), &[], body).await;
         let takes_parameters = operation["parameters"]
             .as_array()
             .is_some_and(|parameters| parameters.iter().any(|parameter| parameter["in"] == "query"));
