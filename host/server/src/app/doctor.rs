@@ -11,7 +11,7 @@ use std::path::Path;
 use forebay_platform::env::Env;
 use forebay_store::{
     self, CounterMismatch, CoverageGap, DatabaseReport, DatabaseServerInfo, Inspection, MigrationReport,
-     PACKET_BYTES_MIN,  SettingProblem, SettingRisk, StoreError,
+    PACKET_BYTES_MIN, SettingProblem, SettingRisk, StoreError,
 };
 
 use super::{LaunchOptions, descriptors, directories, options, packs, token};
@@ -406,8 +406,8 @@ mod tests {
 
     #[test]
     fn grades_packet_size_clock_skew_and_shard_count() {
-assert_eq!(check_packet_size(PACKET_BYTES_MIN - 1).health, Health::Failure);
-assert_eq!(check_packet_size(PACKET_BYTES_MIN).health, Health::Ok);
+        assert_eq!(check_packet_size(PACKET_BYTES_MIN - 1).health, Health::Failure);
+        assert_eq!(check_packet_size(PACKET_BYTES_MIN).health, Health::Ok);
         assert_eq!(check_clock(-1_001).health, Health::Warning);
         assert_eq!(check_clock(-1_001).detail, "1001 ms behind the local clock");
         assert_eq!(check_clock(900).health, Health::Ok);

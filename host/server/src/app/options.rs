@@ -18,7 +18,7 @@ use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_ma
 use forebay_inbound::intake::IntakeOptions;
 use forebay_platform::outbound::ClientOptions;
 use forebay_platform::secrets::{Secret, Secrets};
-use forebay_store::{DatabaseUrl, LeaseClock,  Store, StoreOptions, TransactionTimeouts};
+use forebay_store::{DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
 

@@ -46,11 +46,7 @@ impl<'c> Connection<'c> {
     }
 
     fn new(target: Target<'c>) -> Self {
-        Self {
-            target,
-            buffered: Vec::new(),
-            time: None,
-        }
+        Self { target, buffered: Vec::new(), time: None }
     }
 }
 

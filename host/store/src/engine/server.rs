@@ -85,11 +85,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Connects, applies pending migrations and probes the server.
-    pub(crate) async fn open(
-        url: &DatabaseUrl,
-        
-        timeouts: TransactionTimeouts,
-    ) -> Result<Self, StoreError> {
+    pub(crate) async fn open(url: &DatabaseUrl, timeouts: TransactionTimeouts) -> Result<Self, StoreError> {
         if url.lacks_tls_mode() {
             tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
         }

@@ -20,8 +20,22 @@ use super::literal;
 use super::values::Value;
 
 /// Names of the placeholders in braces.
-pub(super) const PLACEHOLDERS: &[&str] =
-    &["join", "limit", "int", "for_update", "for_share", "skip_locked", "now", "greatest", "least", "div", "min", "min_end", "max", "max_end"];
+pub(super) const PLACEHOLDERS: &[&str] = &[
+    "join",
+    "limit",
+    "int",
+    "for_update",
+    "for_share",
+    "skip_locked",
+    "now",
+    "greatest",
+    "least",
+    "div",
+    "min",
+    "min_end",
+    "max",
+    "max_end",
+];
 
 /// Prefix of the placeholder that names an index.
 pub(super) const INDEX_HINT: &str = "index:";

@@ -12,9 +12,9 @@ use super::transaction::in_transaction;
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Conflict;
-use crate::engine::statement::Statement;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction};
 use crate::{Store, StoreError};
@@ -93,7 +93,10 @@ pub(crate) async fn recount(connection: &mut Connection<'_>) -> Result<Vec<Count
     in_transaction(connection, &mut Sequences::default(), recount).await
 }
 
-async fn lock_and_recount(connection: &mut Connection<'_>, persistent: &[CounterMismatch]) -> Result<Vec<CounterMismatch>, sqlx::Error> {
+async fn lock_and_recount(
+    connection: &mut Connection<'_>,
+    persistent: &[CounterMismatch],
+) -> Result<Vec<CounterMismatch>, sqlx::Error> {
     if connection.engine().is_server() {
         LOCK_REPAIRS.write(connection, vec![values!["recount", 1_i64]], Values::append).await?;
     }

@@ -71,7 +71,7 @@ impl RawConnection {
             BacklogShape::ManyFinished => (position.clone(), "NULL".to_owned(), 0),
         };
         let state = shape.state().code();
-let numbers = numbers(rows);
+        let numbers = numbers(rows);
         let engine = self.connection().engine();
         let id = id_of_number(engine);
         let item = format!("({FIRST_ORDINAL} + n) * {WORK_TYPES_PER_EVENT} + 1");
@@ -109,12 +109,12 @@ let numbers = numbers(rows);
     /// Fills an empty store with `rows` Events, one per millisecond, each with a dead WorkItem and a dead message.
     pub(super) async fn add_dead_history(&mut self, rows: u32) {
         let start = START.as_millis();
-let numbers = numbers(rows);
-let blob = self.connection().engine().pick("x''", "''");
+        let numbers = numbers(rows);
+        let blob = self.connection().engine().pick("x''", "''");
         let id = self.connection().engine().select(
             "unhex(printf('%012x7fffffffffffffffffff', received_at))",
             "UNHEX(CONCAT(LPAD(HEX(received_at), 12, '0'), '7fffffffffffffffffff'))",
-"decode(lpad(to_hex(received_at), 12, '0') || '7fffffffffffffffffff', 'hex')",
+            "decode(lpad(to_hex(received_at), 12, '0') || '7fffffffffffffffffff', 'hex')",
         );
         for statement in [
             format!(
@@ -144,7 +144,7 @@ let blob = self.connection().engine().pick("x''", "''");
     /// Sets the finish time of the backlog to about `at`, and inserts `rows` messages published at the same time.
     pub(super) async fn finish_backlog(&mut self, rows: u32, at: Timestamp) {
         let at = at.as_millis();
-let numbers = numbers(rows);
+        let numbers = numbers(rows);
         let engine = self.connection().engine();
         let id = id_of_number(engine);
         let statements = [

@@ -29,8 +29,28 @@ type Sample = (i64, Option<i64>, Option<String>, Option<Bytes>);
 
 /// Pieces that end or escape a literal under some setting. In GBK, the last byte of `中` swallows a backslash.
 const FRAGMENTS: [&str; 22] = [
-    "'", "\\", "\"", "`", "\0", "\x01", "\x02", "\x1a", "\n", " ", ";", "-- ", "/*", "$$", "?", "{now}", "x41", "0", "é",
-    "中", "🦀", "'; SELECT 1; --",
+    "'",
+    "\\",
+    "\"",
+    "`",
+    "\0",
+    "\x01",
+    "\x02",
+    "\x1a",
+    "\n",
+    " ",
+    ";",
+    "-- ",
+    "/*",
+    "$$",
+    "?",
+    "{now}",
+    "x41",
+    "0",
+    "é",
+    "中",
+    "🦀",
+    "'; SELECT 1; --",
 ];
 
 fn sample(rng: &mut StdRng, n: i64) -> Sample {
@@ -186,7 +206,9 @@ async fn tidb_errors_are_classified() {
 async fn probe_enables_optional_locks() {
     let engine = start().await.store.readers.engine();
     match Backend::current() {
-        Backend::MariaDb | Backend::MySql => assert_eq!(engine, Engine::MySql { shared_locks: true, skip_locked: true }),
+        Backend::MariaDb | Backend::MySql => {
+            assert_eq!(engine, Engine::MySql { shared_locks: true, skip_locked: true })
+        }
         Backend::Tidb => assert_eq!(engine, Engine::MYSQL_BASIC),
         _ => {}
     }

@@ -94,7 +94,8 @@ struct Observation {
     scope: Scope,
 }
 
-const NEXT_DELIVERY: &str = "SELECT (SELECT {min}(waiting_delivery) FROM work_item WHERE waiting_delivery > ? {min_end})";
+const NEXT_DELIVERY: &str =
+    "SELECT (SELECT {min}(waiting_delivery) FROM work_item WHERE waiting_delivery > ? {min_end})";
 const NEXT_SOURCE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_item WHERE waiting_source > ? {min_end})";
 
 /// Selects each lane's first blocked item, the head if it still blocks the lane, and the head of the item's other lane.
