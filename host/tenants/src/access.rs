@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::Namespace;
+use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, HeaderValue, Uri};
 use metrics::counter;
 
@@ -118,7 +119,8 @@ impl Access {
         self.url.as_ref().unwrap_or(&destination.url)
     }
 
-    /// Adds the credential to a request's headers.
+    /// Adds the credential to a request's headers. Removes `accept-encoding`, because a compressed response cannot be
+    /// masked.
     ///
     /// # Errors
     ///
@@ -133,6 +135,7 @@ impl Access {
         if let Some(name) = headers.keys().find(|name| reserved.contains(&normalize(name.as_str()))) {
             return Err(format!("header `{name}` is reserved for the destination's credential"));
         }
+        headers.remove(ACCEPT_ENCODING);
         headers.insert(name, value.clone());
         Ok(())
     }
@@ -147,20 +150,40 @@ impl Access {
 
     /// Overwrites verbatim copies of the credential in a response body with asterisks.
     pub fn mask(&self, mut body: Bytes) -> Bytes {
-        let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
-        for secret in secrets.map(String::as_bytes).filter(|secret| secret.len() >= MASKED_BYTES_MIN) {
-            // A truncated body may end in the middle of the secret.
-            let starts_at = |rest: &[u8]| {
-                rest[0] == secret[0]
-                    && (rest.starts_with(secret) || (rest.len() >= MASKED_BYTES_MIN && secret.starts_with(rest)))
-            };
-            let mut masked = None;
-            for start in (0..body.len()).filter(|start| starts_at(&body[*start..])) {
-                masked.get_or_insert_with(|| body.to_vec())[start..body.len().min(start + secret.len())].fill(b'*');
+        for secret in self.secrets() {
+            // String search takes linear time, even if the server chooses both the token and the body.
+            let (mut masked, mut offset) = (None, 0);
+            for chunk in body.utf8_chunks() {
+                let text = chunk.valid();
+                if text.len() >= secret.len() {
+                    for (start, _) in text.match_indices(secret) {
+                        masked.get_or_insert_with(|| body.to_vec())[offset + start..][..secret.len()].fill(b'*');
+                    }
+                }
+                offset += text.len() + chunk.invalid().len();
             }
             body = masked.map_or(body, Bytes::from);
         }
         body
+    }
+
+    /// Like [`Access::mask`], for a short excerpt that may end in the middle of the credential.
+    ///
+    /// A guest must never see the result. By having its guesses echoed, it could learn the credential byte by byte.
+    pub fn mask_excerpt(&self, excerpt: Bytes) -> Bytes {
+        let mut masked = Vec::from(self.mask(excerpt));
+        for secret in self.secrets() {
+            let mut starts = 0..masked.len().saturating_sub(MASKED_BYTES_MIN - 1);
+            if let Some(start) = starts.find(|start| secret.as_bytes().starts_with(&masked[*start..])) {
+                masked[start..].fill(b'*');
+            }
+        }
+        masked.into()
+    }
+
+    fn secrets(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
+        secrets.map(String::as_str).filter(|secret| secret.len() >= MASKED_BYTES_MIN)
     }
 
     /// Like [`Access::mask`], for response headers.

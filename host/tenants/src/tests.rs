@@ -137,11 +137,30 @@ async fn static_credentials_are_sent_protected_and_masked() {
         headers.insert(name, "mine".parse().unwrap());
         assert!(access.authenticate(&mut headers).unwrap_err().contains("is reserved"));
     }
-    assert_eq!(access.mask(format!("a {TOKEN} b {}", &TOKEN[..13]).into()), "a ******************* b *************");
+    assert_eq!(
+        access.mask_excerpt(format!("a {TOKEN} b {}", &TOKEN[..13]).into()),
+        "a ******************* b *************"
+    );
     for spec in [bearer(""), bearer("a\nb"), json!({"type": "api_key", "header": "host", "key": "k"})] {
         let result = cluster.hosts[0].credentials.set(&id("acme"), &serde_json::from_value(spec).unwrap()).await;
         assert!(matches!(result, Err(TenantError::Invalid(_))));
     }
+}
+
+// CRD-1
+#[tokio::test]
+async fn guest_cannot_probe_or_evade_masking() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", bearer(TOKEN)).await;
+    let access = cluster.access(1).unwrap();
+    let guess = &TOKEN[..13];
+    assert_eq!(access.mask(guess.into()), guess, "masking a prefix would confirm the guess");
+    let binary = |text: &str| [b"a\xff".as_slice(), text.as_bytes(), b"\xe2\x82".as_slice(), text.as_bytes()].concat();
+    assert_eq!(access.mask(binary(TOKEN).into()), binary(&"*".repeat(TOKEN.len())));
+    let mut headers = HeaderMap::new();
+    headers.insert("accept-encoding", "gzip".parse().unwrap());
+    access.authenticate(&mut headers).unwrap();
+    assert!(!headers.contains_key("accept-encoding"));
 }
 
 // CRD-4, CRD-8

@@ -115,7 +115,11 @@ impl HttpAdapter {
                     AttemptResult::from_response(status, headers, &destination.permanent_statuses, self.env.now());
                 let result = if reports_uncertain { step::doubt_server_error(result) } else { result };
                 let response = drain(response.into_body(), self.response_bytes_max, deadline).await;
-                return AttemptReport { result, response: access.mask(mask_url(response, url)), step_outcome: None };
+                return AttemptReport {
+                    result,
+                    response: mask_url(access.mask_excerpt(response.into()).into(), url),
+                    step_outcome: None,
+                };
             }
             Ok(Ok(Err(error))) => classify_error(&error, &connection),
             Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason),
