@@ -29,10 +29,10 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1_024 * 1_024;
 pub(super) struct HostArguments {
     /// Admin API URL; the token, if required, is read from FOREBAY_ADMIN_TOKEN
     #[arg(long, value_name = "URL", env = "FOREBAY_ADMIN_URL", hide_env_values = true)]
-    #[arg(default_value = "http://127.0.0.1:8081")]
+    #[arg(default_value = "http://127.0.0.1:8081", global = true)]
     admin: Uri,
     /// Print the raw JSON response
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub(super) json: bool,
 }
 

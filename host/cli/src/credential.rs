@@ -73,7 +73,7 @@ pub(super) struct Target {
 #[derive(Debug, Subcommand)]
 pub(super) enum Kind {
     /// A bearer token
-    #[command(after_help = "Example:\n  forebay credential set crm --namespace acme bearer")]
+    #[command(after_help = "Example:\n  forebay credential set crm --namespace acme bearer --json")]
     Bearer,
     /// HTTP Basic authentication; the secret is USER:PASSWORD
     #[command(after_help = "Example:\n  forebay credential set crm --namespace acme basic")]

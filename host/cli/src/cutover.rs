@@ -19,7 +19,10 @@ is out of order or blocked changes nothing.
 Examples:
   forebay cutover start orders --lease 5m
   forebay cutover status orders
-  forebay cutover backfill orders";
+  forebay cutover backfill orders
+  forebay cutover drain orders
+  forebay cutover finish orders
+  forebay cutover rollback orders";
 
 /// Subcommands of `forebay cutover`.
 #[derive(Debug, Subcommand)]
@@ -93,7 +96,7 @@ fn format_status(pack: &PackName, status: &wire::Cutover) -> String {
     if mode == "native" {
         return text + "no cutover is in progress\n";
     }
-    text += &format!("{uncovered} events have no work item\nnext: forebay cutover {next_step} {pack}\n");
+    text += &format!("events without a work item: {uncovered}\nnext: forebay cutover {next_step} {pack}\n");
     text.extend(blockers.iter().map(|blocker| format!("blocked: {}\n", sanitize(blocker))));
     text
 }

@@ -1,4 +1,4 @@
-//! What the operator configures per namespace at run time: credentials, destination bindings and pack settings.
+//! Runtime configuration per namespace: credentials, destination bindings and pack settings.
 //!
 //! Each is a resource in the store, and every host keeps all resources in a [`Mirror`]. [`Tenants::try_access`] decides
 //! from memory whether a request may be sent. If it needs a new token or more of its rate limit, a background task

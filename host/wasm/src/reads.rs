@@ -29,7 +29,7 @@ const RESERVED_HEADERS: [HeaderName; 8] = [
     header::PROXY_AUTHORIZATION,
 ];
 
-/// What a guest sees while it encodes or decodes a batch read.
+/// The context available to a guest while it encodes or decodes a batch read.
 #[derive(Debug, Clone)]
 pub struct ReadContext {
     /// The guest's clock.

@@ -143,7 +143,7 @@ fn format_report(report: &Report) -> String {
         text.push_str(&format!("{status:<8} {name}\n"));
         text.push_str(diff);
     }
-    let passed = report.fixtures.iter().filter(|fixture| fixture.status == "same").count();
+    let passed = report.fixtures.iter().filter(|fixture| matches!(fixture.status, "same" | "blessed")).count();
     text.push_str(&format!("{passed} of {} fixtures passed for {}\n", report.fixtures.len(), report.pack));
     text
 }

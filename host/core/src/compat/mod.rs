@@ -13,7 +13,7 @@ use strum::{Display, EnumString, IntoStaticStr};
 use crate::model::time::Timestamp;
 use crate::model::work_item::WorkState;
 
-/// Who is offered a pack's new Events.
+/// The stage of a pack's cutover, which determines the side that receives new Events.
 ///
 /// ```text
 ///  native ──start──> legacy ──backfill──> mixed ──drain──> draining ──finish──> native
@@ -142,7 +142,7 @@ pub struct LegacyExecution {
     pub claimed_at: Option<Timestamp>,
 }
 
-/// What a host must do with a WorkItem whose Event was also offered to legacy workers.
+/// The decision for a WorkItem whose Event was also offered to legacy workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Verdict {
     /// Write [`LegacyExecution::FENCED`] and proceed, in one transaction (OWN-2, OWN-3).

@@ -1,4 +1,4 @@
-//! What a durable flow keeps between runs: its recorded input, its source's state and its timers.
+//! Data that a durable flow keeps between runs: its recorded input, its source's state and its timers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

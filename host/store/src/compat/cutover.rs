@@ -43,7 +43,7 @@ const OTHER_WORK: &str = sql!(
 /// A pack's mode, and who owns the retained Events that were offered to legacy workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CutoverStatus {
-    /// Who is offered new Events.
+    /// The pack's execution mode.
     pub mode: ExecutionMode,
     /// Duration of a legacy worker's lease.
     pub lease: Duration,

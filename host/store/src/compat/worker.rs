@@ -96,7 +96,7 @@ pub struct LegacyLease {
     pub attempts: u32,
 }
 
-/// What a legacy worker does with an Event that it holds.
+/// A legacy worker's operation on an Event that it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LegacyAction {
     /// Renews the lease.

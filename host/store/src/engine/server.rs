@@ -214,7 +214,10 @@ pub(crate) async fn session(url: &DatabaseUrl) -> Result<Session, StoreError> {
 pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
     let message = error.to_string();
     let advice = match error {
-        sqlx::Error::Database(_) => "; check the user, password, database name and sslmode in the URL",
+        sqlx::Error::Database(error) => {
+            let (reason, advice) = (error.message(), "check the user, password, database name and sslmode in the URL");
+            return StoreError::Unavailable(format!("the database server rejected the connection: {reason}; {advice}"));
+        }
         sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => "; check the file paths in the URL",
         _ if message.contains("certificate") => {
             "; set sslrootcert to the server's CA, and use a host name that its certificate lists"

@@ -20,9 +20,9 @@ pub struct SettingProblem {
     pub value: String,
     /// Severity.
     pub risk: SettingRisk,
-    /// What goes wrong with this value.
+    /// The consequence of this value.
     pub consequence: &'static str,
-    /// What to do about it.
+    /// The recommended fix.
     pub remedy: &'static str,
 }
 

@@ -26,7 +26,7 @@ pub struct FeedPage {
     pub has_gap: bool,
 }
 
-/// What one transaction appended to a shard's feed.
+/// The entries that one transaction appended to a shard's feed.
 #[derive(Debug, Clone)]
 pub struct FeedSegment {
     /// The end of the feed before the transaction.

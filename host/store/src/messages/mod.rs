@@ -70,7 +70,7 @@ pub struct OutcomeRecord {
     pub error: Option<String>,
     /// Details for the attempt log, or `None` if the attempt is being recovered.
     pub trace: Option<AttemptTrace>,
-    /// What the flow receives, if the destination responded to a step.
+    /// The outcome passed to the flow, if the destination responded to a step.
     pub step_outcome: Option<StepOutcome>,
 }
 

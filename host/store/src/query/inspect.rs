@@ -67,7 +67,7 @@ pub struct EventSummary {
     pub source_key: Option<String>,
     /// The provider's name for this kind of event.
     pub event_type: Option<String>,
-    /// What was unexpected about the delivery.
+    /// Anomalies found in the delivery.
     pub anomalies: Anomalies,
     /// Admission time.
     pub received_at: Timestamp,
@@ -94,7 +94,7 @@ pub struct EventDetail {
     pub event: Event,
     /// The provider's name for this kind of event.
     pub event_type: Option<String>,
-    /// What was unexpected about the delivery.
+    /// Anomalies found in the delivery.
     pub anomalies: Anomalies,
     /// Number of redeliveries, including variants.
     pub duplicates: u64,

@@ -24,7 +24,7 @@ pub(super) struct Index {
     pub(super) kind: KeyKind,
 }
 
-/// What the key of an [`Index`] contains.
+/// The key layout of an [`Index`].
 #[derive(Clone, Copy)]
 pub(super) enum KeyKind {
     /// The ordinal of every row, so a window can be computed without reading it.

@@ -79,7 +79,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) partitions: Partitions,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
-    /// What the shards' feeds gained.
+    /// Entries appended to the shards' feeds.
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,

@@ -27,7 +27,7 @@ pub(crate) enum Attempted<Q, A> {
     Deferred(Box<Attempt<Q>>),
 }
 
-/// What a transaction does about a lane that another one has locked.
+/// Policy for a lane that another transaction has locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnBusy {
     Wait,

@@ -40,7 +40,7 @@ pub struct Delivery {
     pub ordering: Ordering,
     /// Whether later events of a source supersede earlier ones that are still waiting.
     pub coalescing: Coalescing,
-    /// What happens to an event that has a known key but a different payload.
+    /// Policy for an event that has a known key but a different payload.
     pub reused_key: ReusedKey,
     /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers.
     pub is_tick: bool,

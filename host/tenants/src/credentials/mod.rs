@@ -70,7 +70,7 @@ pub enum CredentialState {
     Unreadable,
 }
 
-/// What may be disclosed about a credential.
+/// The non-secret attributes of a credential.
 #[derive(Debug, Clone)]
 pub struct CredentialStatus {
     /// Identity.

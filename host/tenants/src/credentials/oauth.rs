@@ -35,7 +35,7 @@ pub(super) struct PendingAuthorization {
     pub(super) expires_at: i64,
 }
 
-/// What to exchange for tokens.
+/// The grant to exchange for tokens.
 pub(super) enum Grant<'a> {
     ClientCredentials,
     RefreshToken(&'a str),
@@ -63,7 +63,9 @@ fn failed(reason: impl ToString) -> TokenError {
 /// Returns the URL at which the user gives consent.
 pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -> Result<String, TenantError> {
     let endpoint = spec.authorize_url.clone().and_then(|url| AuthUrl::new(url).ok());
-    let endpoint = endpoint.ok_or_else(|| TenantError::Conflict("the credential has no `authorize_url`".to_owned()))?;
+    let endpoint = endpoint.ok_or_else(|| {
+        TenantError::Conflict("the credential has no `authorize_url`; set it again with --authorize-url".to_owned())
+    })?;
     let redirect = RedirectUrl::new(pending.redirect_uri.clone())
         .map_err(|error| TenantError::Invalid(format!("`redirect_uri`: {error}")))?;
     let challenge = PkceCodeChallenge::from_code_verifier_sha256(&PkceCodeVerifier::new(pending.verifier.clone()));
