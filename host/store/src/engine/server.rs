@@ -30,13 +30,15 @@ const POSTGRES_SETTINGS: [&str; 8] = [
 ];
 
 /// Session variables for the MySQL family. Each is set if the server has it.
-const MYSQL_SETTINGS: [(&str, &str); 7] = [
+const MYSQL_SETTINGS: [(&str, &str); 8] = [
     ("autocommit", "1"),
     ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
     ("sql_safe_updates", "0"),
     // Without these, a join scans and locks a whole table if it is small or if the indexed column is mostly NULL.
     ("max_seeks_for_key", "1"),
     ("join_cache_level", "0"),
+    // On by default since MariaDB 11.6.2. It fails a locking read of any row that is newer than the snapshot.
+    ("innodb_snapshot_isolation", "OFF"),
     ("tidb_txn_mode", "'pessimistic'"),
     ("tidb_opt_enable_hash_join", "OFF"),
 ];
@@ -225,4 +227,19 @@ pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
         _ => "",
     };
     StoreError::Unavailable(format!("the database server cannot be reached: {message}{advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // MAT-3
+    #[test]
+    fn mariadb_snapshot_isolation_is_turned_off() {
+        let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
+        let variables = HashMap::from([("innodb_snapshot_isolation".to_owned(), Some("ON".to_owned()))]);
+        let server = Server { engine: url.engine(), url, variables, timeouts: REPAIR_TIMEOUTS };
+        let statements = server.session_options(Isolation::Snapshot).on_connect;
+        assert!(statements.iter().any(|sql| sql == "SET SESSION innodb_snapshot_isolation = OFF"));
+    }
 }

@@ -58,7 +58,7 @@ const BY_ID: &str = sql!(concat!(
      AND (projection_key IS NULL OR projection_active_key IS NOT NULL) {for_update}"
 ));
 
-/// Serializes the claims of a pack that has a budget. Unlike a lock, a write cannot be lost without failing the commit.
+/// Serializes the claims of a pack that has a budget. No compare-and-swap backs this lock.
 static LOCK_BUDGET: Statement = Statement::insert("claim_budget (pack, claims)", Conflict::Add("pack", "claims"));
 
 const PROCESSING_ROWS: &str =

@@ -254,7 +254,7 @@ impl Batches {
         self.coverage_marks.results = readiness::apply(tx, self.coverage_marks.requests(retry)).await?;
         self.replays.results = replay::apply(tx, self.replays.requests(retry)).await?;
         self.sweeps.results = sweep::apply(tx, self.sweeps.requests(retry)).await?;
-        self.apply_to_shards(tx, emitted, retry).await?;
+        let shards = self.apply_to_shards(tx, emitted, retry).await?;
         self.purges.results = retention::apply(tx, self.purges.requests(retry)).await?;
         self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
@@ -264,16 +264,18 @@ impl Batches {
         self.deliveries.results = materialize::enqueue(tx, self.deliveries.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));
+        // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
+        shards.save(tx).await?;
         tx.write_counters().await
     }
 
-    /// Applies the shard and message requests.
+    /// Applies the shard and message requests. The caller must save the returned shards.
     async fn apply_to_shards(
         &mut self,
         tx: &mut Transaction<'_>,
         emitted: Vec<EmittedMessage>,
         retry: RetryMode,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<ShardSet, sqlx::Error> {
         let mut shards = ShardSet::default();
         outbox::emit(tx, &mut shards, emitted).await?;
         self.sequencings.results = sequencer::apply(tx, &mut shards, self.sequencings.requests(retry)).await?;
@@ -299,7 +301,7 @@ impl Batches {
         self.expiries.decide(retry, |request| messages.expire(request));
         self.admissions.decide(retry, |request| messages.admit(request));
         messages.save(tx).await?;
-        shards.save(tx).await
+        Ok(shards)
     }
 
     fn message_ids(&self) -> Vec<MessageId> {

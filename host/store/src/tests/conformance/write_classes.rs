@@ -3,14 +3,16 @@
 use forebay_core::model::message::AfterAttempt;
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tokio::sync::Barrier;
+use tokio::sync::{Barrier, oneshot};
 
 use super::publishing::{admit, record, schedule_message};
 use super::*;
 use crate::engine::connection::CommitError;
 use crate::engine::values::values;
-use crate::shards::ShardSet;
+use crate::shards::nodes::Heartbeat;
+use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};
+use crate::writer::requests::{Batches, Control, RetryMode};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
 async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T>) -> T {
@@ -115,6 +117,28 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
     fixture.advance(2 * LEASE);
     super::publishing::acquire(&fixture, lease.shard.0).await;
     shards.save(&mut tx).await.unwrap();
+    assert!(matches!(tx.connection.commit().await, Err(CommitError::BeforeCommit(_))));
+}
+
+// TL-7: the heartbeat's queries must not send the renewal ahead of the commit.
+#[apply(server_engines)]
+#[tokio::test]
+async fn mixed_group_locks_no_shard_before_its_commit() {
+    let fixture = start().await;
+    let (_, lease) = schedule_message(&fixture).await;
+    let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
+    let heartbeat = Heartbeat { node: fixture.node_id(), duration: LEASE, now: START };
+    let mut group = Batches::default();
+    group.push(Control::Shard(renewal, oneshot::channel().0));
+    group.push(Control::Heartbeat(heartbeat, oneshot::channel().0));
+    let mut frozen = RawConnection::open_read_committed(&fixture).await;
+    let context = TxContext { shard_count: fixture.store.shard_count(), stripe: 0, database_clock: false };
+    let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
+    tx.connection.begin().await.unwrap();
+    Box::pin(group.apply(&mut tx, RetryMode::Once)).await.unwrap();
+
+    fixture.advance(2 * LEASE);
+    super::publishing::acquire(&fixture, lease.shard.0).await;
     assert!(matches!(tx.connection.commit().await, Err(CommitError::BeforeCommit(_))));
 }
 
