@@ -20,7 +20,7 @@ pub(super) struct Command<'a> {
     pub(super) values: Values,
     /// Number of rows that the statement must match.
     pub(super) expected_rows: Option<usize>,
-    /// Whether the template is one of several sizes of a batched statement.
+    /// Whether the template is one of the sizes of a batched SQLite statement. These are already expanded.
     pub(super) is_sized: bool,
 }
 
@@ -42,12 +42,12 @@ impl<'a> Command<'a> {
     /// which [`Command::explain`] recognizes.
     pub(super) fn render(&self, sql: &mut String, engine: Engine) -> Result<(), sqlx::Error> {
         let Some(rows) = self.expected_rows else {
-            template::render(sql, engine, &self.template, self.values.as_slice())?;
+            self.render_statement(sql, engine)?;
             sql.push(';');
             return Ok(());
         };
         sql.push_str(engine.select("", "", "WITH matched_rows AS ("));
-        template::render(sql, engine, &self.template, self.values.as_slice())?;
+        self.render_statement(sql, engine)?;
         let check = engine.select(
             ";SELECT abs(-9223372036854775807 - (changes() <> ?));",
             ";SELECT 9223372036854775807 + (ROW_COUNT() <> ?);",
@@ -55,6 +55,14 @@ impl<'a> Command<'a> {
              HAVING count(*) <> ?;",
         );
         template::render(sql, engine, check, &[(rows as u64).into()])
+    }
+
+    fn render_statement(&self, sql: &mut String, engine: Engine) -> Result<(), sqlx::Error> {
+        if self.is_sized {
+            sql.push_str(&self.template);
+            return Ok(());
+        }
+        template::render(sql, engine, &self.template, self.values.as_slice())
     }
 
     /// Converts an error that occurred after `completed` of this command's statements.

@@ -12,6 +12,7 @@ use super::dialect::{Conflict, Engine, Lock, Shape};
 use super::request::{COMMIT, Command, Output};
 use super::row::Columns;
 use super::session::REQUEST_BYTES_MAX;
+use super::template;
 use super::values::Values;
 
 /// Maximum number of rows in one statement. On SQLite, a batch is padded with NULL rows up to a power of two, so every
@@ -24,12 +25,13 @@ const SIZES: usize = ROWS_MAX.ilog2() as usize + 1;
 /// A statement that takes a batch of parameter rows.
 pub(crate) struct Statement {
     shape: Shape,
-    sqlite_templates: [OnceLock<String>; SIZES],
+    /// The expanded SQL for each batch size and its number of parameters, or `None` if expansion failed.
+    sqlite_sql: [OnceLock<Option<(String, usize)>>; SIZES],
 }
 
 impl Statement {
     const fn new(shape: Shape) -> Self {
-        Self { shape, sqlite_templates: [const { OnceLock::new() }; SIZES] }
+        Self { shape, sqlite_sql: [const { OnceLock::new() }; SIZES] }
     }
 
     /// Creates a batched query. `select` sees the batch as the table `requested`, whose columns are listed in
@@ -137,15 +139,18 @@ impl Statement {
     ) -> Vec<(Command<'static>, usize)> {
         let mut commands = Vec::new();
         let (mut batch, mut count, mut bytes) = (Values::default(), 0, 0);
+        let (mut values, rows_max) = (Values::default(), rows.len().min(ROWS_MAX).next_power_of_two());
         for row in rows {
-            let mut values = Values::default();
             bind(&mut values, row);
             let size = values.encoded_size();
             if count == ROWS_MAX || (count > 0 && bytes + size > REQUEST_BYTES_MAX) {
                 commands.push((self.command(engine, std::mem::take(&mut batch), count), count));
                 (count, bytes) = (0, 0);
             }
-            batch.append(values);
+            if count == 0 {
+                batch.reserve(rows_max * values.as_slice().len());
+            }
+            batch.append_from(&mut values);
             (count, bytes) = (count + 1, bytes + size);
         }
         commands.extend((count > 0).then(|| (self.command(engine, batch, count), count)));
@@ -165,8 +170,18 @@ impl Statement {
             }
         }
         values.pad(size * columns);
-        let template = self.sqlite_templates[size.ilog2() as usize].get_or_init(|| self.shape.render(engine, size));
-        Command { is_sized: true, ..Command::new(template.as_str(), values) }
+        let expanded = self.sqlite_sql[size.ilog2() as usize].get_or_init(|| {
+            let mut sql = String::new();
+            template::render(&mut sql, engine, &self.shape.render(engine, size), values.as_slice()).ok()?;
+            Some((sql, values.as_slice().len()))
+        });
+        match expanded {
+            Some((sql, parameters)) if *parameters == values.as_slice().len() => {
+                Command { is_sized: true, ..Command::new(sql.as_str(), values) }
+            }
+            // Executing this command reports that the placeholders do not match the values.
+            _ => Command::new(self.shape.render(engine, size), values),
+        }
     }
 }
 

@@ -110,6 +110,7 @@ impl Values {
 
     pub(crate) fn into_sqlite(self) -> SqliteArguments {
         let mut arguments = SqliteArguments::default();
+        arguments.reserve(self.0.len(), 0);
         for value in self.0 {
             let result = match value {
                 Value::Null(_) => arguments.add(None::<i64>),
@@ -129,7 +130,21 @@ impl Values {
 
     /// Appends all values of `other`.
     pub(crate) fn append(&mut self, mut other: Values) {
+        if self.0.is_empty() {
+            *self = other;
+        } else {
+            self.append_from(&mut other);
+        }
+    }
+
+    /// Moves all values out of `other`, which keeps its capacity.
+    pub(super) fn append_from(&mut self, other: &mut Values) {
         self.0.append(&mut other.0);
+    }
+
+    /// Reserves capacity for `count` more values.
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.0.reserve(count);
     }
 
     /// Pads the list with NULLs to `count` values.

@@ -52,6 +52,7 @@ struct ActionRow {
     source_key: Option<String>,
     /// The route, if the source has a projection lane instead of a source lane.
     projected_route: Option<RouteName>,
+    due_at: Timestamp,
 }
 
 /// The WorkItem inherits the queue class of the emitting WorkItem.
@@ -60,7 +61,7 @@ static LOAD: Statement = Statement::select(
     sql!(
         "SELECT message.ordinal, message.id, message.generation, message.event_id, message.namespace, message.action_pack, \
      message.action_generation, event.ordinal, message.queue_class, event.source_key, \
-     CASE WHEN origin.projection_key IS NOT NULL THEN event.route END FROM requested \
+     CASE WHEN origin.projection_key IS NOT NULL THEN event.route END, message.due_at FROM requested \
      {join} message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
      LEFT JOIN work_item AS origin ON origin.ordinal = {original_item}"
     ),
@@ -105,7 +106,7 @@ impl Store {
     }
 }
 
-/// Creates the WorkItems for actions that have just been handed off.
+/// Creates the WorkItems for actions that have just been handed off. They join their lanes in due order.
 pub(crate) async fn hand_off(tx: &mut Transaction<'_>, messages: Vec<ActionHandoff>) -> Result<(), sqlx::Error> {
     if messages.is_empty() {
         return Ok(());
@@ -117,7 +118,7 @@ pub(crate) async fn hand_off(tx: &mut Transaction<'_>, messages: Vec<ActionHando
     let expected = ordinals.len();
     let mut actions = LOAD.fetch(&mut tx.connection, ordinals, Values::bind_one, ActionRow::read).await?;
     check_row_count(actions.len() as u64, expected)?;
-    actions.sort_unstable_by_key(|action| action.ordinal);
+    actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
     let to_work_item = |action: ActionRow| {
         let at = handoff_times[&action.ordinal];
         action.into_work_item(tx.sequences.replay(), at)
@@ -173,6 +174,7 @@ impl FromColumns for ActionRow {
             queue_class: columns.next()?,
             source_key: columns.next()?,
             projected_route: columns.next()?,
+            due_at: columns.next()?,
         })
     }
 }

@@ -49,6 +49,9 @@ pub(crate) struct Lanes {
     /// The id of each lane that was looked up, or `None` if it does not exist.
     ids: HashMap<LaneKey, Option<i64>>,
     locked: HashMap<i64, LaneRow>,
+    /// The id allocated for each missing lane. On MySQL, a lane that another transaction created first still appears
+    /// to be missing, and allocating again could exceed the transaction's reservation.
+    allocated: HashMap<LaneKey, i64>,
 }
 
 /// Lane queries that were added to a [`ReadBatch`]. [`Lanes::receive`] takes their results.
@@ -129,7 +132,7 @@ impl Lanes {
     }
 
     /// Adds statements to `reads` that wait for the lanes that are not locked yet, and create the missing ones.
-    pub(super) fn lock(&self, tx: &mut Transaction<'_>, reads: &mut ReadBatch, keys: Vec<LaneKey>) -> LaneReads {
+    pub(super) fn lock(&mut self, tx: &mut Transaction<'_>, reads: &mut ReadBatch, keys: Vec<LaneKey>) -> LaneReads {
         let (mut unlocked, mut missing) = (Vec::new(), BTreeSet::new());
         for key in keys {
             match self.id(&key) {
@@ -139,7 +142,11 @@ impl Lanes {
             }
         }
         let locks = Some(lock_by_id(reads, unlocked.into_iter(), OnBusy::Wait));
-        let new = missing.iter().map(|key| (tx.sequences.lane(), key.clone())).collect();
+        let mut new = Vec::with_capacity(missing.len());
+        for key in &missing {
+            let id = *self.allocated.entry(key.clone()).or_insert_with(|| tx.sequences.lane());
+            new.push((id, key.clone()));
+        }
         reads.push(&CREATE, new, |values, (id, key)| LaneKey::bind(values.push(id).push(0_u32), key));
         // Another transaction may have created the lane first.
         let by_key = reads.push(&LOCK_BY_KEY, Vec::from_iter(missing), LaneKey::bind);

@@ -7,7 +7,7 @@ use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::step::{StepErrorKind, StepRequest, StepResponse};
 
-use super::publishing::{acquire, admit, record};
+use super::publishing::{acquire, admit, outcome, record};
 use super::*;
 use crate::testing::GENERATION;
 
@@ -243,6 +243,31 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     fixture.finish_next(change(None)).await;
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Ready, vec![]));
     fixture.assert_counters_match().await;
+}
+
+// TMR-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn actions_handed_off_together_join_their_lane_in_due_order() {
+    let fixture = start().await;
+    let actions = vec![fixture.action("late", START + Duration::from_secs(1)), fixture.action("early", START)];
+    let (late, early) = (actions[0].id, actions[1].id);
+    let shard = fixture.store.shard_of(&namespace(), &actions[0].destination).0;
+    fixture.deliver("set", Some("s")).await;
+    fixture.finish_next(done_with(actions, FlowChanges::default())).await;
+    fixture.store.sequence_all().await;
+    fixture.advance(Duration::from_secs(1));
+    let lease = acquire(&fixture, shard).await;
+    let mut outcomes = Vec::new();
+    for id in [late, early] {
+        admit(&fixture, lease, id, 1).await;
+        outcomes.push(outcome(id, 1, 1, AfterAttempt::HandedOff));
+    }
+    assert_eq!(fixture.store.record_outcomes(lease, outcomes, fixture.now()).await.unwrap(), [true, true]);
+    for (id, expected) in [(early, WorkState::Ready), (late, WorkState::Blocked)] {
+        let fired = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+        assert_eq!(fixture.state(fired).await, expected);
+    }
 }
 
 // TMR-3

@@ -43,7 +43,7 @@ async fn record_outcome(fixture: &Fixture, lease: ShardLease, outcome: OutcomeRe
     fixture.store.record_outcomes(lease, vec![outcome], fixture.now()).await.unwrap()[0]
 }
 
-fn outcome(id: MessageId, generation: u32, attempt: u32, after: AfterAttempt) -> OutcomeRecord {
+pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: AfterAttempt) -> OutcomeRecord {
     let (status, error) = (Some(503), Some("refused".to_owned()));
     OutcomeRecord {
         id,
