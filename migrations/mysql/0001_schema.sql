@@ -2,6 +2,8 @@
 --
 -- - A statement ends with a semicolon at the end of a line. Statements are applied and recorded one at a time.
 -- - A partial index is emulated with a generated column that is NULL for excluded rows.
+-- - Columns that are updated for every event are not TEXT or BLOB, for which MariaDB creates an on-disk temporary
+--   table in each batched update. Their lengths are `FAILURE_MESSAGE_BYTES_MAX` and `AttemptTrace::RESPONSE_BYTES_MAX`.
 -- - Nothing relies on CHECK constraints, which TiDB ignores by default.
 -- - Only TiDB reads the comments that start with `T!`. They scatter the rows of tables with a rising primary key over
 --   16 regions, where they would otherwise all be written to the last one.
@@ -127,9 +129,9 @@ CREATE TABLE work_item (
     finished_at           BIGINT,
     ignored               BIGINT NOT NULL,
     mirror                BIGINT NOT NULL DEFAULT 0,
-    note                  TEXT,
+    note                  VARCHAR(2048),
     failure_class         VARCHAR(63),
-    failure_message       TEXT,
+    failure_message       VARCHAR(2048),
     output_digest         BINARY(32),
     replayed_at           BIGINT,
     replay_of             BINARY(16),
@@ -270,11 +272,11 @@ CREATE TABLE message (
     admitted_at         BIGINT,
     finished_at         BIGINT,
     status              BIGINT,
-    error               TEXT,
+    error               VARCHAR(2048),
     failed_attempts     BIGINT NOT NULL DEFAULT 0,
     uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
     success_duration_ms BIGINT,
-    success_response    BLOB,
+    success_response    VARBINARY(1024),
     action              TEXT,
     action_pack         VARCHAR(63),
     action_generation   BIGINT,

@@ -230,7 +230,10 @@ pub(super) fn start_server(database: Database) -> anyhow::Result<Option<Database
         Database::Mysql => Product::MySql,
         Database::Postgres => Product::Postgres,
     };
-    DatabaseServer::start_with(product, ServerOptions { on_disk: true, ..ServerOptions::default() }).map(Some)
+    // A baseline build may need larger packets than MariaDB's default of 16 MiB.
+    let arguments = Vec::from_iter((database == Database::Mariadb).then(|| "--max-allowed-packet=64M".to_owned()));
+    DatabaseServer::start_with(product, ServerOptions { on_disk: true, arguments, ..ServerOptions::default() })
+        .map(Some)
 }
 
 impl Database {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use strum::{EnumString, IntoStaticStr, VariantNames};
 
-/// Maximum length of a stored failure message, in bytes.
+/// Maximum length of a stored failure message, in bytes. The MySQL schema has columns of this length.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2_048;
 
 /// A failed execution.

@@ -197,7 +197,7 @@ impl AttemptResult {
             | AttemptResult::Permanent { error, .. }
             | AttemptResult::Denied(error)
             | AttemptResult::Misconfigured(error)
-            | AttemptResult::Aborted(error) => Some(error.clone()),
+            | AttemptResult::Aborted(error) => Some(failure::truncate_message(error.clone())),
         }
     }
 

@@ -43,7 +43,7 @@ pub struct AttemptTrace {
 }
 
 impl AttemptTrace {
-    /// Number of response bytes that are logged.
+    /// Number of response bytes that are logged. The MySQL schema has a column of this length.
     pub const RESPONSE_BYTES_MAX: usize = 1_024;
 }
 
