@@ -302,9 +302,9 @@ fn destination_limits_cannot_exceed_half_of_host_limits() {
               forebay.toml line 7: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 62
               forebay.toml line 8: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 128"#]],
     );
-    let low_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "1024"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "63")];
+    let low_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "1024"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "127")];
     assert!(load(file, &low_limits).is_err(), "the smaller limit should apply");
-    let high_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "64"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "64")];
+    let high_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "128"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "128")];
     assert_eq!(load(file, &high_limits).unwrap().destinations.len(), 3);
     let file = "[publish]\nin_flight_mib = 30\n[destinations.greedy]\nurl = 'http://a/'\nin_flight_mib = 16\n\
                 [destinations.half]\nurl = 'http://a/'\nin_flight_mib = 15\n";
@@ -510,7 +510,7 @@ fn flow_destinations_cannot_be_configured() {
 fn api_destinations_follow_file_rules() {
     let parse = |name: &str, document: serde_json::Value| {
         let name = name.parse().map_err(|error| format!("{error}"))?;
-        parse_destination(&name, &document.to_string(), InFlightMax { messages: 100, bytes: 64 << 20 })
+        parse_destination(&name, &document.to_string(), InFlightMax { messages: 200, bytes: 64 << 20 })
             .map_err(|problems| problems.join("\n"))
     };
     let file = "[publish]\nin_flight_max = 200\n[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm'\n\
