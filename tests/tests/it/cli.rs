@@ -48,7 +48,7 @@ fn errors_and_help_never_echo_credentials() -> anyhow::Result<()> {
         ("FOREBAY_ADMIN_TOKEN=hunter\n stats", "header"),
         ("FOREBAY_ADMIN_TOKEN_FILE=hunter serve", "cannot be read"),
         ("FOREBAY_ADMIN_TOKNE=hunter doctor", "did you mean `FOREBAY_ADMIN_TOKEN`"),
-        ("migrate --database-url=postgres://u:hunter@db/a", "unsupported URL scheme"),
+        ("migrate --database-url=oracle://u:hunter@db/a", "unsupported URL scheme"),
         ("migrate mysql://u:hunter@db/a", "unexpected argument"),
         ("stats --token=hunter", "unexpected argument '--token'"),
         ("destination set crm whsec_hunter", "KEY=VALUE"),
@@ -272,7 +272,7 @@ async fn invalid_database_url_is_rejected_and_redacted() -> anyhow::Result<()> {
     let harness = Harness::prepare(&["github"], "").await?;
     let file = harness.deployment.path().join("wrong.toml");
     for (url, reason) in [
-        ("postgres://user:hunter2@db/forebay", "unsupported URL scheme"),
+        ("oracle://user:hunter2@db/forebay", "unsupported URL scheme"),
         ("mysql://user:hunter2@db:3306", "missing database name"),
     ] {
         std::fs::write(&file, format!("[database]\nurl = \"{url}\"\n"))?;
