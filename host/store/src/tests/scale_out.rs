@@ -27,7 +27,7 @@ fn attempt(delivery: Delivery) -> Attempt<EncodedDelivery> {
     Attempt::first(EncodedDelivery::new(delivery))
 }
 
-// STP-9
+// STP-9, OWN-11
 #[apply(server_engines)]
 #[tokio::test]
 async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
