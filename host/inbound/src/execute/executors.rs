@@ -49,6 +49,8 @@ use super::slots::{Reservation, Slot, Slots};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX};
 use crate::service::WorkItemService;
 
+type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
+
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// Maximum consecutive handoffs within one slot, so that a busy source cannot monopolize it.
@@ -526,8 +528,9 @@ impl Shared {
             ..StageTimes::default()
         };
         let (outcome, policy) = match self.flow_for(item, event) {
-            Err(outcome) => (outcome, RouteLanePolicy::DEFAULT),
-            Ok((flow, policy)) => {
+            Err(failure) => (ExecutionOutcome::Failed(failure), RouteLanePolicy::DEFAULT),
+            Ok(None) => (ExecutionOutcome::Released, RouteLanePolicy::DEFAULT),
+            Ok(Some((flow, policy))) => {
                 (self.run_isolated(&flow, item, &row.lease, &input, ticket, &mut times).await, policy)
             }
         };
@@ -547,27 +550,23 @@ impl Shared {
         Execution::new(item, input, flow.manifest(), settings, now).ok()?.final_changes().boxed()
     }
 
-    /// Returns the row's flow and lane policy, or the outcome to record if the row cannot be executed.
-    fn flow_for(
-        &self,
-        item: &ClaimedWorkItem,
-        event: &Event,
-    ) -> Result<(Arc<dyn Flow>, RouteLanePolicy), ExecutionOutcome> {
-        let host_failure = |reason: String| Err(ExecutionOutcome::Failed(Failure::new(FailureClass::Host, reason)));
+    /// Returns the row's flow and lane policy, or `None` if its generation is not loaded.
+    fn flow_for(&self, item: &ClaimedWorkItem, event: &Event) -> Result<Option<LoadedFlow>, Failure> {
+        let host_failure = |reason: String| Err(Failure::new(FailureClass::Host, reason));
         // Only the pack must match. The generations can differ, because work can be drained to another one.
         if event.pack != self.deps.pack {
             return host_failure("work item and Event belong to different packs".to_owned());
         }
         let Some(flow) = self.deps.generations.get(&self.deps.pack, item.generation) else {
-            return Err(ExecutionOutcome::Released);
+            return Ok(None);
         };
         if item.work_type == WorkType::WorkflowActionApply {
             // A timer outlives its route, and never coalesces.
             let policy = RouteLanePolicy::for_event(flow.manifest(), event).unwrap_or(RouteLanePolicy::DEFAULT);
-            return Ok((flow, RouteLanePolicy { coalescing: Coalescing::None, ..policy }));
+            return Ok(Some((flow, RouteLanePolicy { coalescing: Coalescing::None, ..policy })));
         }
         match RouteLanePolicy::for_event(flow.manifest(), event) {
-            Some(policy) => Ok((flow, policy)),
+            Some(policy) => Ok(Some((flow, policy))),
             None => {
                 host_failure(format!("generation {} does not declare the route `{}`", item.generation, event.route))
             }
