@@ -50,6 +50,17 @@ fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
     Disposition::Done { note: None, ignored: false, messages, record: RunRecord::empty(), changes: changes.boxed() }
 }
 
+/// Returns a disposition that suspends `item` on one more step, and that step's message.
+pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Disposition, MessageId) {
+    let (journal, now) = (fixture.store.journal(item.id).await.unwrap(), fixture.now());
+    let context = StepContext { work_item: item.id, expire_at: now + LEASE * 4, response_bytes_max: 99, now };
+    let number = u32::try_from(journal.entries().len()).unwrap();
+    let (update, messages) = journal.start_round(context, number, vec![request()]);
+    let changes = Box::new(FlowChanges { journal: Some(update), ..FlowChanges::default() });
+    let id = messages[0].id;
+    (Disposition::Wait { messages, reads: RecordedReads::NONE, changes }, id)
+}
+
 async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     fixture.deliver("first", Some("s")).await;
     let (_, successor) = fixture.deliver("second", Some("s")).await;

@@ -95,10 +95,15 @@ impl Workload {
         let item = self.claimed.swap_remove(self.rng.random_range(0..self.claimed.len()));
         let run_after = self.fixture.now() + Duration::from_secs(self.rng.random_range(0..20));
         let leaves_lane = self.rng.random();
-        let disposition = match self.rng.random_range(0..6) {
+        let disposition = match self.rng.random_range(0..8) {
             0 => Disposition::Release,
             1 => Disposition::Retry { failure: failure(), run_after, leaves_lane },
             2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
+            3 => {
+                let (wait, step) = super::flows::next_step(&self.fixture, &item).await;
+                self.messages.push(step);
+                wait
+            }
             _ => {
                 let destination = ["sink", "audit", "mail"].choose(&mut self.rng).unwrap();
                 let mut message = match self.rng.random_range(0..2) {
@@ -259,7 +264,7 @@ const MISCOUNTED: &str = "\
 /// Counts projection generations with the wrong activation, plus lanes with more than one queued generation.
 const MISACTIVATED: &str = "\
     SELECT (SELECT count(*) FROM work_item WHERE projection_key IS NOT NULL \
-    AND (projection_active_key IS NOT NULL) <> (state IN (1, 2, 3) OR (state = 5 AND source_lane_id IS NOT NULL))) \
+    AND (projection_active_key IS NOT NULL) <> (state IN (-1, 1, 2, 3) OR (state = 5 AND source_lane_id IS NOT NULL))) \
     + (SELECT count(*) FROM (SELECT waiting_source FROM work_item WHERE waiting_source IS NOT NULL \
     AND projection_key IS NOT NULL GROUP BY waiting_source HAVING count(*) > 1) AS crowded)";
 
