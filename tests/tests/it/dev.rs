@@ -92,13 +92,13 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
     session.wait_for_output("done: good evening, world", 1).await?;
 
     // A build error is reported, and the previous version keeps serving.
-    replace_in_file(&source, "greeting.subject", "greeting.object");
+    replace_in_file(&source, "ctx.timer()", "ctx.object");
     session.wait_for_output("no field `object`", 1).await?;
     session.wait_for_output("the previous version keeps serving", 1).await?;
     session.send_line("").await?;
     session.wait_for_output("done: good evening, world", 2).await?;
 
-    replace_in_file(&source, "greeting.object", "greeting.subject");
+    replace_in_file(&source, "ctx.object", "ctx.timer()");
     session.wait_for_output("done: good evening, world", 3).await?;
 
     // Saving a fixture resends it. Typing a name sends that fixture.
@@ -133,8 +133,8 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     replace_in_file(&orders.join("pack.toml"), "verify = \"plain\"", "verify = \"stripe\"\nsecret = \"shop\"");
     replace_in_file(
         &orders.join("src/lib.rs"),
-        "_ => Ok(Output::new().note(",
-        "_ => Ok(Output::new().message(forebay_sdk::Message::json(\"warehouse\", &subject)?).note(",
+        "match kind.as_str()",
+        "ctx.send(forebay_sdk::Message::json(\"warehouse\", &subject)?); match kind.as_str()",
     );
     let fixture = orders.join("fixtures/greeting.request.json");
     replace_in_file(&fixture, "\"kind\"", "\"id\": \"evt_1\", \"kind\"");
