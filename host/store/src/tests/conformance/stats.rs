@@ -23,6 +23,7 @@ struct Workload {
     messages: Vec<MessageId>,
     node: NodeId,
     leases: Vec<ShardLease>,
+    plain_outcomes: usize,
     /// States observed so far.
     seen: (BTreeSet<WorkState>, BTreeSet<MessageState>),
 }
@@ -34,7 +35,7 @@ impl Workload {
         let rng = StdRng::seed_from_u64(seed);
         let seen = Default::default();
         let (claimed, dead, messages, leases) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut workload = Self { fixture, rng, claimed, dead, messages, node, leases, seen };
+        let mut workload = Self { fixture, rng, claimed, dead, messages, node, leases, plain_outcomes: 0, seen };
         workload.acquire_shards().await;
         workload
     }
@@ -128,7 +129,7 @@ impl Workload {
             let request = AdmissionRequest { id, generation: entry.generation };
             self.fixture.store.expire(lease, vec![request], now).await.unwrap();
             let admitted = self.fixture.store.admit(lease, vec![request], now).await.unwrap();
-            let (Admission::Admitted { attempt }, true) = (admitted[0], self.rng.random()) else { continue };
+            let (Admission::Admitted { attempt }, true) = (admitted[0], self.rng.random_bool(0.75)) else { continue };
             let transitions = [
                 AfterAttempt::Published,
                 AfterAttempt::RetryAt(now),
@@ -136,7 +137,9 @@ impl Workload {
                 AfterAttempt::Dead,
                 AfterAttempt::Expired,
             ];
-            let after = match *transitions.choose(&mut self.rng).unwrap() {
+            // Plain messages take turns, so that reaching every state does not depend on the seed.
+            self.plain_outcomes += usize::from(!entry.destination.is_flow() && entry.step.is_none());
+            let after = match transitions[self.plain_outcomes % transitions.len()] {
                 // An action's handoff is transactional, so it is never uncertain.
                 AfterAttempt::Published | AfterAttempt::Uncertain | AfterAttempt::Dead
                     if entry.destination.is_flow() =>
