@@ -24,6 +24,10 @@ async fn deliver(harness: &Harness, events: u64, behavior: Value) -> anyhow::Res
         let mut event = behavior.clone();
         event["id"] = n.to_string().into();
         event["source"] = format!("a&b#{}", n % 2).into();
+        if event["do"] == "act" {
+            // Timers of one source would replace each other if they had the same name.
+            event["key"] = format!("timer-{n}").into();
+        }
         event
     };
     let mut ids = Vec::new();
