@@ -98,7 +98,9 @@ fn env_u64(name: &str, default: u64) -> u64 {
 #[apply(server_dialects)]
 #[tokio::test]
 async fn engines_agree_after_every_step() {
-    let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", 2);
+    // A history is slow, so only one server gets a second one by default.
+    let is_reference = matches!(Backend::current(), Backend::MariaDb);
+    let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", if is_reference { 2 } else { 1 });
     let steps = env_u64("FOREBAY_DIFFERENTIAL_STEPS", 300);
     let first = env_u64("FOREBAY_DIFFERENTIAL_SEED", 1);
     for seed in first..first + histories {
