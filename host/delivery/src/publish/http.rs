@@ -95,7 +95,7 @@ impl HttpAdapter {
         if let Err(error) = access.authenticate(request.headers_mut()) {
             return AttemptResult::Permanent { status: None, error }.into();
         }
-        let mut request = request.map(|body| DeadlineBody::new(body, send_deadline.clone()));
+        let mut request = DeadlineBody::wrap(request, send_deadline.clone());
         let connection = capture_connection(&mut request);
         let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !reports_uncertain;
         let pool = if retries_uncertain { &self.keep_alive } else { &self.single_use };

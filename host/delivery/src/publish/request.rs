@@ -10,7 +10,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::join;
 use forebay_platform::secrets::Secret;
 use forebay_store::Payload;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::{Method, Request, Uri};
 use http_body_util::Full;
 
@@ -77,10 +77,6 @@ pub(super) fn build(
         }
     };
     headers.insert(WEBHOOK_ID, key);
-    // hyper omits the length of an empty body, which some servers reject with 411.
-    if payload.body.is_empty() && [Method::POST, Method::PUT, Method::PATCH].contains(&method) {
-        headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
-    }
     let mut request = Request::new(Full::new(payload.body));
     *request.method_mut() = method;
     *request.uri_mut() = url;

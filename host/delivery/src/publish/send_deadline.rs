@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_platform::env::Clock;
+use http::{Method, Request};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 
@@ -69,15 +70,18 @@ impl fmt::Debug for SendDeadline {
 ///
 /// hyper polls the body after encoding the head but before writing it, so an error here means that nothing is sent.
 /// hyper never polls an empty body. After the deadline, an empty body therefore reports itself as non-empty to force a
-/// poll.
+/// poll. A `Content-Length` header would override that, so the request must not have one.
 pub(super) struct DeadlineBody {
     body: Full<Bytes>,
     send_deadline: Option<SendDeadline>,
+    /// Whether to send the length even of an empty body. Some servers respond with 411 otherwise.
+    requires_length: bool,
 }
 
 impl DeadlineBody {
-    pub(super) fn new(body: Full<Bytes>, send_deadline: SendDeadline) -> Self {
-        Self { body, send_deadline: Some(send_deadline) }
+    pub(super) fn wrap(request: Request<Full<Bytes>>, send_deadline: SendDeadline) -> Request<Self> {
+        let requires_length = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
+        request.map(|body| Self { body, send_deadline: Some(send_deadline), requires_length })
     }
 
     fn is_overdue(&self) -> bool {
@@ -103,11 +107,13 @@ impl Body for DeadlineBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream() && !self.is_overdue()
+        // A body that has been polled has given up its deadline, and hyper already knows its length.
+        let length_pending = self.requires_length && self.send_deadline.is_some();
+        self.body.is_end_stream() && !length_pending && !self.is_overdue()
     }
 
     fn size_hint(&self) -> SizeHint {
-        // hyper polls a body of unknown length, but not one of length zero.
-        if self.body.is_end_stream() && self.is_overdue() { SizeHint::new() } else { self.body.size_hint() }
+        // The length must be exact: for GET and HEAD, hyper takes an unknown length to be zero.
+        if self.body.is_end_stream() && self.is_overdue() { SizeHint::with_exact(1) } else { self.body.size_hint() }
     }
 }

@@ -177,7 +177,9 @@ async fn checks_before_sending(body: &'static [u8]) -> Vec<Option<tokio::task::I
             reached = reached.wait_for(|reached| *reached) => assert!(*reached.unwrap()),
             settlement = settlements.recv() => {
                 assert_eq!(after(settlement.unwrap().result), AfterAttempt::Published);
-                assert_eq!(sink.next().await.header("webhook-id"), Some(message.id.to_string().as_str()));
+                let request = sink.next().await;
+                assert_eq!(request.header("webhook-id"), Some(message.id.to_string().as_str()));
+                assert_eq!(request.header("content-length"), Some(body.len().to_string().as_str()));
                 assert!(sink.received.try_recv().is_err(), "an expired message was sent");
                 return breakpoint.checks.lock().clone();
             }
