@@ -28,6 +28,7 @@ pub mod reading;
 pub mod redact;
 pub mod retention;
 pub mod retry;
+pub mod role;
 pub mod step;
 pub mod time;
 pub mod url;

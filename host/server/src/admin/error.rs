@@ -28,6 +28,9 @@ pub(super) enum ApiError {
         "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed"
     )]
     ForbiddenOrigin,
+    /// The token lacks the role or the namespace.
+    #[error("{0}")]
+    Forbidden(String),
     /// The resource does not exist.
     #[error("{resource} not found")]
     NotFound {
@@ -133,6 +136,7 @@ impl ApiError {
             ApiError::Invalid(_) => error_codes::INVALID,
             ApiError::Unauthorized => error_codes::UNAUTHORIZED,
             ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
+            ApiError::Forbidden(_) => error_codes::FORBIDDEN,
             ApiError::NotFound { .. } | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
             ApiError::MethodNotAllowed => error_codes::METHOD_NOT_ALLOWED,
             ApiError::TooLarge { .. } => error_codes::TOO_LARGE,
@@ -184,6 +188,7 @@ impl ApiError {
             ApiError::Invalid(_)
             | ApiError::Unauthorized
             | ApiError::ForbiddenOrigin
+            | ApiError::Forbidden(_)
             | ApiError::NotFound { .. }
             | ApiError::NotFoundOrDeleted { .. }
             | ApiError::MethodNotAllowed

@@ -26,6 +26,7 @@ macro_rules! codes {
 codes! {
     INVALID = 400 "invalid": "The request is malformed. See `message` for details.";
     UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing or invalid.";
+    FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a namespace. See `message`.";
     FORBIDDEN_ORIGIN = 403 "forbidden_origin":
         "No token is configured, and the request is cross-origin or not addressed to a loopback name.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
@@ -67,7 +68,7 @@ codes! {
 }
 
 /// Errors that any authenticated operation can return.
-pub(super) const COMMON_ERRORS: &[Code] = &[UNAUTHORIZED, FORBIDDEN_ORIGIN, INVALID, BUSY, TIMEOUT];
+pub(super) const COMMON_ERRORS: &[Code] = &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, BUSY, TIMEOUT];
 
 /// Errors that any operation that accesses the store can return.
 pub(super) const STORE_ERRORS: &[Code] = &[STORE_BUSY, STORE_UNAVAILABLE, STORE_UNUSABLE];

@@ -40,6 +40,7 @@ mod queue;
 mod rejections;
 mod retention;
 mod routes;
+mod scope;
 mod shards;
 mod state;
 mod tenants;

@@ -12,6 +12,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::AdminDeps;
 use super::error_codes::Code;
+use super::scope::{Role, Scope};
 use super::wire::List;
 
 /// An HTTP method and path, with its handler and OpenAPI metadata.
@@ -32,6 +33,11 @@ pub(super) struct Operation {
     pub(super) errors: Vec<Code>,
     /// Whether the operation is accessible without a token.
     pub(super) is_public: bool,
+    /// Role that a token needs, or `None` if any token will do.
+    pub(super) role: Option<Role>,
+    pub(super) scope: Scope,
+    /// Body fields and query parameters whose values the audit log records, or `None` if calls are not audited.
+    pub(super) audit: Option<&'static [&'static str]>,
 }
 
 /// HTTP methods used by the API.
@@ -139,6 +145,9 @@ impl Operation {
             responses: Vec::new(),
             errors: Vec::new(),
             is_public: false,
+            role: Some(Role::Admin),
+            scope: Scope::Host,
+            audit: if method == Method::Get { None } else { Some(&[]) },
         }
     }
 
@@ -224,6 +233,21 @@ impl Operation {
     pub(super) fn errors(mut self, codes: &[Code]) -> Self {
         self.errors.extend_from_slice(codes);
         self
+    }
+
+    /// Declares who may call the operation. By default, only an admin of all namespaces may.
+    pub(super) fn requires(self, role: Role, scope: Scope) -> Self {
+        Self { role: Some(role), scope, ..self }
+    }
+
+    /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.
+    pub(super) fn audit_values(self, names: &'static [&'static str]) -> Self {
+        Self { audit: Some(names), ..self }
+    }
+
+    /// Exempts an operation from the audit log, because it changes nothing or is called once per message.
+    pub(super) fn unaudited(self) -> Self {
+        Self { audit: None, ..self }
     }
 
     /// Documents the operation as requiring no token.

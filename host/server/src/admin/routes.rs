@@ -14,6 +14,7 @@ use utoipa::ToSchema;
 use super::error_codes::{self as codes, Code};
 use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX};
+use super::scope::{Role, Scope};
 use super::{
     compat, destinations, diagnosis, events, health, lanes, messages, openapi, packs, queue, rejections, retention,
     shards, state, wire, work_items,
@@ -57,12 +58,14 @@ fn host_routes() -> Vec<Operation> {
             .response::<wire::Readiness>("The host is ready.")
             .response_with_status::<wire::Readiness>(503, "The host is not ready. See `reasons`."),
         get("/metrics", "metrics", health::metrics)
+            .requires(Role::Read, Scope::Host)
             .summary("Returns the host's metrics")
             .raw_response("text/plain; version=0.0.4", "Metrics in the Prometheus text format."),
         get("/api/v1/openapi.json", "openapi", show_openapi)
             .summary("Returns this OpenAPI document")
             .raw_response("application/json", "The OpenAPI 3.1 document."),
         get("/api/v1/stats", "stats", queue::stats)
+            .requires(Role::Read, Scope::Host)
             .summary("Counts work items and messages by state")
             .query_param("pack", "Count only this pack's work items. Messages are not filtered.", name_schema())
             .errors(&[codes::NOT_FOUND])
@@ -75,6 +78,7 @@ fn host_routes() -> Vec<Operation> {
             .response::<wire::Stats>("Counts by state.")
             .errors(codes::STORE_ERRORS),
         get("/api/v1/rejections", "list_rejections", rejections::list)
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists webhook requests that this host recently rejected, with their likely cause")
             .description("The log is in memory, and retains five entries per route and reason.")
             .query_param("namespace", "Filter by namespace.", name_schema())
@@ -86,6 +90,7 @@ fn host_routes() -> Vec<Operation> {
             )
             .response::<wire::Rejections>("Recent rejections."),
         get("/api/v1/retention", "retention", retention::show)
+            .requires(Role::Read, Scope::Host)
             .summary("Returns the retention periods, the deletion backlog and this host's progress")
             .response::<wire::Retention>("Retention status.")
             .errors(codes::STORE_ERRORS),
@@ -96,6 +101,7 @@ fn event_routes() -> Vec<Operation> {
     let event_id = || id_schema("evt");
     vec![
         search(get("/api/v1/events", "list_events", events::list))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists events, newest first")
             .query_param("namespace", "Filter by namespace.", name_schema())
             .query_param("pack", "Filter by pack.", name_schema())
@@ -116,18 +122,22 @@ fn event_routes() -> Vec<Operation> {
             .page_response::<wire::EventSummary>("A page of events.")
             .errors(codes::STORE_ERRORS),
         post("/api/v1/events/verify", "verify_events", events::verify_last)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
             .summary("Re-runs recent completed events without side effects and compares the outputs")
             .json_body::<wire::VerifyRequest>()
             .response::<wire::Verification>("Verification results.")
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING, codes::TOO_LARGE])
             .errors(codes::STORE_ERRORS),
         get("/api/v1/events/{id}", "show_event", events::show)
+            .requires(Role::Read, Scope::Event)
             .summary("Returns an event with its work items and messages")
             .path_param("id", "Event ID.", event_id())
             .response::<wire::EventDetail>("The event.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         get("/api/v1/events/{id}/fixture", "export_fixture", super::fixture::export)
+            .requires(Role::Read, Scope::Event)
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It contains the complete event, state, settings, records and step responses.")
             .path_param("id", "Event ID.", event_id())
@@ -136,6 +146,7 @@ fn event_routes() -> Vec<Operation> {
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
         post("/api/v1/events/{id}/run", "run_event", events::run)
+            .requires(Role::Operate, Scope::Host)
             .summary("Claims an event's work item ahead of all others")
             .description(
                 "Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
@@ -145,6 +156,8 @@ fn event_routes() -> Vec<Operation> {
             .errors(&[codes::NOT_FOUND, codes::NOT_CLAIMABLE, codes::CLAIM_UNAVAILABLE, codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
         post("/api/v1/events/{id}/verify", "verify_event", events::verify)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
             .summary("Re-runs an event's completed work items without side effects and compares the outputs")
             .path_param("id", "Event ID.", event_id())
             .response::<wire::Verification>("Verification results.")
@@ -164,12 +177,14 @@ fn work_item_routes() -> Vec<Operation> {
     };
     vec![
         get("/api/v1/work-items/{id}", "show_work_item", work_items::show)
+            .requires(Role::Read, Scope::WorkItem)
             .summary("Returns a work item")
             .path_param("id", "Work item ID.", id_schema("wi"))
             .response::<wire::WorkItem>("The work item.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         get("/api/v1/work-items/{id}/journal", "show_journal", work_items::journal)
+            .requires(Role::Read, Scope::WorkItem)
             .summary("Returns the state that a work item saw, and the requests and responses of its steps")
             .path_param("id", "Work item ID.", id_schema("wi"))
             .response::<wire::Journal>("The journal.")
@@ -179,6 +194,7 @@ fn work_item_routes() -> Vec<Operation> {
             post("/api/v1/work-items/{id}/skip", "skip_work_item", work_items::skip),
             "The updated work item.",
         )
+        .requires(Role::Operate, Scope::WorkItem)
         .summary("Skips a dead work item to unblock its lane")
         .path_param("id", "Work item ID.", id_schema("wi"))
         .errors(&[codes::NOT_SKIPPABLE]),
@@ -186,10 +202,14 @@ fn work_item_routes() -> Vec<Operation> {
             with_replay_options(post("/api/v1/work-items/{id}/replay", "replay_work_item", work_items::replay)),
             "The replay work item, and whether it already existed.",
         )
+        .requires(Role::Operate, Scope::WorkItem)
+        .audit_values(&["generation", "from_start"])
         .summary("Replays a finished work item as a new work item, at most once")
         .path_param("id", "Work item ID.", id_schema("wi"))
         .errors(&[codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
         with_replay_options(batch(post("/api/v1/work-items/replay", "replay_work_items", work_items::replay_batch)))
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["ids", "generation", "from_start"])
             .summary("Replays a batch of work items in the given order, each at most once")
             .description("For source order, sort the events of a search by `position` and send their `work_item_ids`."),
     ]
@@ -208,13 +228,17 @@ fn state_routes() -> Vec<Operation> {
     };
     vec![
         with_owner(get("/api/v1/states", "list_states", state::list))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists the sources that have state, ordered by key")
             .paginated(json!({"type": "string"}))
             .page_response::<wire::StateSummary>("A page of sources."),
         with_key(get("/api/v1/state", "show_state", state::show))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Returns the state of a source")
             .response::<wire::StateDetail>("The state."),
         with_key(delete("/api/v1/state", "delete_state", state::delete))
+            .requires(Role::Operate, Scope::Namespace)
+            .audit_values(&["pack"])
             .summary("Deletes the state of a source")
             .description("A flow that has already started keeps the state that it saw, and may write it again.")
             .response::<wire::StateDetail>("The deleted state.")
@@ -227,6 +251,7 @@ fn message_routes() -> Vec<Operation> {
     let with_id = |operation: Operation| operation.path_param("id", "Message ID.", id_schema("msg"));
     vec![
         search(get("/api/v1/messages", "list_messages", messages::list))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists messages, newest first")
             .query_param("namespace", "Filter by namespace.", name_schema())
             .query_param("destination", "Filter by destination.", destination_schema())
@@ -242,16 +267,22 @@ fn message_routes() -> Vec<Operation> {
             .page_response::<wire::MessageSummary>("A page of messages.")
             .errors(codes::STORE_ERRORS),
         batch(post("/api/v1/messages/cancel", "cancel_messages", messages::cancel_batch))
+            .requires(Role::Send, Scope::Handler)
+            .audit_values(&["ids"])
             .summary("Cancels a batch of messages"),
         batch(post("/api/v1/messages/redrive", "redrive_messages", messages::redrive_batch))
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["ids"])
             .summary("Redrives a batch of dead messages in lane order")
             .description("To keep the order across batches, sort the messages of a search by `position`."),
         with_id(get("/api/v1/messages/{id}", "show_message", messages::show))
+            .requires(Role::Read, Scope::Message)
             .summary("Returns a message")
             .response::<wire::MessageDetail>("The message.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         with_id(get("/api/v1/messages/{id}/why", "why_message", diagnosis::diagnose))
+            .requires(Role::Read, Scope::Message)
             .summary("Explains why a message has not been sent")
             .response::<wire::MessageDiagnosis>(
                 "The first applicable reason, with an explanation and a suggested action.",
@@ -262,6 +293,7 @@ fn message_routes() -> Vec<Operation> {
             post("/api/v1/messages/{id}/cancel", "cancel_message", messages::cancel),
             response,
         ))
+        .requires(Role::Send, Scope::Message)
         .summary("Cancels a message before publishing starts")
         .description("A cancelled message is never published. This operation is idempotent.")
         .errors(&[codes::TOO_LATE]),
@@ -269,6 +301,8 @@ fn message_routes() -> Vec<Operation> {
             post("/api/v1/messages/{id}/reschedule", "reschedule_message", messages::reschedule),
             response,
         ))
+        .requires(Role::Send, Scope::Message)
+        .audit_values(&["due_at", "delay_ms"])
         .summary("Changes a message's due time before publishing starts")
         .json_body::<wire::Reschedule>()
         .errors(&[codes::TOO_LATE, codes::TOO_LARGE]),
@@ -276,12 +310,15 @@ fn message_routes() -> Vec<Operation> {
             post("/api/v1/messages/{id}/redrive", "redrive_message", messages::redrive),
             response,
         ))
+        .requires(Role::Operate, Scope::Message)
         .summary("Redrives a dead message with its original idempotency key")
         .errors(&[codes::NOT_DEAD, codes::EXPIRED]),
         with_id(mutation::<wire::MessageDetail>(
             post("/api/v1/messages/{id}/resolve", "resolve_message", messages::resolve),
             response,
         ))
+        .requires(Role::Operate, Scope::Message)
+        .audit_values(&["as"])
         .summary("Records the outcome of an uncertain message")
         .json_body::<wire::Resolve>()
         .errors(&[codes::NOT_UNCERTAIN, codes::TOO_LARGE]),
@@ -312,11 +349,13 @@ fn destination_routes() -> Vec<Operation> {
     };
     vec![
         get("/api/v1/destinations", "list_destinations", destinations::list)
+            .requires(Role::Read, Scope::Host)
             .summary("Lists the destinations known to this host")
             .response::<wire::Destinations>("All destinations, sorted by name.")
             .errors(&[codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
         with_name(get("/api/v1/destinations/{name}", "show_destination", destinations::show))
+            .requires(Role::Read, Scope::Host)
             .summary("Returns a destination, with a count of its pending messages")
             .response::<wire::DestinationStatus>("The destination.")
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
@@ -347,6 +386,7 @@ fn destination_routes() -> Vec<Operation> {
 fn lane_routes() -> Vec<Operation> {
     vec![
         get("/api/v1/lanes", "list_lanes", lanes::list)
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates")
             .query_param("namespace", "Filter by namespace.", name_schema())
             .query_param("destination", "Filter by destination.", destination_schema())
@@ -358,6 +398,7 @@ fn lane_routes() -> Vec<Operation> {
             .response::<wire::Lanes>("The lanes and gates.")
             .errors(codes::STORE_ERRORS),
         get("/api/v1/lanes/gaps", "list_service_gaps", lanes::gaps)
+            .requires(Role::Read, Scope::Host)
             .summary("Lists the longest waits of ready lanes for service, as recorded by all hosts")
             .query_param(
                 "hours",
@@ -367,6 +408,8 @@ fn lane_routes() -> Vec<Operation> {
             .response::<wire::ServiceGaps>("The longest gaps.")
             .errors(codes::STORE_ERRORS),
         mutation::<wire::SetGate>(post("/api/v1/lanes/gate", "set_gate", lanes::set_gate), "The updated gate.")
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["destination", "gate"])
             .summary("Opens, pauses or closes a destination, for all namespaces or for one")
             .json_body::<wire::SetGate>()
             .errors(&[codes::TOO_LARGE]),
@@ -377,6 +420,7 @@ fn shard_routes() -> Vec<Operation> {
     let shard = json!({"type": "integer", "minimum": 0});
     vec![
         get("/api/v1/shards", "list_shards", shards::list)
+            .requires(Role::Read, Scope::Host)
             .summary("Lists the Delay Shards with their owners, progress and checkpoints")
             .response::<wire::Shards>("All shards, sorted by number.")
             .errors(codes::STORE_ERRORS),
@@ -384,6 +428,7 @@ fn shard_routes() -> Vec<Operation> {
             post("/api/v1/shards/{shard}/checkpoint", "checkpoint_shard", shards::checkpoint),
             "The checkpoint, or null if it is still in progress.",
         )
+        .requires(Role::Operate, Scope::Host)
         .summary("Creates a checkpoint of a shard")
         .description("Must be sent to the host that owns the shard. Other hosts reject the request.")
         .path_param("shard", "Shard number.", shard)
@@ -399,11 +444,13 @@ fn pack_routes() -> Vec<Operation> {
     let rollout = |operation: Operation| operation.errors(ROLLOUT_ERRORS).errors(codes::STORE_ERRORS);
     vec![
         get("/api/v1/packs", "list_packs", packs::list)
+            .requires(Role::Read, Scope::Host)
             .summary("Lists pack generations, newest first")
             .query_param("pack", "Filter by pack.", name_schema())
             .response::<wire::Packs>("The generations.")
             .errors(codes::STORE_ERRORS),
         rollout(post("/api/v1/packs", "install_pack", packs::install))
+            .audit_values(&["activate"])
             .summary("Installs a pack file as a generation")
             .binary_body()
             .query_param(
@@ -414,18 +461,21 @@ fn pack_routes() -> Vec<Operation> {
             .response::<wire::InstallResponse>("The installed generation.")
             .errors(&[codes::TOO_LARGE]),
         with_pack(get("/api/v1/packs/{pack}/queue", "peek_queue", queue::peek))
+            .requires(Role::Read, Scope::Host)
             .summary("Returns the items at the head of a pack's queue and explains their status")
             .query_param("limit", "Maximum number of items.", rows)
             .response::<wire::Queue>("The head of the queue.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         with_pack(rollout(post("/api/v1/packs/{pack}/activate", "activate_pack", packs::activate)))
+            .audit_values(&["generation"])
             .summary("Activates a generation")
             .description("New events use this generation. Existing events finish on the generation that admitted them.")
             .json_body::<wire::Activate>()
             .response::<wire::Activation>(activation_response)
             .errors(&[codes::TOO_LARGE]),
         with_pack(rollout(post("/api/v1/packs/{pack}/rollback", "rollback_pack", packs::rollback)))
+            .audit_values(&["to"])
             .summary("Rolls back to an earlier generation")
             .optional_json_body::<wire::Rollback>()
             .response::<wire::Activation>(activation_response)
@@ -434,16 +484,20 @@ fn pack_routes() -> Vec<Operation> {
             .summary("Deactivates a pack and closes its routes")
             .response::<wire::Activation>("The previously active generation. `active` is null."),
         with_pack(rollout(post("/api/v1/packs/{pack}/drain", "drain_pack", packs::drain)))
+            .audit_values(&["generation", "to", "dead_letter"])
             .summary("Moves a generation's unfinished work to another generation, or dead-letters it")
             .json_body::<wire::Drain>()
             .response::<wire::DrainOutcome>("Counts of drained and remaining work items.")
             .errors(&[codes::TOO_LARGE]),
         with_pack(rollout(post("/api/v1/packs/{pack}/preview", "preview_pack", packs::preview_generation)))
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
             .summary("Previews an installed generation on past events without side effects")
             .json_body::<wire::PreviewRequest>()
             .response::<wire::Preview>("The differences, and the cost of the baseline and the candidate.")
             .errors(&[codes::TOO_LARGE]),
         rollout(post("/api/v1/packs/preview", "preview_pack_file", packs::preview_file))
+            .unaudited()
             .summary("Previews a pack file on past events without side effects")
             .binary_body()
             .query_param("last", "Number of most recent events to run.", last)
@@ -465,17 +519,20 @@ fn compat_routes() -> Vec<Operation> {
         |operation| mutation::<wire::LegacyClaim>(operation, "The claimed event, if any.").errors(&[codes::TOO_LARGE]);
     vec![
         query(get("/api/v1/packs/{pack}/cutover", "show_cutover", compat::status))
+            .requires(Role::Read, Scope::Host)
             .summary("Returns the status of a pack's cutover from legacy workers")
             .response::<wire::Cutover>("The status."),
         with_pack(mutation::<wire::Cutover>(
             post("/api/v1/packs/{pack}/cutover", "step_cutover", compat::step),
             "The new status.",
         ))
+        .audit_values(&["step", "lease_ms"])
         .summary("Takes a step of a cutover")
         .description("A wrong or blocked step is `rejected`. Repeat `backfill` until the mode is `mixed`.")
         .json_body::<wire::CutoverRequest>()
         .errors(&[codes::TOO_LARGE]),
         query(get("/api/v1/packs/{pack}/legacy-events", "list_legacy_events", compat::list))
+            .requires(Role::Read, Scope::Host)
             .summary("Lists the unfinished events that only legacy workers can run")
             .query_param(
                 "claimable",
@@ -485,9 +542,13 @@ fn compat_routes() -> Vec<Operation> {
             .query_param("limit", "Maximum number of events.", limit)
             .response::<wire::LegacyEvents>("The oldest events."),
         with_pack(claim(post("/api/v1/packs/{pack}/legacy-events/claim", "claim_legacy_event", compat::claim)))
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
             .summary("Claims an event for a legacy worker")
             .json_body::<wire::LegacyClaimRequest>(),
         claim(post("/api/v1/events/{id}/legacy", "update_legacy_event", compat::update))
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
             .summary("Renews, releases or finalizes a legacy worker's claim")
             .path_param("id", "Event ID.", id_schema("evt"))
             .json_body::<wire::LegacyUpdate>()

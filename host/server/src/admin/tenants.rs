@@ -22,6 +22,7 @@ use super::error::ApiError;
 use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{mutation, name_schema};
+use super::scope::{Role, Scope};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 use crate::supervise::Supervisor;
 
@@ -46,26 +47,33 @@ fn credential_operations() -> Vec<Operation> {
     let change = |operation| mutation::<wire::Credential>(with_id(operation), "The credential's status.");
     vec![
         get("/api/v1/credentials", "list_credentials", list_credentials)
+            .requires(Role::Read, Scope::Namespace)
             .summary("Lists credentials by namespace and name")
             .query_param("namespace", "Filter by namespace.", name_schema())
             .paginated(json!({"type": "string"}))
             .page_response::<wire::Credential>("A page of credentials."),
         with_id(get("/api/v1/credentials/{name}", "show_credential", show_credential))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Returns the status of a credential")
             .response::<wire::Credential>("The credential's status."),
         change(put("/api/v1/credentials/{name}", "set_credential", set_credential))
+            .requires(Role::Admin, Scope::Namespace)
+            .audit_values(&["type"])
             .summary("Creates or replaces a credential")
             .description("An OAuth2 grant survives if `client_id` and `token_url` are unchanged.")
             .json_body::<wire::CredentialSpec>(),
         change(delete("/api/v1/credentials/{name}", "remove_credential", remove_credential))
+            .requires(Role::Admin, Scope::Namespace)
             .summary("Deletes a credential without revoking it at the provider"),
         mutation::<wire::Authorization>(
             with_id(post("/api/v1/credentials/{name}/authorize", "begin_authorization", begin_authorization)),
             "The URL for the user.",
         )
+        .requires(Role::Admin, Scope::Namespace)
         .summary("Starts an OAuth2 authorization with PKCE")
         .json_body::<wire::BeginAuthorization>(),
         change(post("/api/v1/credentials/{name}/callback", "finish_authorization", finish_authorization))
+            .requires(Role::Admin, Scope::Namespace)
             .summary("Exchanges an authorization code for tokens")
             .json_body::<wire::FinishAuthorization>(),
         mutation::<wire::Rekeyed>(post("/api/v1/rekey", "rekey", rekey), "Progress of the rotation.")
@@ -81,21 +89,25 @@ fn override_operations() -> Vec<Operation> {
     let pack = |operation: Operation| namespace(operation.path_param("pack", "Pack name.", name_schema()));
     vec![
         destination(get("/api/v1/destinations/{name}/bindings", "list_bindings", list_bindings))
+            .requires(Role::Read, Scope::Host)
             .summary("Lists a destination's bindings by namespace")
             .paginated(name_schema())
             .page_response::<wire::Binding>("A page of bindings."),
         binding(put("/api/v1/destinations/{name}/bindings/{namespace}", "bind_destination", bind))
+            .audit_values(&["rate_limit"])
             .summary("Sets a namespace's own base URL, credential or rate limit for a destination")
             .json_body::<wire::BindingUpdate>(),
         binding(delete("/api/v1/destinations/{name}/bindings/{namespace}", "unbind_destination", unbind))
             .summary("Removes a binding"),
         pack(get("/api/v1/packs/{pack}/settings/{namespace}", "show_settings", show_settings))
+            .requires(Role::Read, Scope::Namespace)
             .summary("Returns a pack's settings in a namespace")
             .response::<wire::PackSettings>("The settings."),
         mutation::<wire::PackSettings>(
             pack(patch("/api/v1/packs/{pack}/settings/{namespace}", "patch_settings", patch_settings)),
             "The updated settings.",
         )
+        .requires(Role::Admin, Scope::Namespace)
         .summary("Overrides a pack's settings in a namespace")
         .description("Flows that are waiting for steps keep the settings that they started with.")
         .json_body::<wire::SettingsUpdate>(),
