@@ -256,8 +256,9 @@ CREATE TABLE message (
     shard               BIGINT NOT NULL,
     seq                 BIGINT NOT NULL,
     lane_seq            BIGINT,
-    event_id            BINARY(16) NOT NULL,
-    work_item_id        BINARY(16) NOT NULL,
+    event_id            BINARY(16),
+    work_item_id        BINARY(16),
+    event_type          VARCHAR(128),
     namespace           VARCHAR(63) NOT NULL,
     destination         VARCHAR(68) NOT NULL,
     ordering_key        TEXT,
@@ -327,6 +328,14 @@ CREATE TABLE message_body (
     id    BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     codec BIGINT NOT NULL,
     bytes LONGBLOB NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE message_key (
+    ordinal     BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
+    id          BINARY(32) NOT NULL,
+    number      BIGINT NOT NULL,
+    fingerprint BINARY(32) NOT NULL,
+    UNIQUE KEY message_key_id (id, number)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE message_counter (

@@ -263,8 +263,9 @@ CREATE TABLE message (
     shard               BIGINT NOT NULL,
     seq                 BIGINT NOT NULL,
     lane_seq            BIGINT,
-    event_id            BYTEA NOT NULL,
-    work_item_id        BYTEA NOT NULL,
+    event_id            BYTEA,
+    work_item_id        BYTEA,
+    event_type          TEXT COLLATE "C",
     namespace           TEXT COLLATE "C" NOT NULL,
     destination         TEXT COLLATE "C" NOT NULL,
     ordering_key        TEXT,
@@ -334,6 +335,14 @@ CREATE TABLE message_body (
     codec BIGINT NOT NULL,
     bytes BYTEA NOT NULL
 ) WITH (toast_tuple_target = 8160);
+
+CREATE TABLE message_key (
+    ordinal     BIGINT PRIMARY KEY,
+    id          BYTEA NOT NULL,
+    number      BIGINT NOT NULL,
+    fingerprint BYTEA NOT NULL,
+    CONSTRAINT message_key_id UNIQUE (id, number)
+);
 
 CREATE TABLE message_counter (
     state  BIGINT NOT NULL,

@@ -326,8 +326,11 @@ CREATE TABLE message (
     seq                 INTEGER NOT NULL,
     -- Position in an ordered lane, if different from `seq`. A resolved head gets a new `seq` but remains the head.
     lane_seq            INTEGER,
-    event_id            BLOB NOT NULL,
-    work_item_id        BLOB NOT NULL,
+    -- Both NULL unless a flow emitted the message.
+    event_id            BLOB,
+    work_item_id        BLOB,
+    -- The message's own type, if it has one.
+    event_type          TEXT,
     namespace           TEXT NOT NULL,
     -- A destination name, or `flow:<pack>`.
     destination         TEXT NOT NULL,
@@ -417,6 +420,18 @@ CREATE TABLE message_body (
     id    INTEGER PRIMARY KEY,
     codec INTEGER NOT NULL,
     bytes BLOB NOT NULL
+) STRICT;
+
+-- Idempotency keys of messages that were sent directly, by message ordinal. A row is deleted with its message.
+CREATE TABLE message_key (
+    ordinal     INTEGER PRIMARY KEY,
+    -- Digest of the namespace and the key.
+    id          BLOB NOT NULL,
+    -- Distinguishes the copies of a message that went to several destinations.
+    number      INTEGER NOT NULL,
+    -- Digest of the content that the key was first used with.
+    fingerprint BLOB NOT NULL,
+    UNIQUE (id, number)
 ) STRICT;
 
 -- Like work_item_counter.

@@ -273,8 +273,9 @@ fn format_message(message: wire::MessageDetail) -> String {
     let uncertain = format!("{} attempts with an unknown outcome", message.uncertain_attempts);
     let mut text = format_fields(&[
         ("message", Some(&summary.id)),
-        ("event", Some(&summary.event_id)),
-        ("work item", Some(&summary.work_item_id)),
+        ("type", summary.event_type.as_deref()),
+        ("event", summary.event_id.as_deref()),
+        ("work item", summary.work_item_id.as_deref()),
         ("namespace", Some(&summary.namespace)),
         ("destination", Some(&summary.destination)),
         ("adapter", Some(&summary.adapter)),

@@ -66,6 +66,7 @@ pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
 pub use maintenance::resize::resize_shards;
 pub use maintenance::settings::{SettingProblem, SettingRisk};
 pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
+pub use messages::send::{SendItem, SendKey, SendOutcome, SendRequest, SentItem};
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,

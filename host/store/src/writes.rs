@@ -23,7 +23,7 @@ use crate::{
     DRAIN_ROWS_MAX, Delivery, DrainProgress, DrainTarget, EnqueueOutcome, Finish, FinishOutcome, GateChange,
     InstallMode, InstallOutcome, Membership, OutcomeRecord, PurgePage, RateReservation, RedriveOutcome, Renewal,
     ReplayOutcome, RescheduleOutcome, Resolution, ResolveOutcome, ResourceChange, ResourceOutcome, RetentionCategory,
-    RetentionCursor, ShardId, ShardLease, Store, StoreError, Sweep, SweepCursor,
+    RetentionCursor, SendOutcome, SendRequest, ShardId, ShardLease, Store, StoreError, Sweep, SweepCursor,
 };
 use bytes::Bytes;
 use forebay_core::model::failure;
@@ -54,6 +54,13 @@ impl Store {
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
     pub async fn enqueue(&self, delivery: Delivery) -> Result<EnqueueOutcome, StoreError> {
         until_done(EncodedDelivery::encode(delivery).await?, |attempt| self.writer.enqueue(attempt)).await
+    }
+
+    /// Stores messages that no flow emitted: all of them, or none. Concurrent calls share a transaction.
+    ///
+    /// The caller validates the namespace and the messages, and bounds their number and size.
+    pub async fn send(&self, request: SendRequest) -> Result<SendOutcome, StoreError> {
+        self.writer.control(|reply| Control::Send(request, reply)).await
     }
 
     /// Claims and leases eligible lane heads.

@@ -164,6 +164,7 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
         route: pack.manifest.routes[0].path.clone(),
         source_key: Some("octo-org/repository-1".to_owned()),
         delivery_key: "delivery-1".to_owned(),
+        event_type: None,
         payload_digest: [0; 32],
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),

@@ -35,6 +35,8 @@ pub struct Event {
     pub source_key: Option<String>,
     /// Deduplication key: deliveries with the same key are the same Event.
     pub delivery_key: String,
+    /// The provider's name for this kind of event.
+    pub event_type: Option<String>,
     /// SHA-256 of the raw body.
     pub payload_digest: [u8; 32],
     /// The request's `content-type`, empty if it had none.

@@ -168,7 +168,7 @@ fn rows_within(rows: &[MessageEntry], bytes_max: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+    use forebay_core::model::ids::MessageId;
     use forebay_core::model::message::MessageState;
     use forebay_core::model::time::Timestamp;
 
@@ -179,8 +179,8 @@ mod tests {
         MessageEntry {
             id: MessageId::from_bytes([0; 16]),
             seq: 1,
-            event_id: EventId::from_bytes([0; 16]),
-            work_item_id: WorkItemId::from_bytes([0; 16]),
+            event_id: None,
+            work_item_id: None,
             namespace: "acme".parse().unwrap(),
             destination: "sink".parse().unwrap(),
             state: MessageState::Scheduled,

@@ -233,6 +233,7 @@ mod tests {
             route: "github".parse().unwrap(),
             source_key: None,
             delivery_key: "d".to_owned(),
+            event_type: None,
             payload_digest: [0; 32],
             content_type: String::new(),
             headers: Vec::new(),

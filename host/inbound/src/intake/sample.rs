@@ -61,6 +61,7 @@ impl Sample<'_> {
             route: delivery.route.clone(),
             source_key: new_event.source_key.clone(),
             delivery_key: new_event.delivery_key.clone(),
+            event_type: new_event.event_type.clone(),
             payload_digest: new_event.payload_digest,
             content_type: delivery.content_type.clone(),
             headers: delivery.headers.clone(),

@@ -141,7 +141,7 @@ fn diagnose_state(detail: &MessageDetail, state: MessageState) -> Diagnosis {
         MessageState::Published => ("The message was published.".to_owned(), None),
         MessageState::HandedOff if detail.payload.step.is_some() => (
             format!("The step failed, and its flow received the error: {last_error}."),
-            Some(format!("See forebay work-item show {}", detail.summary.entry.work_item_id)),
+            detail.summary.entry.work_item_id.map(|id| format!("See forebay work-item show {id}")),
         ),
         MessageState::HandedOff => {
             let work_item = detail.action.as_ref().and_then(|action| action.work_item);

@@ -5,6 +5,7 @@ pub(super) mod attempts;
 pub(super) mod bodies;
 pub(super) mod feed;
 pub(super) mod outbox;
+pub(super) mod send;
 pub(super) mod sequencer;
 pub(super) mod transitions;
 
@@ -207,6 +208,14 @@ macro_rules! entry_columns {
     };
 }
 pub(super) use entry_columns;
+
+/// The message's own type, or else that of its Event.
+macro_rules! type_column {
+    () => {
+        "coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))"
+    };
+}
+pub(super) use type_column;
 
 const PUBLISHING: &str = sql!(concat!(
     "SELECT ",

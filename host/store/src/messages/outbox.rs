@@ -9,8 +9,8 @@ use std::collections::HashSet;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 
-use super::bodies;
 use super::sequencer::{self, Pending};
+use super::{bodies, send};
 use crate::body::{EncodedBody, Part};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
@@ -33,7 +33,7 @@ static SELECT_EXISTING: Statement =
 static INSERT: Statement = Statement::insert(
     "message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, ordering_key, due_at, eligible_at, \
      expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation, queue_class, \
-     step)",
+     step, event_type)",
     Conflict::Fail,
 );
 
@@ -82,6 +82,8 @@ pub(crate) async fn emit(
         };
         sequenced.push(SequencedMessage { ordinal, shard, seq, emitted });
     }
+    let keys = sequenced.iter().filter_map(|message| Some((message.emitted.key?, message.ordinal))).collect();
+    send::insert_keys(tx, keys).await?;
     insert(tx, sequenced).await?;
     sequencer::defer(tx, pending).await
 }
@@ -120,11 +122,11 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
             Some(key) => format!("{}:{key}", sequenced.emitted.namespace),
             None => message.id.to_string(),
         };
+        let bytes = u32::try_from(message.bytes()).unwrap_or(u32::MAX);
+        let event_type = message.event_type().map(str::to_owned);
         let content_type = std::mem::take(&mut message.content_type);
         let headers = std::mem::take(&mut message.headers);
         let body = std::mem::take(&mut message.body);
-        let header_bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
-        let bytes = u32::try_from(body.len() + header_bytes).unwrap_or(u32::MAX);
         let first =
             bodies::OVERFLOW.insert_rest(&mut tx.connection, sequenced.ordinal, EncodedBody::new(&body)).await?;
         payloads.push((
@@ -138,11 +140,11 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         if let Ok(seq) = u64::try_from(sequenced.seq) {
             tx.feeds.append(sequenced.shard, feed_entry(&sequenced.emitted, seq, bytes));
         }
-        rows.push((sequenced, bytes));
+        rows.push((sequenced, bytes, event_type));
     }
     INSERT
-        .write(&mut tx.connection, rows, |values, (sequenced, bytes)| {
-            let EmittedMessage { event_id, work_item_id, namespace, queue_class, message, now } = sequenced.emitted;
+        .write(&mut tx.connection, rows, |values, (sequenced, bytes, event_type)| {
+            let EmittedMessage { event_id, work_item_id, namespace, queue_class, message, now, .. } = sequenced.emitted;
             values.push(sequenced.ordinal).push(message.id).push(sequenced.shard).push(sequenced.seq);
             values.push(event_id).push(work_item_id);
             values.push(&namespace).push(&message.destination).push(message.ordering_key);
@@ -152,7 +154,7 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
                 Some(action) => values.push(action.name).push(&action.pack).push(action.generation).push(queue_class),
                 None => values.push(None::<String>).push(None::<String>).push(None::<u32>).push(None::<i64>),
             };
-            values.push(message.step.map(|step| encode_tag(step.tag)));
+            values.push(message.step.map(|step| encode_tag(step.tag))).push(event_type);
         })
         .await?;
     INSERT_PAYLOADS

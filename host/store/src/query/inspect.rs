@@ -18,7 +18,7 @@ use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::{Values, values};
 use crate::flows::summary::{self, StepSummary};
-use crate::messages::entry_columns;
+use crate::messages::{entry_columns, type_column};
 use crate::work::duplicates::{self, EventVariant};
 use crate::work::events;
 use crate::{Store, StoreError};
@@ -92,8 +92,6 @@ pub struct EventSummary {
 pub struct EventDetail {
     /// The Event.
     pub event: Event,
-    /// The provider's name for this kind of event.
-    pub event_type: Option<String>,
     /// Anomalies found in the delivery.
     pub anomalies: Anomalies,
     /// Number of redeliveries, including variants.
@@ -195,6 +193,8 @@ impl ProjectionStatus {
 pub struct MessageSummary {
     /// Message metadata.
     pub entry: MessageEntry,
+    /// The message's own type, or else that of its Event.
+    pub event_type: Option<String>,
     /// Time at which the message was emitted.
     pub created_at: Timestamp,
     /// Time at which the message became terminal.
@@ -251,20 +251,11 @@ impl Store {
         let messages = values![id, EVENT_MESSAGES_MAX];
         let messages = connection.read_all(MESSAGES_BY_EVENT, messages).await?;
         work_items.sort_by_key(|item| (item.created_at, item.replay_of.is_some(), item.id));
-        let Some((event_type, anomalies, duplicates)) = connection.read_optional(EVENT_INTAKE, values![id]).await?
-        else {
+        let Some((anomalies, duplicates)) = connection.read_optional(EVENT_INTAKE, values![id]).await? else {
             return Ok(None);
         };
         let variants = duplicates::variants(&mut connection, id).await?;
-        Ok(Some(EventDetail {
-            event,
-            event_type,
-            anomalies: Anomalies(anomalies),
-            duplicates,
-            variants,
-            work_items,
-            messages,
-        }))
+        Ok(Some(EventDetail { event, anomalies: Anomalies(anomalies), duplicates, variants, work_items, messages }))
     }
 
     /// Looks up a WorkItem by id.
@@ -309,7 +300,7 @@ macro_rules! work_item_query {
     };
 }
 
-const EVENT_INTAKE: &str = "SELECT event_type, anomalies, (SELECT coalesce(sum(count), 0) FROM event_duplicate \
+const EVENT_INTAKE: &str = "SELECT anomalies, (SELECT coalesce(sum(count), 0) FROM event_duplicate \
      WHERE event_duplicate.ordinal = event.ordinal) FROM event WHERE id = ?";
 
 /// An Event's original WorkItems occupy a contiguous ordinal range.
@@ -333,12 +324,16 @@ const WORK_ITEM: &str = work_item_query!(
 const MESSAGES_BY_EVENT: &str = concat!(
     "SELECT ",
     entry_columns!(),
+    ", ",
+    type_column!(),
     ", message.created_at, message.finished_at FROM message WHERE event_id = ? ORDER BY ordinal {limit}"
 );
 
 const MESSAGE: &str = concat!(
     "SELECT ",
     entry_columns!(),
+    ", ",
+    type_column!(),
     ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
      message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, \
      payload.codec, payload.body, message.failed_attempts, message.step, payload.method, payload.path, payload.response_max, \
@@ -394,7 +389,12 @@ fn projection(columns: &mut Columns<'_>, state: WorkState) -> Result<Option<Proj
 
 impl FromColumns for MessageSummary {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { entry: columns.next()?, created_at: columns.next()?, finished_at: columns.next()? })
+        Ok(Self {
+            entry: columns.next()?,
+            event_type: columns.next()?,
+            created_at: columns.next()?,
+            finished_at: columns.next()?,
+        })
     }
 }
 

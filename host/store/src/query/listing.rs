@@ -15,7 +15,7 @@ use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Engine;
 use crate::engine::row::{Columns, FromColumns};
-use crate::messages::entry_columns;
+use crate::messages::{entry_columns, type_column};
 use crate::{Store, StoreError};
 
 impl Store {
@@ -216,7 +216,8 @@ static MESSAGES_NEEDING_ATTENTION: Index = Index {
     kind: KeyKind::SomeOrdinals,
 };
 
-const MESSAGE_COLUMNS: &str = concat!(entry_columns!(), ", message.created_at, message.finished_at");
+const MESSAGE_COLUMNS: &str =
+    concat!(entry_columns!(), ", ", type_column!(), ", message.created_at, message.finished_at");
 
 pub(crate) async fn messages(
     connection: &mut Connection<'_>,
@@ -253,7 +254,7 @@ fn message_conditions(filter: &MessageFilter) -> Conditions {
         .and("message.state = ?", filter.state)
         .and("message.created_at >= ?", filter.since)
         .and("message.created_at < ?", filter.until)
-        .and("(SELECT event_type FROM event WHERE event.id = message.event_id) = ?", filter.event_type.as_deref())
+        .and(concat!(type_column!(), " = ?"), filter.event_type.as_deref())
         .and(
             "(message.ordering_key = ? \
              OR (SELECT idempotency_key FROM message_payload WHERE message_payload.ordinal = message.ordinal) \

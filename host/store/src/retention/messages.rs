@@ -48,6 +48,7 @@ const NEWEST: &str = "SELECT max(ordinal) FROM message";
 
 static DELETE: Statement = Statement::delete("message", "ordinal");
 static DELETE_PAYLOADS: Statement = Statement::delete("message_payload", "ordinal");
+static DELETE_KEYS: Statement = Statement::delete("message_key", "ordinal");
 static DELETE_ATTEMPTS: Statement = Statement::delete("message_attempt", "ordinal");
 
 /// Ordinals of deletion candidates.
@@ -136,6 +137,7 @@ pub(super) async fn remove(
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
     let expected = ordinals.len();
     DELETE_ATTEMPTS.write(&mut tx.connection, with_failures, Values::bind_one).await?;
+    DELETE_KEYS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     DELETE_PAYLOADS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let messages = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(messages, expected)?;

@@ -22,6 +22,7 @@ use crate::engine::values::Values;
 use crate::error::StoreError;
 use crate::messages::feed::FeedUpdates;
 use crate::shards::Partitions;
+use crate::work::finalize::EmittedMessage;
 
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Debug, Clone)]
@@ -83,6 +84,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
+    /// Messages that `messages::send` has accepted, and that the transaction has yet to store.
+    pub(crate) sent_messages: Vec<EmittedMessage>,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a destination changed.
@@ -111,6 +114,7 @@ impl<'c> Transaction<'c> {
             work_changed: false,
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
+            sent_messages: Vec::new(),
             gates_changed: false,
             resources_changed: false,
             work_items: BTreeMap::new(),

@@ -19,8 +19,8 @@ static EVENTS: Statement = Statement::select(
     "(id, bytes_max)",
     sql!(
         "SELECT event.ordinal, event.body_bytes, event.id, receipt.id, event.namespace, receipt.pack, receipt.generation, \
-         event.route, event.source_key, event.delivery_key, event.payload_digest, receipt.content_type, receipt.headers, \
-         event_body.codec, event_body.bytes, receipt.received_at \
+         event.route, event.source_key, event.delivery_key, event.event_type, event.payload_digest, receipt.content_type, \
+         receipt.headers, event_body.codec, event_body.bytes, receipt.received_at \
          FROM requested {join} event ON event.id = requested.id AND event.body_bytes <= requested.bytes_max \
          {join} receipt ON receipt.ordinal = event.receipt {join} event_body ON event_body.id = event.ordinal * {body_parts}"
     ),
@@ -82,6 +82,7 @@ fn decode(columns: &mut Columns<'_>) -> Result<(i64, u64, Event), sqlx::Error> {
         route: columns.next()?,
         source_key: columns.next()?,
         delivery_key: columns.next()?,
+        event_type: columns.next()?,
         payload_digest: columns.next()?,
         content_type: columns.next()?,
         headers: columns.next()?,

@@ -27,6 +27,7 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
+use crate::SendKey;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
@@ -157,10 +158,12 @@ struct ItemUpdate {
     changes: Option<RunChanges>,
 }
 
-/// A new message and the WorkItem that emitted it.
+/// A new message and the WorkItem that emitted it, if any.
 pub(crate) struct EmittedMessage {
-    pub(crate) event_id: EventId,
-    pub(crate) work_item_id: WorkItemId,
+    pub(crate) event_id: Option<EventId>,
+    pub(crate) work_item_id: Option<WorkItemId>,
+    /// The idempotency key of a message that is sent directly, and its position among that key's messages.
+    pub(crate) key: Option<(SendKey, u32)>,
     pub(crate) namespace: Namespace,
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
@@ -264,8 +267,9 @@ impl Plan {
     fn update(&mut self, row: LockedItem, disposition: Disposition, now: Timestamp) -> bool {
         let (update, messages) = ItemUpdate::new(row, disposition, now);
         self.emitted.extend(messages.into_iter().map(|message| EmittedMessage {
-            event_id: update.row.event_id,
-            work_item_id: update.row.id,
+            event_id: Some(update.row.event_id),
+            work_item_id: Some(update.row.id),
+            key: None,
             namespace: update.row.namespace.clone(),
             queue_class: update.row.queue_class,
             message,

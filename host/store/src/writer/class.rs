@@ -20,7 +20,7 @@ pub(crate) enum WriteClass {
     Claim,
     /// Retention, repairs and operator commands.
     Maintenance,
-    /// Deliveries. They come last, so that new work never delays existing work.
+    /// Deliveries and sends. They come last, so that new work never delays existing work.
     Intake,
 }
 
@@ -57,6 +57,7 @@ impl Control {
             Self::Admit(..) | Self::ReserveRates(..) => WriteClass::Admission,
             Self::Finish(..) => WriteClass::Finish,
             Self::Claim(..) => WriteClass::Claim,
+            Self::Send(..) => WriteClass::Intake,
             _ => WriteClass::Maintenance,
         }
     }

@@ -13,6 +13,7 @@ use crate::error::StoreError;
 use crate::maintenance::readiness;
 use crate::messages::feed::FeedSegment;
 use crate::messages::outbox;
+use crate::messages::send::{self, SendOutcome, SendRequest};
 use crate::messages::sequencer::{self, Sequence};
 use crate::messages::transitions::{Cancel, MessageSet, OwnerRequest, Redrive, Reschedule, Resolve};
 use crate::messages::{
@@ -134,7 +135,7 @@ macro_rules! requests {
         $kind:ident: $variant:ident($request:ty) => $response:ty
         $(, rows |$rows_arg:ident| $rows:expr)? $(, bytes |$bytes_arg:ident| $bytes:expr)?;
     )*) => {
-        /// Any write other than a delivery. These requests reduce the backlog, so they never queue behind deliveries.
+        /// Any write other than a delivery. All but sends reduce the backlog, so they never queue behind deliveries.
         #[derive(strum::IntoStaticStr)]
         #[strum(serialize_all = "snake_case")]
         pub(crate) enum Control {
@@ -214,6 +215,7 @@ requests! {
     action_drains: DrainActions(ActionDrain) => DrainedRows, rows |drain| drain.ids.len();
     finishes: Finish(Attempt<Finish>) => Attempted<Finish, FinishOutcome>,
         rows |finish| finish.request.rows(), bytes |finish| finish.request.body_bytes();
+    sends: Send(SendRequest) => SendOutcome, rows |request| request.rows(), bytes |request| request.bytes();
     renewals: Renew(Renewal) => Vec<WorkItemId>, rows |renewal| renewal.rows.len();
     skips: SkipDead(WorkItemId) => bool;
     replays: Replay(Vec<Replay>) => Vec<ReplayOutcome>, rows |batch| batch.len();
@@ -254,13 +256,16 @@ impl Batches {
         self.coverage_marks.results = readiness::apply(tx, self.coverage_marks.requests(retry)).await?;
         self.replays.results = replay::apply(tx, self.replays.requests(retry)).await?;
         self.sweeps.results = sweep::apply(tx, self.sweeps.requests(retry)).await?;
-        let shards = self.apply_to_shards(tx, emitted, retry).await?;
+        let mut shards = self.apply_to_shards(tx, emitted, retry).await?;
         self.purges.results = retention::apply(tx, self.purges.requests(retry)).await?;
         self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
         self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
+        self.sends.results = send::apply(tx, self.sends.requests(retry)).await?;
+        let sent = std::mem::take(&mut tx.sent_messages);
+        outbox::emit(tx, &mut shards, sent).await?;
         self.deliveries.results = materialize::enqueue(tx, self.deliveries.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));

@@ -83,6 +83,7 @@ fn event(pack: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Event 
         route: pack.parse().unwrap(),
         source_key: None,
         delivery_key: "delivery-1".to_owned(),
+        event_type: None,
         payload_digest: [0; 32],
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),

@@ -1,4 +1,4 @@
-//! Outbound messages emitted by flows: their states, and the transition after each attempt.
+//! Outbound messages: their states, and the transition after each attempt.
 //!
 //! ```text
 //!  emit ──> scheduled ──admit──> publishing ──> published
@@ -27,6 +27,7 @@ pub use lifecycle::{
     AttemptCompletion, Lifecycle, RedriveRejection, Resolution, TooLate, check_cancellable, is_resolvable,
 };
 
+use super::event::{EVENT_TYPE_BYTES_MAX, Header};
 use super::ids::{EventId, MessageId, WorkItemId};
 use super::journal::{StepCall, StepTag};
 use super::names::{DestinationName, Namespace, PackName};
@@ -36,6 +37,9 @@ use super::time::Timestamp;
 
 /// Maximum message size in bytes. Also the upper bound of a pack's total output limit.
 pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;
+
+/// Header that carries the type of a message.
+pub const TYPE_HEADER: &str = "forebay-event-type";
 
 /// Headers that the host sets itself, and hop-by-hop headers (RFC 9110, 7.6.1).
 pub const RESERVED_HEADERS: [&str; 13] = [
@@ -125,10 +129,10 @@ impl MessageState {
     }
 }
 
-/// A message emitted by a flow and not yet stored.
+/// A message that is not yet stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewMessage {
-    /// ID derived from the event and the message's index, so that a rerun produces the same ID.
+    /// Unique ID. A flow derives it from the event and the message's index, so that a rerun produces the same ID.
     pub id: MessageId,
     /// Target destination.
     pub destination: DestinationName,
@@ -137,7 +141,7 @@ pub struct NewMessage {
     /// Value of the `content-type` header.
     pub content_type: String,
     /// Additional request headers.
-    pub headers: Vec<super::event::Header>,
+    pub headers: Vec<Header>,
     /// On an ordered destination, messages with the same key are delivered in order.
     pub ordering_key: Option<String>,
     /// Key that the receiver deduplicates by, sent with the namespace as a prefix. Defaults to the message ID.
@@ -152,6 +156,48 @@ pub struct NewMessage {
     pub action: Option<NewAction>,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
+}
+
+impl NewMessage {
+    /// Creates a message that is due as soon as it is stored.
+    pub fn new(
+        id: MessageId,
+        destination: DestinationName,
+        content_type: &str,
+        body: bytes::Bytes,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            id,
+            destination,
+            body,
+            content_type: content_type.to_owned(),
+            headers: Vec::new(),
+            ordering_key: None,
+            idempotency_key: None,
+            due_at: now,
+            due_after: Some(Duration::ZERO),
+            expire_at: None,
+            action: None,
+            step: None,
+        }
+    }
+
+    /// Returns the type in the message's [`TYPE_HEADER`], unless it is missing or malformed.
+    pub fn event_type(&self) -> Option<&str> {
+        let header = self.headers.iter().find(|header| header.name == TYPE_HEADER)?;
+        std::str::from_utf8(&header.value).ok().filter(|text| text.len() <= EVENT_TYPE_BYTES_MAX)
+    }
+
+    /// Returns the size of the body and headers.
+    pub fn bytes(&self) -> usize {
+        self.body.len() + self.headers.iter().map(|header| header.name.len() + header.value.len()).sum::<usize>()
+    }
+}
+
+/// Returns the [`TYPE_HEADER`] for `event_type`.
+pub fn type_header(event_type: &str) -> Header {
+    Header { name: TYPE_HEADER.to_owned(), value: event_type.to_owned().into() }
 }
 
 /// The action-specific fields of a [`NewMessage`].
@@ -185,10 +231,10 @@ pub struct MessageEntry {
     pub id: MessageId,
     /// Sequence number in the shard's feed.
     pub seq: u64,
-    /// Originating event.
-    pub event_id: EventId,
+    /// Originating event, or `None` if no flow emitted the message.
+    pub event_id: Option<EventId>,
     /// WorkItem that emitted the message.
-    pub work_item_id: WorkItemId,
+    pub work_item_id: Option<WorkItemId>,
     /// Owning namespace.
     pub namespace: Namespace,
     /// Target destination.

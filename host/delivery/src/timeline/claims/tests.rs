@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_core::lanes::{InFlightLimits, STALL_TIMEOUT};
 use forebay_core::model::destination::{Destination, Destinations, LaneLimits};
 use forebay_core::model::destination_lane::{Gate, Ordering};
-use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_platform::env::ManualClock;
 use forebay_store::{GateRow, ShardId};
@@ -47,8 +47,8 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
     MessageEntry {
         id: MessageId::from_bytes([number; 16]),
         seq,
-        event_id: EventId::from_bytes([0; 16]),
-        work_item_id: WorkItemId::from_bytes([0; 16]),
+        event_id: None,
+        work_item_id: None,
         namespace: "acme".parse().unwrap(),
         destination: "sink".parse().unwrap(),
         state,

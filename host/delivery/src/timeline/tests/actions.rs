@@ -9,7 +9,7 @@ use super::*;
 impl Harness {
     /// Returns the number of WorkItems created for an action.
     async fn work_items(&self, id: MessageId) -> usize {
-        let event = self.store.event(self.entry(id).await.event_id).await.unwrap().unwrap();
+        let event = self.store.event(self.entry(id).await.event_id.unwrap()).await.unwrap().unwrap();
         event.work_items.iter().filter(|item| item.action == Some(id)).count()
     }
 

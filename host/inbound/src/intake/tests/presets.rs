@@ -146,7 +146,8 @@ async fn preset_cases_pass() {
             assert_eq!(status, case.status.unwrap_or(provider.file.sender.status), "{context}");
             let events = provider.events().await.split_off(known);
             known += events.len();
-            let types: Vec<_> = events.iter().map(|event| event.event_type.as_deref().unwrap_or_default()).collect();
+            let types: Vec<_> =
+                events.iter().map(|detail| detail.event.event_type.as_deref().unwrap_or_default()).collect();
             assert_eq!(types, case.events, "{context}");
             let anomalies: Vec<_> =
                 events.iter().flat_map(|event| event.anomalies.iter()).map(Anomaly::as_str).collect();

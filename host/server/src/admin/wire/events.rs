@@ -165,7 +165,7 @@ impl From<forebay_store::EventDetail> for EventDetail {
             content_type: event.content_type,
             headers: event.headers.into_iter().map(HeaderValue::from).collect(),
             body: Body::from_bytes(&event.body),
-            event_type: detail.event_type,
+            event_type: event.event_type,
             anomalies: anomaly_names(detail.anomalies),
             duplicates: detail.duplicates,
             variants: detail.variants.into_iter().map(EventVariant::from).collect(),

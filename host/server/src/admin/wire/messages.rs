@@ -12,10 +12,16 @@ use super::{Body, HeaderValue, message_state, one_of, rfc3339, variant_names};
 pub struct MessageSummary {
     /// Message ID (`msg_…`).
     pub id: String,
-    /// ID of the event whose flow emitted the message.
-    pub event_id: String,
+    /// ID of the event whose flow emitted the message, or null if it was sent directly.
+    #[schema(required = true)]
+    pub event_id: Option<String>,
     /// ID of the work item that ran the flow.
-    pub work_item_id: String,
+    #[schema(required = true)]
+    pub work_item_id: Option<String>,
+    /// The message's own type, or else that of its event.
+    #[serde(rename = "type")]
+    #[schema(required = true)]
+    pub event_type: Option<String>,
     /// Namespace name.
     pub namespace: String,
     /// Delivery adapter: `http` for a destination, or `flow` for an action of the emitting pack.
@@ -166,8 +172,9 @@ impl From<store::MessageSummary> for MessageSummary {
         let entry = summary.entry;
         Self {
             id: entry.id.to_string(),
-            event_id: entry.event_id.to_string(),
-            work_item_id: entry.work_item_id.to_string(),
+            event_id: entry.event_id.map(|id| id.to_string()),
+            work_item_id: entry.work_item_id.map(|id| id.to_string()),
+            event_type: summary.event_type,
             namespace: entry.namespace.to_string(),
             adapter: if entry.destination.is_flow() { "flow" } else { "http" }.to_owned(),
             destination: entry.destination.to_string(),

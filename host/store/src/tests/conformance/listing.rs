@@ -100,7 +100,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
                 .await;
         }
         fixture.store.release_shard(lease).await.unwrap();
-        events.insert(0, first.event_id);
+        events.insert(0, first.event_id.unwrap());
         messages.extend(ids);
     }
     let work_types = vec![WorkType::WorkflowActionApply];
@@ -275,7 +275,7 @@ async fn messages_are_filtered_and_paginated() {
     newest_first.reverse();
     fixture.emit(messages).await;
     fixture.store.cancel(newest_first[3], START).await.unwrap();
-    let event_id = fixture.store.message(newest_first[0]).await.unwrap().unwrap().summary.entry.event_id;
+    let event_id = fixture.store.message(newest_first[0]).await.unwrap().unwrap().summary.entry.event_id.unwrap();
 
     let every = |step: usize, first: usize| newest_first.iter().copied().skip(first).step_by(step).collect::<Vec<_>>();
     for (filter, expected) in [

@@ -31,6 +31,7 @@ mod replaying;
 mod resizing;
 mod retention;
 mod runs;
+mod sending;
 mod sequencing;
 mod stats;
 mod sweeping;

@@ -66,7 +66,7 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
 async fn event_is_deleted_after_its_messages() {
     let fixture = start().await;
     let emitted = fixture.emit(vec![fixture.message("sink", START), fixture.message("sink", START)]).await;
-    let event = fixture.store.message(emitted[0]).await.unwrap().unwrap().summary.entry.event_id;
+    let event = fixture.store.message(emitted[0]).await.unwrap().unwrap().summary.entry.event_id.unwrap();
     publish(&fixture, &emitted).await;
     add_newer_rows(&fixture).await;
     let counts_before = counts(&fixture).await;

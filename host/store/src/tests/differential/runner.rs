@@ -172,7 +172,7 @@ impl Runner {
             items.extend(store.work_item(*id).await.unwrap().map(|item| (*id, item.state)));
         }
         for entry in store.message_entries(&self.messages).await.unwrap() {
-            messages.insert(entry.id, (entry.state, entry.event_id));
+            messages.insert(entry.id, (entry.state, entry.event_id.unwrap()));
         }
         (items, messages)
     }

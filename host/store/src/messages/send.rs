@@ -1,0 +1,199 @@
+//! Messages that no flow emitted: those of the send API, and the host's own.
+//!
+//! Invariants:
+//! - A request is stored completely or not at all, and its messages keep their order (SND-1).
+//! - An idempotency key is stored and deleted with its messages (SND-2). If two transactions use the same new key, the
+//!   unique index fails one of them, and its retry finds the other's messages.
+
+use std::collections::{BTreeSet, HashMap};
+
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use sha2::{Digest, Sha256};
+
+use crate::engine::codes::sql;
+use crate::engine::dialect::Conflict;
+use crate::engine::row::{FromColumns, Sum};
+use crate::engine::statement::{ReadBatch, Statement};
+use crate::engine::values::{Values, values};
+use crate::transaction::{Results, Transaction};
+use crate::work::finalize::EmittedMessage;
+
+/// A request to [`Store::send`](crate::Store::send).
+#[derive(Debug, Clone)]
+pub struct SendRequest {
+    /// Namespace that owns the messages.
+    pub namespace: Namespace,
+    /// What to send, in order.
+    pub items: Vec<SendItem>,
+    /// Number of unfinished messages, across all namespaces, at which new ones are refused.
+    pub backlog_max: Option<u64>,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// The messages that share an idempotency key, usually one copy per destination.
+#[derive(Debug, Clone)]
+pub struct SendItem {
+    /// Deduplicates the item. It is not recorded if there are no messages.
+    pub key: Option<SendKey>,
+    /// Messages with new IDs. They must be neither actions nor steps.
+    pub messages: Vec<NewMessage>,
+}
+
+/// An idempotency key, and the content that it stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SendKey {
+    id: [u8; 32],
+    fingerprint: [u8; 32],
+}
+
+impl SendKey {
+    /// Creates a key within `namespace`. Reusing it with another `fingerprint` is a conflict.
+    pub fn new(namespace: &Namespace, key: &str, fingerprint: [u8; 32]) -> Self {
+        // A namespace contains no colon.
+        Self { id: Sha256::digest(format!("{namespace}:{key}")).into(), fingerprint }
+    }
+}
+
+/// Result of [`Store::send`](crate::Store::send).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SendOutcome {
+    /// All items are durable. Contains one result per item, in order.
+    Accepted(Vec<SentItem>),
+    /// A key was used before with another fingerprint. Nothing was stored.
+    KeyConflict {
+        /// Position of the first such item.
+        index: usize,
+    },
+    /// The request has new messages, and the backlog is at its limit. Nothing was stored.
+    BacklogFull,
+}
+
+/// The stored messages of a [`SendItem`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SentItem {
+    /// Whether the messages are those of an earlier item with the same key.
+    pub is_duplicate: bool,
+    /// The ID and destination of each message.
+    pub messages: Vec<(MessageId, DestinationName)>,
+}
+
+impl SendRequest {
+    /// Returns the number of messages.
+    pub fn rows(&self) -> usize {
+        self.items.iter().map(|item| item.messages.len()).sum()
+    }
+
+    /// Returns the total size of the messages.
+    pub fn bytes(&self) -> usize {
+        self.items.iter().flat_map(|item| &item.messages).map(NewMessage::bytes).sum()
+    }
+}
+
+static SELECT_KEYS: Statement = Statement::select(
+    "(id)",
+    "SELECT message_key.number, message_key.id, message_key.fingerprint, message.id, message.destination \
+     FROM requested {join} message_key ON message_key.id = requested.id \
+     {join} message ON message.ordinal = message_key.ordinal",
+);
+
+static INSERT_KEYS: Statement = Statement::insert("message_key (ordinal, id, number, fingerprint)", Conflict::Fail);
+
+const BACKLOG: &str = sql!("SELECT coalesce(sum(count), 0) FROM message_counter WHERE state < {message_published}");
+
+/// The first use of an idempotency key.
+struct UsedKey {
+    fingerprint: [u8; 32],
+    messages: Vec<(MessageId, DestinationName)>,
+}
+
+/// What a group's requests are checked against. It includes the effects of the group's earlier requests.
+struct SendState {
+    keys: HashMap<[u8; 32], UsedKey>,
+    backlog: u64,
+}
+
+/// Decides the requests in order. The writer stores their messages, so a later call in `tx` does not see their keys.
+pub(crate) async fn apply(
+    tx: &mut Transaction<'_>,
+    requests: Vec<SendRequest>,
+) -> Result<Results<SendOutcome>, sqlx::Error> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut state = SendState::load(tx, &requests).await?;
+    Ok(requests.into_iter().map(|request| Ok(state.decide(request, &mut tx.sent_messages))).collect())
+}
+
+/// Records keys, each with its position and its message's ordinal.
+pub(super) async fn insert_keys(
+    tx: &mut Transaction<'_>,
+    mut keys: Vec<((SendKey, u32), i64)>,
+) -> Result<(), sqlx::Error> {
+    // A consistent order avoids deadlocks between overlapping batches.
+    keys.sort_unstable();
+    INSERT_KEYS
+        .write(&mut tx.connection, keys, |values, ((key, number), ordinal)| {
+            values.push(ordinal).push(key.id).push(number).push(key.fingerprint);
+        })
+        .await
+}
+
+impl SendState {
+    async fn load(tx: &mut Transaction<'_>, requests: &[SendRequest]) -> Result<Self, sqlx::Error> {
+        let ids: BTreeSet<_> =
+            requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
+        let mut reads = ReadBatch::new(tx.connection.engine());
+        let rows = reads.push(&SELECT_KEYS, ids.into_iter().collect(), Values::bind_one);
+        let backlog = reads.push_sql(BACKLOG, values![]);
+        let results = reads.fetch(&mut tx.connection).await?;
+        let mut rows: Vec<(u32, _, _, _)> = results.decode(rows, FromColumns::read)?;
+        rows.sort_unstable_by_key(|(number, ..)| *number);
+        let mut keys = HashMap::new();
+        for (_, id, fingerprint, message) in rows {
+            keys.entry(id).or_insert(UsedKey { fingerprint, messages: Vec::new() }).messages.push(message);
+        }
+        Ok(Self { keys, backlog: results.decode(backlog, Sum::read)?.pop().map_or(0, |sum| sum.0) })
+    }
+
+    fn decide(&mut self, request: SendRequest, emitted: &mut Vec<EmittedMessage>) -> SendOutcome {
+        let SendRequest { namespace, items, backlog_max, now } = request;
+        let (mut results, mut new_keys, mut new_messages) = (Vec::new(), HashMap::new(), Vec::new());
+        for (index, SendItem { key, messages }) in items.into_iter().enumerate() {
+            if let Some(key) = key
+                && let Some(used) = self.keys.get(&key.id).or_else(|| new_keys.get(&key.id))
+            {
+                if used.fingerprint != key.fingerprint {
+                    return SendOutcome::KeyConflict { index };
+                }
+                results.push(SentItem { is_duplicate: true, messages: used.messages.clone() });
+                continue;
+            }
+            let sent: Vec<_> = messages.iter().map(|message| (message.id, message.destination.clone())).collect();
+            if let Some(SendKey { id, fingerprint }) = key.filter(|_| !sent.is_empty()) {
+                new_keys.insert(id, UsedKey { fingerprint, messages: sent.clone() });
+            }
+            results.push(SentItem { is_duplicate: false, messages: sent });
+            new_messages.extend((0..).zip(messages).map(|(number, message)| EmittedMessage {
+                event_id: None,
+                work_item_id: None,
+                key: key.map(|key| (key, number)),
+                namespace: namespace.clone(),
+                queue_class: QueueClass::Default,
+                message,
+                now,
+            }));
+        }
+        if !new_messages.is_empty() && backlog_max.is_some_and(|limit| self.backlog >= limit) {
+            return SendOutcome::BacklogFull;
+        }
+        self.backlog += new_messages.len() as u64;
+        self.keys.extend(new_keys);
+        emitted.append(&mut new_messages);
+        SendOutcome::Accepted(results)
+    }
+}
