@@ -379,6 +379,14 @@ CREATE TABLE service_window (
     PRIMARY KEY (shard, started_at)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE traffic_history (
+    step_seconds BIGINT NOT NULL,
+    started_at   BIGINT NOT NULL,
+    series       VARCHAR(63) NOT NULL,
+    total        BIGINT NOT NULL,
+    PRIMARY KEY (step_seconds, started_at, series)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE shard_trim (
     shard BIGINT NOT NULL PRIMARY KEY,
     seq   BIGINT NOT NULL

@@ -386,6 +386,14 @@ CREATE TABLE service_window (
     PRIMARY KEY (shard, started_at)
 );
 
+CREATE TABLE traffic_history (
+    step_seconds BIGINT NOT NULL,
+    started_at   BIGINT NOT NULL,
+    series       TEXT COLLATE "C" NOT NULL,
+    total        BIGINT NOT NULL,
+    PRIMARY KEY (step_seconds, started_at, series)
+);
+
 CREATE TABLE shard_trim (
     shard BIGINT PRIMARY KEY,
     seq   BIGINT NOT NULL

@@ -480,6 +480,15 @@ CREATE TABLE service_window (
     PRIMARY KEY (shard, started_at)
 ) STRICT, WITHOUT ROWID;
 
+-- Counts per interval behind the console's charts, summed over all hosts.
+CREATE TABLE traffic_history (
+    step_seconds INTEGER NOT NULL,
+    started_at   INTEGER NOT NULL,
+    series       TEXT NOT NULL,
+    total        INTEGER NOT NULL,
+    PRIMARY KEY (step_seconds, started_at, series)
+) STRICT, WITHOUT ROWID;
+
 -- The highest feed sequence number deleted from each shard. A consumer behind it may have missed a terminal state.
 CREATE TABLE shard_trim (
     shard INTEGER PRIMARY KEY,

@@ -1,4 +1,4 @@
-//! `forebay stats`: counts work items and messages by state.
+//! `forebay stats`: counts work items and messages by state, or prints the traffic history.
 
 use clap::Args;
 use forebay_core::model::names::PackName;
@@ -11,6 +11,7 @@ use super::output::Table;
 const HELP: &str = "\
 Examples:
   forebay stats
+  forebay stats --history hour
   forebay stats --exact --json";
 
 /// Arguments for `forebay stats`.
@@ -23,13 +24,53 @@ pub(super) struct Arguments {
     /// Count only this pack's work items
     #[arg(long)]
     pack: Option<PackName>,
+    /// Show throughput, failures and latency over this period instead
+    #[arg(long, value_name = "RANGE", value_parser = ["hour", "day", "week"], conflicts_with_all = ["exact", "pack"])]
+    history: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { exact, pack, host }: Arguments) -> Result<(), CliError> {
+pub(super) async fn run(Arguments { exact, pack, history, host }: Arguments) -> Result<(), CliError> {
+    if history.is_some() {
+        let query = Query::new("/api/v1/stats/history").param("range", history);
+        return Client::new(&host)?
+            .get(query.as_str())
+            .await?
+            .print(&host, |history: wire::History| format_history(&history));
+    }
     let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
     Client::new(&host)?.get(query.as_str()).await?.print(&host, |stats: wire::Stats| format_stats(&stats))
+}
+
+fn format_history(history: &wire::History) -> String {
+    let mut table = Table::new([
+        "FROM",
+        "ACCEPTED",
+        "REJECTED",
+        "PROCESSED",
+        "FAILED RUNS",
+        "DELIVERED",
+        "FAILED ATTEMPTS",
+        "DELIVERY P95",
+    ]);
+    let intervals = history.items.iter().map(|traffic| (traffic.started_at.as_str(), traffic));
+    for (from, traffic) in intervals.chain([("total", &history.total)]) {
+        table.row([
+            from,
+            &traffic.accepted.to_string(),
+            &traffic.rejected.to_string(),
+            &traffic.processed.to_string(),
+            &traffic.failed_runs.to_string(),
+            &traffic.delivered.to_string(),
+            &traffic.failed_attempts.to_string(),
+            &traffic
+                .delivery_latency
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), |latency| format!("{:.1} ms", latency.p95)),
+        ]);
+    }
+    table.render()
 }
 
 fn format_stats(stats: &wire::Stats) -> String {

@@ -3,5 +3,6 @@
 pub mod admin;
 pub mod app;
 pub mod config;
+mod history;
 pub mod supervise;
 pub mod telemetry;

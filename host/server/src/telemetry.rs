@@ -21,7 +21,7 @@ const DEV_FILTER: &str = "warn,guest=trace";
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Duration buckets, from 50 µs (a guest call) to 60 s (a slow destination).
-const SECONDS_BUCKETS: [f64; 19] = [
+pub(crate) const SECONDS_BUCKETS: [f64; 19] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
     10.0, 30.0, 60.0,
 ];

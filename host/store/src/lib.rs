@@ -19,6 +19,7 @@ mod health;
 
 mod compat;
 mod flows;
+mod history;
 mod messages;
 mod packs;
 mod rate_limits;
@@ -57,6 +58,7 @@ pub use flows::state::StateSummary;
 pub use flows::summary::StepSummary;
 pub use flows::{FlowQuery, LoadedFlows, ScheduleId};
 use forebay_platform::env::{self, Env};
+pub use history::{HistoryRange, SeriesCounts};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageGap, CoverageRepair, GAP_EVENTS_SHOWN_MAX, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{

@@ -131,7 +131,8 @@ pub fn url(admin: SocketAddr) -> String {
 
 /// Returns the console's routes.
 pub(super) fn routes() -> impl Iterator<Item = (&'static str, MethodRouter<AdminDeps>)> {
-    let redirect = || get(async || Redirect::temporary(PAGE_PATH));
+    // The location is relative, so that it keeps the path prefix of a reverse proxy.
+    let redirect = || get(async || Redirect::temporary("console/"));
     [("/", redirect()), ("/console", redirect()), (PAGE_PATH, get(page)), ("/console/files/{hash}/{*name}", get(file))]
         .into_iter()
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_core::model::names::PackName;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
-use forebay_store::{PEEK_ROWS_MAX, PeekRequest};
+use forebay_store::{HistoryRange, PEEK_ROWS_MAX, PeekRequest};
 
 use super::error::ApiError;
 use super::packs::check_installed;
@@ -49,4 +49,13 @@ pub(super) async fn peek(
     };
     let request = PeekRequest { pack, work_types: SERVED_WORK_TYPES.to_vec(), rows_max, now: deps.env.now() };
     Ok(Json(wire::Queue::new(deps.store.peek(&request).await?, &loaded)))
+}
+
+pub(super) async fn history(
+    State(deps): State<AdminDeps>,
+    mut parameters: Parameters,
+) -> Result<Json<wire::History>, ApiError> {
+    let range = parameters.take_enum("range", &HistoryRange::ALL, HistoryRange::as_str)?.unwrap_or(HistoryRange::Day);
+    parameters.finish()?;
+    Ok(Json(wire::History::new(range, &deps.store.history(range, deps.env.now()).await?)))
 }

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
-use forebay_store::PEEK_ROWS_MAX;
+use forebay_store::{HistoryRange, PEEK_ROWS_MAX};
 use http::header;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
@@ -76,6 +76,12 @@ fn host_routes() -> Vec<Operation> {
                 json!({"type": "boolean", "default": false}),
             )
             .response::<wire::Stats>("Counts by state.")
+            .errors(codes::STORE_ERRORS),
+        get("/api/v1/stats/history", "history", queue::history).requires(Role::Read, Scope::Host)
+            .summary("Returns the throughput, failures and latency of all hosts over time")
+            .description("Hosts report every ten seconds. One that crashes loses what it had not yet reported.")
+            .query_param("range", "Period to cover. Defaults to `day`.", state_schema(&HistoryRange::ALL, HistoryRange::as_str))
+            .response::<wire::History>("Traffic per interval.")
             .errors(codes::STORE_ERRORS),
         get("/api/v1/rejections", "list_rejections", rejections::list)
             .requires(Role::Read, Scope::Namespace)

@@ -22,6 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::StartError;
 use crate::admin::{self, AdminDeps, AdminOptions, Stage};
+use crate::history;
 use crate::supervise::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps};
 use crate::telemetry;
 use forebay_delivery::destinations::DestinationRegistry;
@@ -36,6 +37,7 @@ pub struct RunningApp {
     admin_addr: SocketAddr,
     stage: watch::Sender<Stage>,
     upkeep: JoinHandle<()>,
+    history: Option<(JoinHandle<()>, DropGuard)>,
     admin: Option<Service>,
     intake: Option<Service>,
     rejections: RejectionLog,
@@ -110,6 +112,9 @@ impl RunningApp {
         [intake_addr, admin_addr]: [SocketAddr; 2],
     ) -> Self {
         let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
+        let (recorder, stop) =
+            (history::Recorder::new(store.clone(), metrics.clone(), env.clone()), CancellationToken::new());
+        let history = Some((env::spawn("history", recorder.run(stop.clone())), stop.drop_guard()));
         Self {
             env,
             store,
@@ -118,6 +123,7 @@ impl RunningApp {
             admin_addr,
             stage: watch::Sender::new(Stage::Starting),
             upkeep,
+            history,
             admin: None,
             intake: None,
             rejections: RejectionLog::default(),
@@ -297,6 +303,10 @@ impl RunningApp {
         if let Some(credentials) = self.credentials.take() {
             step.send_replace("saving refreshed tokens");
             credentials.shutdown().await;
+        }
+        if let Some((task, stop)) = self.history.take() {
+            step.send_replace("saving the traffic history");
+            Service { task, stop: stop.disarm() }.shutdown().await;
         }
         if let Some(admin) = self.admin.take() {
             step.send_replace("draining admin requests");

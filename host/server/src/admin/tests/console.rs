@@ -93,7 +93,7 @@ async fn page_is_public_and_sets_security_headers() {
         let response = server.get(path).await;
         assert_eq!(
             (response.status.as_u16(), response.headers["location"].to_str().unwrap()),
-            (307, "/console/"),
+            (307, "console/"),
             "{path}"
         );
     }

@@ -19,6 +19,7 @@ mod fairness;
 mod finishing;
 mod flows;
 mod generations;
+mod history;
 mod lanes;
 mod listing;
 mod materializing;

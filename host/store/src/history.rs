@@ -1,0 +1,119 @@
+//! Traffic history: named counts per time interval, summed over all hosts.
+//!
+//! As in a round-robin database, each [`HistoryRange`] has its own rows at its own resolution. The table therefore has
+//! a fixed maximum size, and reads need no aggregation.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+
+use crate::engine::dialect::Conflict;
+use crate::engine::statement::Statement;
+use crate::engine::values::values;
+use crate::transaction::Transaction;
+use crate::{Store, StoreError};
+
+/// Counts by series name. A name has at most 63 bytes.
+pub type SeriesCounts = BTreeMap<String, u64>;
+
+/// How far back a history reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryRange {
+    /// 60 intervals of a minute.
+    Hour,
+    /// 96 intervals of 15 minutes.
+    Day,
+    /// 84 intervals of two hours.
+    Week,
+}
+
+impl HistoryRange {
+    /// All ranges, shortest first.
+    pub const ALL: [Self; 3] = [Self::Hour, Self::Day, Self::Week];
+
+    /// Returns the name used in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Hour => "hour",
+            Self::Day => "day",
+            Self::Week => "week",
+        }
+    }
+
+    /// Returns the length of one interval.
+    pub fn step(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Hour => 60,
+            Self::Day => 15 * 60,
+            Self::Week => 2 * 3_600,
+        })
+    }
+
+    /// Returns the start of the interval that contains `time`.
+    pub fn align(self, time: Timestamp) -> Timestamp {
+        time - Duration::from_millis(time.as_millis().unsigned_abs() % (self.step().as_secs() * 1_000))
+    }
+
+    fn intervals(self) -> u32 {
+        match self {
+            Self::Hour => 60,
+            Self::Day => 96,
+            Self::Week => 84,
+        }
+    }
+
+    fn oldest(self, now: Timestamp) -> Timestamp {
+        self.align(now) - self.step() * (self.intervals() - 1)
+    }
+}
+
+static ADD: Statement = Statement::insert(
+    "traffic_history (step_seconds, started_at, series, total)",
+    Conflict::Add("step_seconds, started_at, series", "total"),
+);
+const PRUNE: &str = "DELETE FROM traffic_history WHERE step_seconds = ? AND started_at < ?";
+const SELECT: &str = "SELECT started_at, series, total FROM traffic_history WHERE step_seconds = ? AND started_at >= ?";
+
+impl Store {
+    /// Adds `counts` to the intervals that contain `at`, and deletes the intervals that have left their range.
+    ///
+    /// # Errors
+    ///
+    /// Retrying after [`StoreError::Unknown`] may add the counts twice.
+    pub async fn add_history(&self, at: Timestamp, counts: SeriesCounts) -> Result<(), StoreError> {
+        self.write((at, counts), |tx, (at, counts)| Box::pin(add(tx, at, counts))).await
+    }
+
+    /// Returns every interval of `range` by start time, including empty ones. The last one contains `now`.
+    pub async fn history(
+        &self,
+        range: HistoryRange,
+        now: Timestamp,
+    ) -> Result<BTreeMap<Timestamp, SeriesCounts>, StoreError> {
+        let (oldest, step) = (range.oldest(now), range.step());
+        let rows: Vec<(Timestamp, String, u64)> =
+            self.reader().await?.connection().read_all(SELECT, values![step.as_secs(), oldest]).await?;
+        let mut intervals: BTreeMap<_, _> =
+            (0..range.intervals()).map(|index| (oldest + step * index, SeriesCounts::new())).collect();
+        for (started_at, series, total) in rows {
+            if let Some(counts) = intervals.get_mut(&started_at) {
+                counts.insert(series, total);
+            }
+        }
+        Ok(intervals)
+    }
+}
+
+/// Writes in primary key order, so that hosts do not deadlock.
+async fn add(tx: &mut Transaction<'_>, at: Timestamp, counts: SeriesCounts) -> Result<(), sqlx::Error> {
+    for range in HistoryRange::ALL {
+        let step = range.step().as_secs();
+        tx.connection.write(PRUNE, values![step, range.oldest(at)]).await?;
+        ADD.write(&mut tx.connection, Vec::from_iter(counts.clone()), |values, (series, total)| {
+            values.push(step).push(range.align(at)).push(series).push(total);
+        })
+        .await?;
+    }
+    Ok(())
+}
