@@ -53,6 +53,7 @@ CREATE TABLE receipt (
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
     delivery_lane BIGINT NOT NULL DEFAULT 0,
+    traceparent   VARCHAR(55),
     content_type  TEXT NOT NULL,
     headers       MEDIUMBLOB NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
@@ -317,6 +318,7 @@ CREATE TABLE message_payload (
     method          TEXT,
     path            TEXT,
     response_max    BIGINT,
+    traceparent     VARCHAR(55),
     content_type    TEXT NOT NULL,
     headers         MEDIUMBLOB NOT NULL,
     body_bytes      BIGINT NOT NULL,

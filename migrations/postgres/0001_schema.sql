@@ -50,6 +50,7 @@ CREATE TABLE receipt (
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
     delivery_lane BIGINT NOT NULL DEFAULT 0,
+    traceparent   TEXT,
     content_type  TEXT NOT NULL,
     headers       BYTEA NOT NULL
 );
@@ -323,6 +324,7 @@ CREATE TABLE message_payload (
     method          TEXT,
     path            TEXT,
     response_max    BIGINT,
+    traceparent     TEXT,
     content_type    TEXT NOT NULL,
     headers         BYTEA NOT NULL,
     body_bytes      BIGINT NOT NULL,

@@ -59,6 +59,8 @@ CREATE TABLE receipt (
     received_at   INTEGER NOT NULL,
     -- Whether the Events are ordered in their route's delivery lane.
     delivery_lane INTEGER NOT NULL DEFAULT 0 CHECK (delivery_lane IN (0, 1)),
+    -- The W3C trace context, if there is one.
+    traceparent   TEXT,
     content_type  TEXT NOT NULL,
     headers       BLOB NOT NULL
 ) STRICT;
@@ -407,6 +409,8 @@ CREATE TABLE message_payload (
     method          TEXT,
     path            TEXT,
     response_max    INTEGER,
+    -- The W3C trace context, if there is one.
+    traceparent     TEXT,
     content_type    TEXT NOT NULL,
     headers         BLOB NOT NULL,
     body_bytes      INTEGER NOT NULL,

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forebay_platform::env::Env;
 use forebay_server::app::{self, App, Config, FlagOverride, LaunchOptions, Sources};
 use forebay_server::telemetry;
+use forebay_server::telemetry::traces::TraceExport;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::CliError;
@@ -49,6 +51,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     telemetry::init_logging(&config.log).map_err(|error| CliError::Usage(error.to_string()))?;
     app::check(&config).map_err(|error| CliError::Usage(error.to_string()))?;
     let timeout = config.shutdown.timeout;
+    let traces = TraceExport::start();
     let mut signals = ShutdownSignals::listen()?;
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let running = tokio::select! {
@@ -58,8 +61,16 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     };
     signals.next().await;
     tracing::info!("shutting down; send a second signal to exit immediately");
+    let shutdown = async {
+        let clock = Env::system().clock;
+        let result = running.shutdown(timeout).await;
+        if let Some(traces) = traces {
+            traces.shutdown(timeout.saturating_sub(clock.monotonic())).await;
+        }
+        result
+    };
     tokio::select! {
-        result = running.shutdown(timeout) => result.map_err(|error| CliError::Failed(error.to_string())),
+        result = shutdown => result.map_err(|error| CliError::Failed(error.to_string())),
         () = signals.next() => {
             let text = "forced shutdown; unfinished work resumes after a restart";
             Err(CliError::Failed(text.to_owned()))

@@ -1,5 +1,6 @@
-//! Clock, randomness, tasks, secrets and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans and outbound HTTP.
 
 pub mod env;
 pub mod outbound;
 pub mod secrets;
+pub mod trace;

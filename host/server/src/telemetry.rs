@@ -1,7 +1,9 @@
-//! Setup of the log subscriber and the Prometheus recorder.
+//! Setup of the log subscriber, the Prometheus recorder and the export of traces.
 //!
 //! Logs, metrics and labels must never contain a payload, secret, token or raw provider identifier. Labels must have
 //! low cardinality.
+
+pub mod traces;
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -80,7 +82,7 @@ fn install_recorder() -> Result<PrometheusHandle, metrics_exporter_prometheus::B
         .install_recorder()
 }
 
-/// Error returned when logging or metrics cannot be initialized.
+/// Error returned when logging, metrics or tracing cannot be initialized.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TelemetryError(String);

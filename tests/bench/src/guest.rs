@@ -170,6 +170,7 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
         headers: headers.iter().map(header).collect(),
         body: body.into(),
         received_at: Timestamp::from_millis(1_700_000_000_000),
+        trace: None,
     }
 }
 

@@ -130,6 +130,7 @@ pub(super) fn message(destination: &DestinationName, due_at: Timestamp, body: &B
         expire_at: None,
         action: None,
         step: None,
+        trace: None,
     }
 }
 

@@ -173,6 +173,7 @@ impl Queue {
             reused_key: ReusedKey::NewEvent,
             is_tick: false,
             events,
+            trace: None,
         }
     }
 

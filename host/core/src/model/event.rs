@@ -6,6 +6,7 @@ use super::ids::{EventId, ReceiptId};
 use super::names::{Namespace, PackName, RouteName};
 use super::pack::GenerationNumber;
 use super::time::Timestamp;
+use super::trace::TraceContext;
 
 /// Maximum length of an event's or message's content type, in bytes. Far above any real provider's.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 1_024;
@@ -47,6 +48,8 @@ pub struct Event {
     pub body: Bytes,
     /// Time of admission.
     pub received_at: Timestamp,
+    /// Span that admitted the event. Not visible to the guest.
+    pub trace: Option<TraceContext>,
 }
 
 /// An HTTP header.

@@ -248,6 +248,7 @@ impl StepContext {
             expire_at: Some(self.expire_at),
             action: None,
             step: Some(StepCall { tag, method, path, response_bytes_max: self.response_bytes_max }),
+            trace: None,
         }
     }
 }

@@ -31,6 +31,7 @@ pub mod retry;
 pub mod role;
 pub mod step;
 pub mod time;
+pub mod trace;
 pub mod url;
 pub mod verification;
 pub mod work_item;

@@ -38,6 +38,7 @@ use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
 use super::routes::Routes;
+use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
 /// Publisher state shared by all batches.
@@ -235,10 +236,12 @@ impl Engine {
         lease: ShardLease,
         claim: Claim,
         attempt: u32,
-        payload: Option<Payload>,
+        mut payload: Option<Payload>,
         latest: TimeUpperBound,
     ) {
         let started_at = self.env.clock.monotonic();
+        let mut span =
+            AttemptSpan::start(&claim.message, payload.as_mut(), started_at.saturating_sub(claim.claimed_at));
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
@@ -289,7 +292,8 @@ impl Engine {
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
             step_outcome,
         };
-        self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at }).await;
+        span.conclude(&outcome, &record);
+        self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at, span }).await;
     }
 
     /// Pauses the namespace's lanes to a destination that returned 410, until an operator resumes them.

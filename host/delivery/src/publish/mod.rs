@@ -27,6 +27,7 @@ mod sign;
 mod step;
 
 mod metrics;
+mod span;
 
 #[cfg(test)]
 mod tests;

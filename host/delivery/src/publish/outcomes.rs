@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::claim::Claim;
 use super::message::ClaimResult;
+use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
 /// Maximum number of outcomes per store call.
@@ -32,6 +33,7 @@ pub(super) struct FinishedAttempt {
     pub(super) claim_result: ClaimResult,
     /// Upper bound on the time at which the attempt finished.
     pub(super) finished_at: Timestamp,
+    pub(super) span: AttemptSpan,
 }
 
 /// Batching writer for outcomes.
@@ -105,6 +107,8 @@ impl OutcomeRecorder {
             Ok(applied) => {
                 assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
                 for (finished, applied) in batch.into_iter().zip(applied) {
+                    // Shutdown flushes spans as soon as all claims have settled.
+                    drop(finished.span);
                     finished.claim.settle(if applied { finished.claim_result } else { ClaimResult::Unrecorded });
                 }
             }

@@ -9,6 +9,7 @@ use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::join;
 use forebay_platform::secrets::Secret;
+use forebay_platform::trace;
 use forebay_store::Payload;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::{Method, Request, Uri};
@@ -77,6 +78,7 @@ pub(super) fn build(
         }
     };
     headers.insert(WEBHOOK_ID, key);
+    trace::inject(payload.trace, &mut headers);
     let mut request = Request::new(Full::new(payload.body));
     *request.method_mut() = method;
     *request.uri_mut() = url;

@@ -23,9 +23,9 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
+use forebay_platform::trace::Span;
 use forebay_store::{Disposition, Finish, NamespaceShares, SuccessorLease};
 use forebay_tenants::{Mirror, Settings};
-use forebay_wasm::TimerChange;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -46,7 +46,7 @@ use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
 use super::reads::{BatchReader, BatchTicket, EventReads, ReadBatcher, ReadTransport};
 use super::run::{FOLLOWER_TIME_MAX, Run, RunLoader};
 use super::slots::{Reservation, Slot, Slots};
-use super::{ExecuteOptions, SLOTS_SAFE_MAX};
+use super::{ExecuteOptions, SLOTS_SAFE_MAX, span};
 use crate::service::WorkItemService;
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
@@ -483,31 +483,39 @@ impl Shared {
     /// Executes one loaded row and its followers, and records their outcomes.
     async fn execute(self: Arc<Self>, mut row: ClaimedRow, input: Input, ticket: BatchTicket) {
         let started = self.monotonic();
-        let Some((disposition, policy, times)) = self.execute_item(&row, &row.item, input, ticket).await else {
+        let Some((disposition, policy, times, span)) = self.execute_item(&row, &row.item, input, ticket).await else {
             return;
         };
-        let mut stages = vec![(row.item.event_id, times)];
+        self.metrics.record_outcome(&disposition);
+        let mut stages = vec![(row.item.event_id, times, span)];
         while let Some((item, input)) = row.run.next(&disposition, self.monotonic().saturating_sub(started))
             && self.fresh_rows_max() > 0
         {
             let ticket = ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0);
             let execution = timeout(FOLLOWER_TIME_MAX, self.execute_item(&row, &item, input, ticket)).await;
-            let Ok(Some((result, _, times))) = execution else { break };
+            let Ok(Some((result, _, times, span))) = execution else { break };
             row.run.results.push((item.id, result));
-            stages.push((item.event_id, times));
+            stages.push((item.event_id, times, span));
         }
         self.runs.end(&mut row.run);
         let finish_start = self.monotonic();
         if let Some(shape) = row.slot.shape() {
             self.shares[shape.index()].charge(&row.item.namespace, finish_start.saturating_sub(row.claim.completed));
         }
-        match self.should_hand_off(&row, &disposition, policy.coalescing) {
+        let recorded = match self.should_hand_off(&row, &disposition, policy.coalescing) {
             true => Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await,
             false => self.record(row, disposition, policy.failed_head).await,
-        }
+        };
         let finish = self.monotonic().saturating_sub(finish_start);
-        for (event_id, times) in stages {
-            self.metrics.record_stages(event_id, &StageTimes { finish, ..times }, self.deps.options.stage_timing);
+        for (position, (event_id, times, mut span)) in stages.into_iter().enumerate() {
+            let times = StageTimes { finish, ..times };
+            if position == 0 || position < recorded {
+                self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing);
+            }
+            if position >= recorded {
+                span.set("forebay.discarded", true);
+            }
+            span::end(span, &times);
         }
     }
 
@@ -518,7 +526,7 @@ impl Shared {
         item: &ClaimedWorkItem,
         input: Input,
         ticket: BatchTicket,
-    ) -> Option<(Disposition, RouteLanePolicy, StageTimes)> {
+    ) -> Option<(Disposition, RouteLanePolicy, StageTimes, Span)> {
         let event = &input.event;
         let queued_at = input.action.as_ref().map_or(event.received_at, |action| action.due_at);
         let mut times = StageTimes {
@@ -527,6 +535,7 @@ impl Shared {
             load: self.monotonic().saturating_sub(row.claim.completed),
             ..StageTimes::default()
         };
+        let mut span = span::start(item, event, &times);
         let (outcome, policy) = match self.flow_for(item, event) {
             Err(failure) => (ExecutionOutcome::Failed(failure), RouteLanePolicy::DEFAULT),
             Ok(None) => (ExecutionOutcome::Released, RouteLanePolicy::DEFAULT),
@@ -534,13 +543,13 @@ impl Shared {
                 (self.run_isolated(&flow, item, &row.lease, &input, ticket, &mut times).await, policy)
             }
         };
-        self.count_outcome(&outcome);
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, &input, now);
         }
-        Some((disposition, policy, times))
+        span::conclude(&mut span, &mut disposition);
+        Some((disposition, policy, times, span))
     }
 
     /// Returns the state and settings that a failed flow saw, unless they are already recorded.
@@ -623,9 +632,10 @@ impl Shared {
                 let reads = flow.prepare(execution.invocation(), deadline).await;
                 let prepared_at = self.monotonic();
                 times.prepare = prepared_at.saturating_sub(prepare_start);
-                let readings = self.read(flow, item, event, ticket, reads?, deadline).await?;
-                times.read = (!readings.is_empty()).then(|| self.monotonic().saturating_sub(prepared_at));
-                readings
+                let readings = self.read(flow, item, event, ticket, reads?, deadline).await;
+                times.read =
+                    (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
+                readings?
             };
             let run_start = self.monotonic();
             let output = flow.run(execution.invocation(), &readings, deadline).await;
@@ -675,32 +685,16 @@ impl Shared {
         ticket.read(request).await
     }
 
-    fn count_outcome(&self, outcome: &ExecutionOutcome) {
-        match outcome {
-            ExecutionOutcome::Suspended { messages, .. } => {
-                self.metrics.suspended.increment(1);
-                self.metrics.messages.increment(messages.len() as u64);
-            }
-            ExecutionOutcome::Ignored { .. } | ExecutionOutcome::ObsoleteTimer => self.metrics.ignored.increment(1),
-            ExecutionOutcome::Completed { messages, timers, .. } => {
-                self.metrics.done.increment(1);
-                let actions = timers.iter().filter(|timer| matches!(timer, TimerChange::Set { .. })).count();
-                self.metrics.messages.increment((messages.len() + actions) as u64);
-            }
-            ExecutionOutcome::Failed(failure) => self.metrics.record_failure(failure.class),
-            ExecutionOutcome::Released => self.metrics.released.increment(1),
-            ExecutionOutcome::LeaseLost => {}
-        }
-    }
-
     /// Frees the row's execution slot, then records its outcome while the lease is still being renewed.
-    async fn record(&self, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) {
+    ///
+    /// Returns the number of items of its run that were recorded.
+    async fn record(&self, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) -> usize {
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);
         match self.finish_or_fail(&row, disposition, None, failed_head).await {
             // A release returns the row to the queue and does not count as progress.
-            RecordResult::Applied if released => {}
-            result => self.count_finish(&result),
+            RecordResult::Applied { .. } if released => 1,
+            result => self.count_finish(&row, &result),
         }
     }
 
@@ -713,14 +707,19 @@ impl Shared {
             && self.fresh_rows_max() > 0
     }
 
-    /// Records a success and starts the successor claimed in the same transaction, if any.
-    async fn hand_off(self: Arc<Self>, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) {
+    /// Like [`Self::record`], but keeps the slot for the successor claimed in the same transaction, if any.
+    async fn hand_off(
+        self: Arc<Self>,
+        row: ClaimedRow,
+        disposition: Disposition,
+        failed_head: FailedHeadPolicy,
+    ) -> usize {
         let (sent, sent_at) = (self.monotonic(), self.deps.env.now());
         let lease_duration = self.deps.options.lease;
         let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
         let successor = Some(SuccessorLease { lease, lease_duration });
         let result = self.finish_or_fail(&row, disposition, successor, failed_head).await;
-        self.count_finish(&result);
+        let recorded = self.count_finish(&row, &result);
         if let RecordResult::Continued(item) = result {
             let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
             let lease_guard = self.leases.register(&item, sent + lease_duration);
@@ -736,6 +735,7 @@ impl Shared {
             let runtime = self.deps.runtime.clone();
             env::spawn_on(&runtime, "executor handoff", self.start_one(next));
         }
+        recorded
     }
 
     /// Starts one row. The future is boxed because handoffs make it recursive.
@@ -757,10 +757,7 @@ impl Shared {
             match self.send_finish(row, disposition.clone(), row.run.results.clone(), None).await {
                 // Any item of the run may be the cause, so record the head alone.
                 RecordResult::Unstorable(_) => {}
-                result => {
-                    row.run.results.iter().for_each(|_| self.count_finish(&result));
-                    return result;
-                }
+                result => return result,
             }
         }
         let result = self.send_finish(row, disposition, Vec::new(), successor).await;
@@ -792,12 +789,25 @@ impl Shared {
         finish::record(finish, &row.item, &row.lease, &deps.service.repository, &deps.env, &self.metrics).await
     }
 
-    fn count_finish(&self, result: &RecordResult) {
-        match result {
-            RecordResult::Applied | RecordResult::Continued(_) => self.metrics.progress.record_finish(self.monotonic()),
-            RecordResult::LeaseLost => self.metrics.leases_lost_at_finish.increment(1),
-            RecordResult::Abandoned | RecordResult::Unstorable(_) => self.metrics.finishes_abandoned.increment(1),
-        }
+    /// Counts the result of a finish, and returns the number of items that it recorded.
+    ///
+    /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
+    fn count_finish(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
+        let followers = match result {
+            RecordResult::Applied { followers } => *followers,
+            RecordResult::Continued(_) => 0,
+            RecordResult::LeaseLost => {
+                self.metrics.leases_lost_at_finish.increment(1);
+                return 0;
+            }
+            RecordResult::Abandoned | RecordResult::Unstorable(_) => {
+                self.metrics.finishes_abandoned.increment(1);
+                return 0;
+            }
+        };
+        row.run.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
+        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.monotonic()));
+        1 + followers
     }
 
     fn monotonic(&self) -> Duration {

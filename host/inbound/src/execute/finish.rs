@@ -24,8 +24,8 @@ const ATTEMPTS_MAX: u32 = 40;
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
-    /// The outcome is durable.
-    Applied,
+    /// The outcome is durable, along with those of this many followers.
+    Applied { followers: usize },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
     /// The row is no longer leased to this execution.
@@ -50,9 +50,10 @@ pub(super) async fn record(
     for _ in 0..ATTEMPTS_MAX {
         match store.finish(finish.clone()).await {
             Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
-            Ok(FinishOutcome::Applied) => return RecordResult::Applied,
+            Ok(FinishOutcome::Applied) => return RecordResult::Applied { followers: finish.followers.len() },
+            Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
             Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
-                return RecordResult::Applied;
+                return RecordResult::Applied { followers: finish.followers.len() };
             }
             Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
             Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),

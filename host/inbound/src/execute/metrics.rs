@@ -7,6 +7,7 @@ use std::time::Duration;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
+use forebay_store::Disposition;
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
 /// Registers the descriptions of the execution metrics.
@@ -35,11 +36,11 @@ pub(super) struct ExecutorMetrics {
     pub(super) finishes_abandoned: Counter,
     pub(super) slot_restarts: Counter,
     pub(super) body_budget_waits: Counter,
-    pub(super) done: Counter,
-    pub(super) ignored: Counter,
-    pub(super) suspended: Counter,
+    done: Counter,
+    ignored: Counter,
+    suspended: Counter,
     pub(super) released: Counter,
-    pub(super) messages: Counter,
+    messages: Counter,
     stages: Arc<StageHistograms>,
     pack: PackName,
 }
@@ -106,6 +107,20 @@ impl ExecutorMetrics {
             }),
             pack: pack.clone(),
         }
+    }
+
+    /// Counts an execution and its messages.
+    pub(super) fn record_outcome(&self, disposition: &Disposition) {
+        match disposition {
+            Disposition::Done { ignored: false, .. } => self.done.increment(1),
+            Disposition::Done { ignored: true, .. } => self.ignored.increment(1),
+            Disposition::Wait { .. } => self.suspended.increment(1),
+            Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => {
+                self.record_failure(failure.class)
+            }
+            Disposition::Release => self.released.increment(1),
+        }
+        self.messages.increment(disposition.messages().len() as u64);
     }
 
     /// Counts a failed execution. The handle is not cached because failures are rare.

@@ -33,6 +33,7 @@ mod reads;
 mod run;
 pub mod simulation;
 mod slots;
+mod span;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
 pub mod testing;

@@ -150,6 +150,7 @@ impl Emitter<'_> {
                 expire_at: message.expire_at,
                 action: None,
                 step: None,
+                trace: None,
             })
             .collect()
     }
@@ -172,6 +173,7 @@ impl Emitter<'_> {
             expire_at: None,
             action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
             step: None,
+            trace: None,
         };
         (key, Some(action))
     }
@@ -239,6 +241,7 @@ mod tests {
             headers: Vec::new(),
             body: Bytes::new(),
             received_at: RECEIVED,
+            trace: None,
         }
     }
 

@@ -13,6 +13,7 @@ use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::SecretName;
 use forebay_platform::env::{self, Env};
 use forebay_platform::secrets::{Secret, Secrets};
+use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{Delivery, EnqueueOutcome, Store, StoreError};
 use http::header::EXPECT;
 use http::request::Parts;
@@ -99,7 +100,7 @@ impl Intake {
         let started = self.env.clock.monotonic();
         let (parts, mut body) = request.into_parts();
         let expects_continue = parts.headers.contains_key(EXPECT);
-        let response = match self.admit(&parts, &mut body, slot).await {
+        let response = match self.admit(&parts, &mut body, slot, started).await {
             Ok(Outcome::Accepted(accepted, entry)) => {
                 let ack = &entry.route.response;
                 self.metrics.record_accepted(accepted.dedup, response::accepted_status(ack));
@@ -149,7 +150,13 @@ impl Intake {
         self.env.clock.monotonic()
     }
 
-    async fn admit(&self, parts: &Parts, body: &mut Incoming, slot: &ConnectionSlot) -> Result<Outcome, Rejection> {
+    async fn admit(
+        &self,
+        parts: &Parts,
+        body: &mut Incoming,
+        slot: &ConnectionSlot,
+        started: Duration,
+    ) -> Result<Outcome, Rejection> {
         // Register before checking, so that a concurrent drain cannot miss this request.
         let _unfinished = self.unfinished.token();
         if self.unfinished.is_closed() {
@@ -172,7 +179,7 @@ impl Intake {
 
         let deadline = env::deadline(self.options.deadline);
         let (bytes, upload) = self.receive(body, &entry, slot, deadline).await?;
-        let body_bytes = bytes.len();
+        let (body_bytes, received) = (bytes.len(), self.monotonic());
 
         let submission = Submission {
             secrets: self.route_secrets(&entry)?,
@@ -187,10 +194,30 @@ impl Intake {
             ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
             ValidatedRequest::Delivery(delivery) => {
                 slot.authenticate();
-                let permit = self.budget.admit(&entry.namespace, body_bytes)?;
-                self.enqueue(delivery, entry, permit, deadline).await
+                let mut span = self.start_span(parts, &delivery, started, received);
+                let permit = self
+                    .budget
+                    .admit(&entry.namespace, body_bytes)
+                    .inspect_err(|rejection| span.fail(rejection.reason()))?;
+                let _stage = span.begin("store", SpanKind::Internal);
+                let result =
+                    self.enqueue(Delivery { trace: span.context(), ..delivery }, entry, permit, deadline).await;
+                conclude_span(&mut span, &result);
+                result
             }
         }
+    }
+
+    /// Opens the span of a verified request. Other requests get none, so that strangers cannot flood the collector.
+    fn start_span(&self, parts: &Parts, delivery: &Delivery, started: Duration, received: Duration) -> Span {
+        let (parent, verified) = (trace::extract(&parts.headers), self.monotonic());
+        let mut span = Span::entry("intake", SpanKind::Server, parent, verified.saturating_sub(started));
+        span.set("forebay.namespace", &delivery.namespace);
+        span.set("forebay.pack", &delivery.pack);
+        span.set("forebay.route", &delivery.route);
+        span.stage("receive", received.saturating_sub(started));
+        span.stage("verify", verified.saturating_sub(received));
+        span
     }
 
     /// Reads the whole body, failing at the deadline, on eviction or when the shutdown grace period ends.
@@ -309,6 +336,18 @@ impl Intake {
         let mut entropy = IdEntropy::default();
         self.env.entropy.fill(entropy.as_flattened_mut());
         entropy
+    }
+}
+
+fn conclude_span(span: &mut Span, result: &Result<Outcome, Rejection>) {
+    match result {
+        Ok(Outcome::Accepted(Accepted { receipt_id, events, dedup }, _)) => {
+            span.set("forebay.outcome", if matches!(dedup, DedupStatus::New) { "stored" } else { "duplicate" });
+            span.set("forebay.receipt.id", receipt_id);
+            span.set_number("forebay.events", events.len());
+        }
+        Ok(Outcome::Handshake(_)) => {}
+        Err(rejection) => span.fail(rejection.reason()),
     }
 }
 

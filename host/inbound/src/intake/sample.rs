@@ -67,6 +67,7 @@ impl Sample<'_> {
             headers: delivery.headers.clone(),
             body: new_event.body.clone(),
             received_at: delivery.received_at,
+            trace: None,
         };
         let anomalies = delivery.events.iter().flat_map(|event| event.anomalies.iter()).collect();
         (delivery.events.iter().map(to_event).collect(), anomalies)

@@ -133,6 +133,7 @@ impl Submission {
             reused_key: route.reused_key,
             is_tick: false,
             events,
+            trace: None,
         }
     }
 }

@@ -20,7 +20,8 @@ pub fn check(config: &Config) -> Result<(), ConfigError> {
 
 /// Validates the environment variables that are not configuration keys.
 pub fn check_environment() -> Result<(), TelemetryError> {
-    telemetry::check_filter()
+    telemetry::check_filter()?;
+    telemetry::traces::check()
 }
 
 fn reject(key: &'static str, reason: impl Into<String>) -> Vec<RejectedSetting> {

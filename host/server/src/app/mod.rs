@@ -198,6 +198,7 @@ fn describe_metrics() {
     store::describe_metrics();
     supervise::describe();
     forebay_tenants::describe();
+    telemetry::traces::describe();
     timeline::describe();
 }
 

@@ -16,6 +16,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
+use forebay_platform::trace::{Span, SpanKind};
 use forebay_store::{Delivery, NewEvent, ScheduleId, Store, StoreError};
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
@@ -117,6 +118,10 @@ impl ScheduleRunner {
             payload_digest: Sha256::digest(&body).into(),
             body,
         };
+        let mut span = Span::entry("schedule", SpanKind::Producer, None, Duration::ZERO);
+        span.set("forebay.namespace", &namespace);
+        span.set("forebay.pack", &pack);
+        span.set("forebay.route", &name);
         Delivery {
             receipt_id: ReceiptId::new(now, self.env.id_entropy()),
             namespace,
@@ -130,6 +135,7 @@ impl ScheduleRunner {
             coalescing: Coalescing::LatestBySource,
             reused_key: ReusedKey::NewEvent,
             is_tick: true,
+            trace: span.context(),
             events: vec![event],
         }
     }

@@ -14,6 +14,7 @@ use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
 use metrics::counter;
 use sqlx::mysql::MySqlRow;
 use sqlx::postgres::PgRow;
@@ -258,6 +259,7 @@ columns! {
     RouteName as &'r str: |stored| name(stored);
     DestinationName as &'r str: |stored| name(stored);
     FailureClass as &'r str: |stored| failure_class(stored).ok_or_else(|| corrupt("failure class", stored));
+    TraceContext as &'r str: |stored| Self::parse(stored).ok_or_else(|| corrupt("trace context", stored));
     Vec<Header> as Vec<u8>: |stored| headers(stored);
     Sum as i64: |stored| Ok(Self::clamped(stored));
 }

@@ -8,6 +8,7 @@ use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
 use sqlx::Arguments as _;
 use sqlx::sqlite::SqliteArguments;
 
@@ -79,6 +80,7 @@ impl_into_value! {
     &RouteName as Text: |name| name.as_str().to_owned();
     &DestinationName as Text: |name| name.as_str().to_owned();
     FailureClass as Text: |class| class.as_str().to_owned();
+    TraceContext as Text: |context| context.to_string();
     &[u8] as Blob: |bytes| bytes.to_vec();
     Vec<u8> as Blob: |bytes| bytes;
     // Reuses the allocation if it is not shared, which avoids copying bodies.

@@ -16,6 +16,7 @@ use forebay_core::model::journal::{StepCall, StepOutcome};
 pub use forebay_core::model::message::Resolution;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, TooLate};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
 use crate::body::Part;
@@ -92,6 +93,8 @@ pub struct Payload {
     pub failed_attempts: u32,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
+    /// Parent span of the request.
+    pub trace: Option<TraceContext>,
 }
 
 impl Payload {
@@ -231,7 +234,7 @@ static ENTRIES: Statement = Statement::select(
 static PAYLOADS: Statement = Statement::select(
     "(id)",
     "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.codec, payload.body, \
-     message.failed_attempts, message.step, payload.method, payload.path, payload.response_max \
+     message.failed_attempts, payload.traceparent, message.step, payload.method, payload.path, payload.response_max \
      FROM requested {join} message ON message.id = requested.id \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal",
 );
@@ -273,6 +276,7 @@ impl FromColumns for Payload {
             headers: columns.next()?,
             body: columns.next::<Part>()?.decode()?,
             failed_attempts: columns.next()?,
+            trace: columns.next()?,
             step: decode_call(columns)?,
         })
     }

@@ -38,7 +38,8 @@ static INSERT: Statement = Statement::insert(
 );
 
 static INSERT_PAYLOADS: Statement = Statement::insert(
-    "message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path, response_max)",
+    "message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path, response_max, \
+     traceparent)",
     Conflict::Fail,
 );
 
@@ -136,6 +137,7 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
             headers,
             (body.len() as u64, first),
             message.step.clone(),
+            message.trace,
         ));
         if let Ok(seq) = u64::try_from(sequenced.seq) {
             tx.feeds.append(sequenced.shard, feed_entry(&sequenced.emitted, seq, bytes));
@@ -158,12 +160,16 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         })
         .await?;
     INSERT_PAYLOADS
-        .write(&mut tx.connection, payloads, |values, (ordinal, key, content_type, headers, (length, first), step)| {
-            values.push(ordinal).push(key).push(content_type).push(headers.as_slice());
-            Part::bind(values.push(length), first);
-            let (method, limit) = step.as_ref().map(|step| (step.method.as_str(), step.response_bytes_max)).unzip();
-            values.push(method).push(step.as_ref().map(|step| step.path.as_str())).push(limit);
-        })
+        .write(
+            &mut tx.connection,
+            payloads,
+            |values, (ordinal, key, content_type, headers, (length, first), step, trace)| {
+                values.push(ordinal).push(key).push(content_type).push(headers.as_slice());
+                Part::bind(values.push(length), first);
+                let (method, limit) = step.as_ref().map(|step| (step.method.as_str(), step.response_bytes_max)).unzip();
+                values.push(method).push(step.as_ref().map(|step| step.path.as_str())).push(limit).push(trace);
+            },
+        )
         .await?;
     Ok(())
 }

@@ -240,6 +240,7 @@ impl Fixture {
             reused_key: pack::ReusedKey::NewEvent,
             is_tick: false,
             events,
+            trace: None,
         }
     }
 
@@ -326,6 +327,7 @@ impl Fixture {
             expire_at: None,
             action: None,
             step: None,
+            trace: None,
         }
     }
 

@@ -8,6 +8,7 @@ use forebay_core::model::names::{Namespace, PackName, RouteName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
 
 use crate::StoreError;
 use crate::body::EncodedBody;
@@ -44,6 +45,8 @@ pub struct Delivery {
     pub reused_key: ReusedKey,
     /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers.
     pub is_tick: bool,
+    /// Span that admitted the request.
+    pub trace: Option<TraceContext>,
     /// Events in payload order. Must not be empty.
     pub events: Vec<NewEvent>,
 }

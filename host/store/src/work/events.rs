@@ -20,7 +20,7 @@ static EVENTS: Statement = Statement::select(
     sql!(
         "SELECT event.ordinal, event.body_bytes, event.id, receipt.id, event.namespace, receipt.pack, receipt.generation, \
          event.route, event.source_key, event.delivery_key, event.event_type, event.payload_digest, receipt.content_type, \
-         receipt.headers, event_body.codec, event_body.bytes, receipt.received_at \
+         receipt.headers, event_body.codec, event_body.bytes, receipt.received_at, receipt.traceparent \
          FROM requested {join} event ON event.id = requested.id AND event.body_bytes <= requested.bytes_max \
          {join} receipt ON receipt.ordinal = event.receipt {join} event_body ON event_body.id = event.ordinal * {body_parts}"
     ),
@@ -88,6 +88,7 @@ fn decode(columns: &mut Columns<'_>) -> Result<(i64, u64, Event), sqlx::Error> {
         headers: columns.next()?,
         body: columns.next::<Part>()?.decode()?,
         received_at: columns.next()?,
+        trace: columns.next()?,
     };
     Ok((ordinal, length, event))
 }

@@ -243,6 +243,7 @@ impl Plan {
             return Ok(FinishOutcome::Applied);
         }
         let scope = head.scope.clone();
+        let (offered, mut taken) = (finish.followers.len(), 0);
         let (mut next, mut followers) = (Some((head, finish.disposition)), finish.followers.into_iter());
         while let Some((row, disposition)) = next.take() {
             let (departure, is_done) = (row.departure(), matches!(disposition, Disposition::Done { .. }));
@@ -251,9 +252,10 @@ impl Plan {
             }
             if is_done && let Some((id, disposition)) = followers.next() {
                 next = self.take_follower(id, &scope).map(|row| (row, disposition));
+                taken += usize::from(next.is_some());
             }
         }
-        Ok(FinishOutcome::Applied)
+        Ok(if taken == offered { FinishOutcome::Applied } else { FinishOutcome::Truncated(taken) })
     }
 
     /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and was not drained.

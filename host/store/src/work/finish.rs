@@ -93,6 +93,8 @@ pub enum Disposition {
 pub enum FinishOutcome {
     /// The result was committed.
     Applied,
+    /// The result was committed, but only with this number of its followers. The others stay queued.
+    Truncated(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
     /// The caller no longer owns the item. Nothing changed.

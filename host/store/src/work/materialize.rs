@@ -47,7 +47,7 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
 }
 
 static INSERT_RECEIPTS: Statement = Statement::insert(
-    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, delivery_lane)",
+    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, delivery_lane, traceparent)",
     Conflict::Fail,
 );
 
@@ -214,7 +214,7 @@ impl<'a> Plan<'a> {
                 values.push(ordinal).push(delivery.receipt_id).push(&delivery.pack);
                 values.push(delivery.generation).push(delivery.received_at);
                 values.push(delivery.content_type.as_str()).push(headers.as_ref());
-                values.push(delivery.ordering == Ordering::Delivery);
+                values.push(delivery.ordering == Ordering::Delivery).push(delivery.trace);
             })
             .await?;
         BODIES.insert(&mut tx.connection, self.bodies).await?;

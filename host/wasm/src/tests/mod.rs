@@ -89,6 +89,7 @@ fn event(pack: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Event 
         headers: headers.iter().map(header).collect(),
         body: body.into(),
         received_at: Timestamp::from_millis(1_700_000_000_000),
+        trace: None,
     }
 }
 

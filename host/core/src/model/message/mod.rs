@@ -34,6 +34,7 @@ use super::names::{DestinationName, Namespace, PackName};
 use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
+use super::trace::TraceContext;
 
 /// Maximum message size in bytes. Also the upper bound of a pack's total output limit.
 pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;
@@ -156,6 +157,8 @@ pub struct NewMessage {
     pub action: Option<NewAction>,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
+    /// Span that created the message.
+    pub trace: Option<TraceContext>,
 }
 
 impl NewMessage {
@@ -180,6 +183,7 @@ impl NewMessage {
             expire_at: None,
             action: None,
             step: None,
+            trace: None,
         }
     }
 

@@ -60,6 +60,7 @@ fn payload() -> Payload {
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
         step: None,
+        trace: None,
     }
 }
 

@@ -82,3 +82,24 @@ async fn pressure_that_arises_during_an_execution_stops_runs_and_handoffs() {
         }
     }
 }
+
+// CLM-11, OBS-1
+#[tokio::test]
+async fn discarded_followers_are_counted_once() {
+    let harness = Harness::new().await;
+    let starts = harness.load(|_, _| succeed());
+    harness.enqueue_in_lane("repo", ["event"; 4]).await;
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let executors = ::metrics::with_local_recorder(&recorder, || harness.executors(1));
+    let mut scheduler = scheduler(&harness, &executors, no_poll_options());
+    let reject_followers = "CREATE TRIGGER rejected BEFORE UPDATE ON work_item WHEN OLD.state = 0 AND NEW.state = 4 \
+                            BEGIN SELECT RAISE(ABORT, 'value too large'); END";
+    for statement in [reject_followers, "DROP TRIGGER rejected"] {
+        harness.raw_connection().await.execute(statement).await;
+        scheduler.tick(harness.now()).await;
+        executors.idle().await;
+    }
+    assert_eq!((starts.len(), executors.progress().finishes()), (7, 4));
+    let rendered = recorder.handle().render();
+    assert!(rendered.contains("outcome=\"done\"} 4\n"), "{rendered}");
+}

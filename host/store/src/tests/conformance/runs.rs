@@ -37,7 +37,7 @@ async fn failing_follower_ends_the_run_and_blocks_the_lane() {
     let [kept, discarded] = [(); 2].map(|()| fixture.message("sink", START));
     let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false };
     let results = vec![(second, done(vec![kept.clone()])), (failing, retry), (last, done(vec![discarded.clone()]))];
-    assert_eq!(finish_run(&fixture, &head, results).await, FinishOutcome::Applied);
+    assert_eq!(finish_run(&fixture, &head, results).await, FinishOutcome::Truncated(2));
     for (id, expected) in
         [(second, (WorkState::Done, 1, 0)), (failing, (WorkState::Delayed, 1, 1)), (last, (WorkState::Blocked, 0, 0))]
     {
@@ -79,7 +79,7 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
     let target = DrainTarget::Generation(fixture.install(2).await.number);
     fixture.store.drain_generation(&pack(), head.generation, target, START).await.unwrap();
     assert_eq!(followers(&fixture, &head).await, []);
-    finish_run(&fixture, &head, all_done(&[second])).await;
+    assert_eq!(finish_run(&fixture, &head, all_done(&[second])).await, FinishOutcome::Truncated(0));
     assert_eq!(fixture.state(second).await, WorkState::Ready);
     fixture.assert_counters_match().await;
 }

@@ -1,0 +1,265 @@
+# Run with `promtool test rules alerts.test.yml`. There is one sample per minute. Each alert must be
+# silent at 30m, when its problem begins, and must fire exactly once at 59m.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - series: up{job="forebay", instance="a"}
+        values: 1+0x30 0+0x40
+      - series: up{job="forebay", instance="b"}
+        values: 0+0x70
+    alert_rule_test:
+      - {alertname: ForebayDown, eval_time: 30m}
+      - alertname: ForebayDown
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: No Forebay host is reachable
+              description: Webhooks are probably not being accepted. Check the hosts and their logs.
+
+  - interval: 1m
+    input_series:
+      - series: up{job="forebay", instance="a"}
+        values: 1+0x20 0 1+0x8 0+0x40
+    alert_rule_test:
+      - {alertname: ForebayHostDown, eval_time: 30m}
+      - alertname: ForebayHostDown
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a}
+            exp_annotations:
+              summary: Host a is unreachable
+              description: Other hosts take over its work if they share its database.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_stalls{job="forebay", instance="a"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayStalled, eval_time: 30m}
+      - alertname: ForebayStalled
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, instance: a}
+            exp_annotations:
+              summary: Processing is stalled on a
+              description: Read the reasons at /readyz and run `forebay doctor`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_intake_responses_total{job="forebay", instance="a", status="503"}
+        values: 0+0x30 60+60x40
+      - series: forebay_intake_responses_total{job="forebay", instance="a", status="202"}
+        values: 0+60x70
+      - series: forebay_intake_responses_total{job="forebay", instance="a", status="404"}
+        values: 0+90000x70
+    alert_rule_test:
+      - {alertname: ForebayIntakeFailing, eval_time: 30m}
+      - alertname: ForebayIntakeFailing
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay}
+            exp_annotations:
+              summary: More than 1% of webhooks are refused with 503
+              description: Some providers never retry. Run `forebay rejections` for the reason.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_intake_responses_total{job="forebay", instance="a", status="401", reason="signature_mismatch"}
+        values: 0+0x30 60+60x40
+      - series: forebay_intake_responses_total{job="forebay", instance="a", status="202"}
+        values: 0+60x70
+    alert_rule_test:
+      - {alertname: ForebaySignaturesRejected, eval_time: 30m}
+      - alertname: ForebaySignaturesRejected
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: More than 10% of webhooks have a wrong or stale signature
+              description: A secret or the clock may be wrong. Run `forebay rejections`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_work_items{job="forebay", instance="a", state="dead"}
+        values: 7+0x30 8+0x40
+      - series: forebay_work_items{job="forebay", instance="b", state="dead"}
+        values: 7+0x30 8+0x40
+    alert_rule_test:
+      - {alertname: ForebayDeadWorkItems, eval_time: 30m}
+      - alertname: ForebayDeadWorkItems
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Work items have failed for good
+              description: Run `forebay event list --state dead`, fix the cause and replay them.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_messages{job="forebay", instance="a", state="dead"}
+        values: 7+0x10 2+0x20 3+0x40
+      - series: forebay_messages{job="forebay", instance="b", state="dead"}
+        values: 7+0x10 2+0x20 3+0x40
+    alert_rule_test:
+      - {alertname: ForebayDeadMessages, eval_time: 30m}
+      - alertname: ForebayDeadMessages
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Messages have failed for good
+              description: Run `forebay message list --state dead`, fix the cause and redrive them.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_oldest_uncertain_seconds{job="forebay", instance="a"}
+        values: 0+0x20 0+60x50
+    alert_rule_test:
+      - {alertname: ForebayUncertainMessages, eval_time: 30m}
+      - alertname: ForebayUncertainMessages
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: A message with an unknown outcome is waiting for an operator
+              description: Run `forebay message list --state uncertain` and resolve it.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_work_items{job="forebay", instance="a", state="ready"}
+        values: 600+0x30 5000+0x40
+      - series: forebay_work_items{job="forebay", instance="b", state="ready"}
+        values: 600+0x30 5000+0x40
+    alert_rule_test:
+      - {alertname: ForebayBacklog, eval_time: 30m}
+      - alertname: ForebayBacklog
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Events arrive faster than they are processed
+              description: Run `forebay stats`. Add workers or hosts.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_publish_attempts_total{job="forebay", instance="a", destination="crm", outcome="retriable"}
+        values: 0+0x30 60+60x40
+      - series: forebay_publish_attempts_total{job="forebay", instance="a", destination="crm", outcome="published"}
+        values: 0+60x70
+      - series: forebay_publish_attempts_total{job="forebay", instance="a", destination="ci", outcome="published"}
+        values: 0+60x70
+    alert_rule_test:
+      - {alertname: ForebayDestinationFailing, eval_time: 30m}
+      - alertname: ForebayDestinationFailing
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, destination: crm}
+            exp_annotations:
+              summary: More than 25% of the attempts to crm fail
+              description: Run `forebay message list --state retry_wait` and inspect a message.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_timeline_circuits{job="forebay", instance="a", state="open"}
+        values: 0+0x30 1+0x20 0 1+0x20
+      - series: forebay_timeline_circuits{job="forebay", instance="a", state="half_open"}
+        values: 0+0x51 1 0+0x20
+    alert_rule_test:
+      - {alertname: ForebayCircuitOpen, eval_time: 30m}
+      - alertname: ForebayCircuitOpen
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Delivery to a failing destination is suspended
+              description: Messages are kept. Run `forebay lane list --degraded`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_requests_held_total{job="forebay", instance="a", reason="unusable"}
+        values: 0+0x30 60+60x40
+      - series: forebay_requests_held_total{job="forebay", instance="a", reason="rate_limit"}
+        values: 0+60x70
+    alert_rule_test:
+      - {alertname: ForebayCredentialUnusable, eval_time: 30m}
+      - alertname: ForebayCredentialUnusable
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Requests are waiting for a missing, failing or revoked credential
+              description: Run `forebay credential list`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_timeline_clock_gated{job="forebay", instance="a", shard="0"}
+        values: 0+0x30 1+0x40
+      - series: forebay_timeline_clock_gated{job="forebay", instance="a", shard="1"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayClockUntrusted, eval_time: 30m}
+      - alertname: ForebayClockUntrusted
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, instance: a}
+            exp_annotations:
+              summary: Host a distrusts its clock and sends nothing
+              description: Check time synchronization and the latency to the database.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_pressure{job="forebay", instance="a", resource="memory"}
+        values: 1+0x30 2+0x40
+    alert_rule_test:
+      - {alertname: ForebayResourceExhausted, eval_time: 30m}
+      - alertname: ForebayResourceExhausted
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, instance: a, resource: memory}
+            exp_annotations:
+              summary: Host a has run out of memory capacity
+              description: It claims no new work until the resource recovers.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_disk_free_bytes{job="forebay", instance="a"}
+        values: 1000+0x30 1000-25x40
+    alert_rule_test:
+      - {alertname: ForebayDiskFilling, eval_time: 30m}
+      - alertname: ForebayDiskFilling
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a}
+            exp_annotations:
+              summary: The data disk of a will be full within four hours
+              description: Add space or shorten retention.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_lane_repairs_total{job="forebay", instance="a"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayLaneRepaired, eval_time: 30m}
+      - alertname: ForebayLaneRepaired
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a}
+            exp_annotations:
+              summary: Host a repaired a stuck lane
+              description: Work continues, but this indicates a bug. Please report it with the log.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_spans_exported_total{job="forebay", instance="a", outcome="failed"}
+        values: 0+0x30 60+60x40
+    alert_rule_test:
+      - {alertname: ForebaySpanExportFailing, eval_time: 30m}
+      - alertname: ForebaySpanExportFailing
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Spans are being dropped
+              description: Check the OTLP collector. Webhooks and messages are not affected.

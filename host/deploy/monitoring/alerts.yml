@@ -1,0 +1,151 @@
+# Prometheus alerting rules. See docs/how-to/monitor.md.
+#
+# The hosts that share a database must share a `job`, whose name contains "forebay". They all report
+# the same counts of work items and messages, so those are aggregated with `max`.
+groups:
+  - name: forebay
+    rules:
+      - alert: ForebayDown
+        expr: absent(up{job=~".*forebay.*"} == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No Forebay host is reachable
+          description: Webhooks are probably not being accepted. Check the hosts and their logs.
+
+      - alert: ForebayHostDown
+        expr: up{job=~".*forebay.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Host {{ $labels.instance }} is unreachable
+          description: Other hosts take over its work if they share its database.
+
+      - alert: ForebayStalled
+        expr: forebay_stalls > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Processing is stalled on {{ $labels.instance }}
+          description: Read the reasons at /readyz and run `forebay doctor`.
+
+      - alert: ForebayIntakeFailing
+        expr: |
+          sum by (job) (rate(forebay_intake_responses_total{status="503"}[5m]))
+            / sum by (job) (rate(forebay_intake_responses_total{status=~"2..|503"}[5m])) > 0.01
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 1% of webhooks are refused with 503
+          description: Some providers never retry. Run `forebay rejections` for the reason.
+
+      - alert: ForebaySignaturesRejected
+        expr: |
+          sum by (job) (rate(forebay_intake_responses_total{reason=~"signature_(mismatch|stale)"}[10m]))
+            / sum by (job) (rate(forebay_intake_responses_total{status=~"2..|401"}[10m])) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 10% of webhooks have a wrong or stale signature
+          description: A secret or the clock may be wrong. Run `forebay rejections`.
+
+      - alert: ForebayDeadWorkItems
+        expr: |
+          max by (job) (
+            forebay_work_items{state="dead"} - min_over_time(forebay_work_items{state="dead"}[30m])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Work items have failed for good
+          description: Run `forebay event list --state dead`, fix the cause and replay them.
+
+      - alert: ForebayDeadMessages
+        expr: |
+          max by (job) (
+            forebay_messages{state="dead"} - min_over_time(forebay_messages{state="dead"}[30m])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Messages have failed for good
+          description: Run `forebay message list --state dead`, fix the cause and redrive them.
+
+      - alert: ForebayUncertainMessages
+        expr: max by (job) (forebay_oldest_uncertain_seconds) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: A message with an unknown outcome is waiting for an operator
+          description: Run `forebay message list --state uncertain` and resolve it.
+
+      - alert: ForebayBacklog
+        expr: max by (job) (forebay_work_items{state="ready"}) > 1000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Events arrive faster than they are processed
+          description: Run `forebay stats`. Add workers or hosts.
+
+      - alert: ForebayDestinationFailing
+        expr: |
+          sum by (job, destination) (
+            rate(forebay_publish_attempts_total{outcome=~"retriable|permanent|unknown"}[15m])
+          ) / sum by (job, destination) (rate(forebay_publish_attempts_total[15m])) > 0.25
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 25% of the attempts to {{ $labels.destination }} fail
+          description: Run `forebay message list --state retry_wait` and inspect a message.
+
+      - alert: ForebayCircuitOpen
+        expr: sum by (job) (forebay_timeline_circuits{state=~"open|half_open"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Delivery to a failing destination is suspended
+          description: Messages are kept. Run `forebay lane list --degraded`.
+
+      - alert: ForebayCredentialUnusable
+        expr: sum by (job) (rate(forebay_requests_held_total{reason="unusable"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests are waiting for a missing, failing or revoked credential
+          description: Run `forebay credential list`.
+
+      - alert: ForebayClockUntrusted
+        expr: max by (job, instance) (forebay_timeline_clock_gated) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Host {{ $labels.instance }} distrusts its clock and sends nothing
+          description: Check time synchronization and the latency to the database.
+
+      - alert: ForebayResourceExhausted
+        expr: forebay_pressure == 2
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Host {{ $labels.instance }} has run out of {{ $labels.resource }} capacity
+          description: It claims no new work until the resource recovers.
+
+      - alert: ForebayDiskFilling
+        expr: predict_linear(forebay_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The data disk of {{ $labels.instance }} will be full within four hours
+          description: Add space or shorten retention.
+
+      - alert: ForebayLaneRepaired
+        expr: increase(forebay_lane_repairs_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Host {{ $labels.instance }} repaired a stuck lane
+          description: Work continues, but this indicates a bug. Please report it with the log.
+
+      - alert: ForebaySpanExportFailing
+        expr: sum by (job) (rate(forebay_spans_exported_total{outcome="failed"}[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Spans are being dropped
+          description: Check the OTLP collector. Webhooks and messages are not affected.

@@ -1,0 +1,183 @@
+//! Export of spans over OTLP/HTTP, configured by the standard `OTEL_*` environment variables.
+//!
+//! Spans pass through a bounded queue to a dedicated thread, and are dropped if the queue is full. A slow or dead
+//! collector therefore never delays work.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use forebay_platform::{outbound, trace};
+use http::Uri;
+use metrics::{counter, describe_counter};
+use opentelemetry::KeyValue;
+use opentelemetry::global::BoxedTracer;
+use opentelemetry::trace::TracerProvider;
+use opentelemetry_otlp::WithHttpConfig;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
+use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter};
+
+use super::TelemetryError;
+
+const EXPORTED: &str = "forebay_spans_exported_total";
+
+/// Default size of the queue, which holds the spans of about a thousand events.
+const QUEUE_SPANS_MAX: usize = 16_384;
+/// Default timeout of one export.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time that shutdown waits for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Handle to the export thread.
+pub struct TraceExport(SdkTracerProvider);
+
+impl TraceExport {
+    /// Starts recording and exporting spans, if an endpoint is configured.
+    ///
+    /// Invalid settings are logged and turn export off. They do not prevent startup, because platforms inject `OTEL_*`
+    /// variables into every process.
+    pub fn start() -> Option<Self> {
+        if Variable::get("OTEL_PROPAGATORS").is_some_and(|names| !names.value.contains("tracecontext")) {
+            trace::disable_propagation();
+        }
+        let inner = exporter().inspect_err(|error| tracing::error!(%error, "traces are not exported")).ok()??;
+        let mut batching = BatchConfigBuilder::default();
+        if Variable::get("OTEL_BSP_MAX_QUEUE_SIZE").is_none() {
+            batching = batching.with_max_queue_size(QUEUE_SPANS_MAX);
+        }
+        let exporter = MonitoredExporter { inner, is_failing: AtomicBool::new(false) };
+        let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batching.build()).build();
+        let provider = SdkTracerProvider::builder().with_resource(resource()).with_span_processor(processor).build();
+        trace::install(BoxedTracer::new(Box::new(provider.tracer("forebay"))));
+        tracing::info!("exporting traces over OTLP");
+        Some(Self(provider))
+    }
+
+    /// Exports the queued spans and stops. Gives up after two seconds, or after `timeout` if that is shorter.
+    pub async fn shutdown(self, timeout: Duration) {
+        let flush = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(timeout.min(FLUSH_TIMEOUT)));
+        if !matches!(flush.await, Ok(Ok(()))) {
+            tracing::warn!("failed to export the last spans");
+        }
+    }
+}
+
+/// Validates the `OTEL_*` variables.
+pub(crate) fn check() -> Result<(), TelemetryError> {
+    exporter().map(drop)
+}
+
+/// Registers the metric descriptions.
+pub(crate) fn describe() {
+    describe_counter!(EXPORTED, "Spans sent to the OTLP collector, by outcome");
+}
+
+/// An environment variable that is set and not empty.
+struct Variable {
+    name: String,
+    value: String,
+}
+
+impl Variable {
+    fn get(name: &str) -> Option<Self> {
+        let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+        Some(Self { name: name.to_owned(), value })
+    }
+
+    /// Returns an exporter option. The form that is specific to traces takes precedence.
+    fn otlp(option: &str) -> Option<Self> {
+        ["TRACES_", ""].into_iter().find_map(|signal| Self::get(&format!("OTEL_EXPORTER_OTLP_{signal}{option}")))
+    }
+}
+
+/// Checks a variable, if it is set. The error omits the value, which may contain a credential.
+fn require(variable: Option<Variable>, expected: &str, is_valid: fn(&str) -> bool) -> Result<(), TelemetryError> {
+    match variable {
+        Some(Variable { name, value }) if !is_valid(&value) => {
+            Err(TelemetryError(format!("{name} must be {expected}")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Rejects the mistakes for which the SDK would silently use a default, such as sampling everything.
+fn validate() -> Result<(), TelemetryError> {
+    require(Variable::get("OTEL_TRACES_EXPORTER"), "`otlp` or `none`", |name| name.eq_ignore_ascii_case("otlp"))?;
+    require(Variable::otlp("ENDPOINT"), "a URL such as http://localhost:4318", |url| {
+        url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
+    })?;
+    require(Variable::otlp("PROTOCOL"), "`http/protobuf`, which collectors serve on port 4318", |name| {
+        name.eq_ignore_ascii_case("http/protobuf")
+    })?;
+    let samplers = "`always_on`, `always_off` or `traceidratio`, optionally prefixed with `parentbased_`";
+    require(Variable::get("OTEL_TRACES_SAMPLER"), samplers, |name| {
+        matches!(name.strip_prefix("parentbased_").unwrap_or(name), "always_on" | "always_off" | "traceidratio")
+    })?;
+    require(Variable::get("OTEL_TRACES_SAMPLER_ARG"), "a number from 0 to 1", |ratio| {
+        ratio.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio))
+    })
+}
+
+/// Returns the configured exporter, or `None` if export is off.
+fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, TelemetryError> {
+    let is = |name, value| Variable::get(name).is_some_and(|variable| variable.value.eq_ignore_ascii_case(value));
+    let is_requested = Variable::otlp("ENDPOINT").or(Variable::get("OTEL_TRACES_EXPORTER")).is_some();
+    if !is_requested || is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
+        return Ok(None);
+    }
+    validate()?;
+    let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client()?).build();
+    exporter.map(Some).map_err(|error| TelemetryError(format!("failed to create the OTLP exporter: {error}")))
+}
+
+/// Builds a client with the host's own trust roots. The default one would need the operating system's.
+fn client() -> Result<reqwest::blocking::Client, TelemetryError> {
+    let (key, ca_file) = Variable::otlp("CERTIFICATE").map(|Variable { name, value }| (name, value)).unzip();
+    let tls = outbound::client_config(&key.unwrap_or_default(), ca_file.as_deref().map(Path::new));
+    let timeout = Variable::otlp("TIMEOUT").and_then(|millis| millis.value.parse().ok());
+    let builder = reqwest::blocking::Client::builder()
+        .tls_backend_preconfigured(tls.map_err(TelemetryError)?)
+        .timeout(timeout.map_or(EXPORT_TIMEOUT, Duration::from_millis))
+        .no_proxy();
+    // A blocking client cannot be built on a runtime's thread.
+    let client = std::thread::spawn(|| builder.build()).join().expect("building a client does not panic");
+    client.map_err(|error| TelemetryError(format!("failed to create the OTLP client: {error}")))
+}
+
+/// Describes this process. Later sources override earlier ones.
+fn resource() -> Resource {
+    Resource::builder_empty()
+        .with_service_name("forebay")
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_detector(Box::new(TelemetryResourceDetector))
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(Variable::get("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name.value)))
+        .build()
+}
+
+/// Counts exported spans, and logs when the collector starts and stops failing.
+#[derive(Debug)]
+struct MonitoredExporter {
+    inner: opentelemetry_otlp::SpanExporter,
+    is_failing: AtomicBool,
+}
+
+impl SpanExporter for MonitoredExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let spans = batch.len() as u64;
+        let result = self.inner.export(batch).await;
+        match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
+            (Err(error), false) => tracing::warn!(%error, "dropping spans: check the OTLP collector and its URL"),
+            (Ok(()), true) => tracing::info!("span export recovered"),
+            (Err(_), true) | (Ok(()), false) => {}
+        }
+        counter!(EXPORTED, "outcome" => if result.is_ok() { "ok" } else { "failed" }).increment(spans);
+        result
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.inner.set_resource(resource);
+    }
+}
