@@ -137,3 +137,19 @@ cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker unde
 .PHONY: cluster-long
 cluster-long: test-setup pack-github pack-hostile ## Run the full sequence of cluster faults on every database server
 	FOREBAY_CLUSTER_LONG=1 cargo test --locked --workspace --test it cluster::
+
+.PHONY: power-loss
+power-loss: pack-github pack-hostile ## Cut the power under a host on SQLite, four times per round (ROUNDS=50)
+	FOREBAY_POWER_ROUNDS=$(or $(ROUNDS),50) cargo test --locked --workspace --test it -- --nocapture power_loss::
+
+# Sanitizers need a nightly toolchain: RUSTUP_TOOLCHAIN=nightly make fuzz FUZZ_FLAGS='--sanitizer address'
+FUZZ_FLAGS ?= --sanitizer none
+FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
+
+.PHONY: fuzz
+fuzz: setup ## Fuzz the parsers of untrusted input (FUZZ_SECONDS=300 each; FUZZ_TARGETS=urls selects)
+	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is not installed: cargo install cargo-fuzz" >&2; exit 2; }
+	for target in $(FUZZ_TARGETS); do \
+	  export FUZZ_CORPUS=$(CURDIR)/tests/fuzz/corpus/$$target; mkdir -p "$$FUZZ_CORPUS"; \
+	  cargo fuzz run $(FUZZ_FLAGS) --fuzz-dir tests/fuzz --features libfuzzer $$target -- \
+	    -max_total_time=$(or $(FUZZ_SECONDS),300) -max_len=8192 -timeout=30; done

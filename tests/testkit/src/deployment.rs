@@ -46,6 +46,7 @@ impl Deployment {
             intake: free_address()?,
             admin: free_address()?,
             limits: None,
+            env: Vec::new(),
         };
         Ok(Self { dir, host })
     }

@@ -5,6 +5,7 @@
 
 pub mod database;
 pub mod deployment;
+pub mod disk;
 pub mod github;
 pub mod http;
 pub mod optional;

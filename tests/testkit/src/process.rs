@@ -45,6 +45,8 @@ pub struct HostCommand {
     pub admin: SocketAddr,
     /// Shell commands that set resource limits before the host starts, such as `ulimit -n 300`.
     pub limits: Option<String>,
+    /// Additional environment variables.
+    pub env: Vec<(&'static str, String)>,
 }
 
 /// A running host, killed on drop.
@@ -87,6 +89,7 @@ impl HostCommand {
                 command.env_remove(name);
             }
         }
+        command.envs(self.env.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
         let child = command.spawn().with_context(|| format!("starting {}", self.binary.display()))?;
         Ok(HostProcess { child })

@@ -163,8 +163,8 @@ fn split_query(path_and_query: &str) -> (&str, &str) {
 }
 
 fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
-    let names = query.split(['&', ';']).filter_map(|pair| pair.split('=').next());
-    names.filter(|name| !name.is_empty()).map(decode_fully)
+    let names = query.split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(|pair| pair.split('=').next());
+    names.map(|name| decode_fully(name).into_iter().map(|byte| if byte == b'+' { b' ' } else { byte }).collect())
 }
 
 /// Percent-decodes `text` until no escape is left, in linear time.

@@ -1,4 +1,4 @@
-//! Converts a sample request into Events using the real admission rules, but without verifying its signature.
+//! Applies the real admission rules to a sample request, without a listener or a store.
 
 use std::sync::Arc;
 
@@ -8,10 +8,12 @@ use forebay_core::model::event::Event;
 use forebay_core::model::names::{Namespace, PackName};
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
+use forebay_platform::secrets::Secret;
 use http::HeaderMap;
 
 use super::routes::RouteEntry;
 use super::validate::{Submission, resolve_aliases};
+use super::verify::{SignedRequest, verify};
 
 /// A sample request and its target route.
 #[derive(Debug)]
@@ -35,7 +37,16 @@ pub struct Sample<'s> {
 }
 
 impl Sample<'_> {
+    /// Returns whether the request, if posted to `uri`, passes the route's verification with one of `secrets`.
+    pub fn is_authentic(self, uri: &str, secrets: &[Secret]) -> bool {
+        let headers = resolve_aliases(self.route, self.headers);
+        let request = SignedRequest { method: "POST", uri, headers: &headers, body: &self.body };
+        verify(&self.route.verification, request, secrets, self.received_at).is_ok()
+    }
+
     /// Returns the events in payload order, with deterministic ids, and the anomalies among them.
+    ///
+    /// Does not verify the signature.
     pub fn events(self) -> (Vec<Event>, Anomalies) {
         let submission = Submission {
             entry: Arc::new(RouteEntry {

@@ -1,0 +1,107 @@
+//! Batch splitting and key extraction, against `serde_json`'s document tree.
+//!
+//! The input is three lines with the JSON pointers of the event list, delivery key and source key, and a body.
+//!
+//! - Under every kind of rule, every body yields events with distinct IDs and keys that can be stored (ADM-7).
+//! - A batch yields exactly its elements, in order. Any other body is kept byte for byte.
+//! - The streaming parser selects the same values as [`Value::pointer`].
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use data_encoding::HEXLOWER;
+use forebay_core::model::event::{Event, KEY_BYTES_MAX};
+use forebay_core::model::pack::{EventList, KeyRule, Route};
+use http::HeaderMap;
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+
+use crate::{Target, route, sample, split_lines};
+
+/// The target.
+pub const TARGET: Target = Target { check, seeds };
+
+/// Intake keeps the rest of a longer batch in one event.
+const ELEMENTS_MAX: usize = 5_000;
+
+static ROUTE: LazyLock<Route> =
+    LazyLock::new(|| route("verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }"));
+
+fn check(input: &[u8]) -> bool {
+    let Some(([list, delivery, source], body)) = split_lines(input) else { return false };
+    let admit = |event_list, delivery_key| {
+        let source_key = Some(KeyRule::Pointer(source.to_owned()));
+        let event_type = source_key.clone();
+        events(&Route { event_list, delivery_key: Some(delivery_key), source_key, event_type, ..ROUTE.clone() }, body)
+    };
+    let name = delivery.trim_start_matches('/').to_owned();
+    let composite = KeyRule::Pointers(vec![delivery.to_owned(), source.to_owned()]);
+    admit(None, KeyRule::First(vec![KeyRule::Field(name.clone()), composite, KeyRule::BodyExcept(vec![name])]));
+
+    let by_pointer = KeyRule::Pointer(delivery.to_owned());
+    let single = admit(None, by_pointer.clone());
+    assert!(single.len() == 1 && single[0].body == body, "the body was altered");
+    let batch = admit(Some(EventList { pointer: list.to_owned(), events_max: 2 }), by_pointer);
+
+    let json = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let Ok(document) = serde_json::from_slice::<Value>(json) else { return false };
+    let assert_keys = |event: &Event, document: &Value| {
+        let is_generated = event.delivery_key.starts_with(&event.receipt_id.to_string());
+        assert_key(Some(event.delivery_key.as_str()).filter(|_| !is_generated), document.pointer(delivery));
+        assert_key(event.source_key.as_deref(), document.pointer(source));
+    };
+    assert_keys(&single[0], &document);
+    match document.pointer(list).and_then(Value::as_array).filter(|elements| !elements.is_empty()) {
+        None => assert!(batch.len() == 1 && batch[0].body == body, "the body was altered"),
+        Some(elements) => {
+            assert_eq!(batch.len(), elements.len().min(ELEMENTS_MAX + 1));
+            for (event, element) in batch.iter().zip(elements).take(ELEMENTS_MAX) {
+                assert_eq!(serde_json::from_slice::<Value>(&event.body).unwrap(), *element);
+                assert_keys(event, element);
+            }
+        }
+    }
+    true
+}
+
+fn events(route: &Route, body: &[u8]) -> Vec<Event> {
+    let (events, _) = sample(route, HeaderMap::new(), body).events();
+    assert!(!events.is_empty(), "the request was dropped");
+    assert_eq!(events.iter().map(|event| event.id).collect::<BTreeSet<_>>().len(), events.len());
+    for key in events.iter().flat_map(|event| event.source_key.iter().chain([&event.delivery_key])) {
+        assert!(is_storable(key), "{key:?}");
+    }
+    events
+}
+
+fn is_storable(key: &str) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.ends_with(' ')
+}
+
+fn assert_key(key: Option<&str>, expected: Option<&Value>) {
+    match expected {
+        Some(Value::String(text)) if is_storable(text) => assert_eq!(key, Some(text.as_str())),
+        Some(Value::String(text)) if !text.is_empty() => {
+            assert_eq!(key.unwrap(), format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())));
+        }
+        // A key keeps the number's source text, which the tree lacks.
+        Some(Value::Number(number)) => {
+            assert!(key.is_some_and(|key| key.starts_with("sha256:") || key.parse().ok().as_ref() == Some(number)));
+        }
+        _ => assert_eq!(key, None),
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let long = format!(r#"{{"id":"{}","s":"a "}}"#, "é".repeat(KEY_BYTES_MAX / 2 + 1));
+    let seeds = [
+        ["", "/id", "/o/id", r#"[{"id":1e21,"o":{"id":"a"}}, {"id":9007199254740993,"o":null},{"id":""},7]"#],
+        ["/e/0", "/a~1b", "/~0/1", r#"{"e":[[{"a/b":"\ud83d\ude00","~":[0,-0.5]}]],"a\/b":"\u0000"}"#],
+        ["/e", "/a", "/a/b", r#"{"a":{"b":1},"e":[1],"a":{"c":true},"e":[{"a":"x"},{"a":{"b":2}}]}"#],
+        ["", "", "/00", "\u{feff} [\"a\", [1]] "],
+        ["/e", "/id", "/s", &long],
+        ["", "/id", "/s", "payload=%7B%22id%22%3A1%2C%22s%22%3A2%7D"],
+        ["", "/id", "/s", "id=a+&s=%ff"],
+    ];
+    seeds.map(|lines| lines.join("\n").into_bytes()).into()
+}

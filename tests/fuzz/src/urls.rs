@@ -1,0 +1,77 @@
+//! Outbound URLs, against the WHATWG parser of the `url` crate.
+//!
+//! The input is a line with a destination's URL and a line with the path that a guest appends to it.
+//!
+//! - Both parsers find the same host and port, so no notation disguises an address as a name.
+//! - The SSRF guard denies every loopback, private and link-local address.
+//! - After normalization, a guest's path stays below the base URL and cannot override its parameters (CRD-3).
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::LazyLock;
+
+use forebay_core::model::url::{Host, join, parse, port_or_default};
+use forebay_platform::outbound::Guard;
+use url::{ParseError, Url};
+
+use crate::{Target, split_lines};
+
+/// The target.
+pub const TARGET: Target = Target { check, seeds };
+
+static GUARD: LazyLock<Guard> = LazyLock::new(|| Guard::new(&[], &[]).unwrap());
+
+fn check(input: &[u8]) -> bool {
+    let Some(([text, path], _)) = split_lines(input) else { return false };
+    let Ok(base) = parse(text) else { return false };
+    let reference = match Url::parse(text) {
+        // DNS does not require `xn--` labels to be valid Punycode.
+        Err(ParseError::IdnaError) => return false,
+        result => result.expect("accepted an invalid URL"),
+    };
+    let (host, port) = (Host::from_url(&base).unwrap(), port_or_default(&base).unwrap());
+    let expected = match reference.host().unwrap() {
+        url::Host::Domain(name) => Host::Name(name.to_owned()),
+        url::Host::Ipv4(address) => Host::Address(address.into()),
+        url::Host::Ipv6(address) => Host::Address(address.into()),
+    };
+    assert_eq!((&host, Some(port)), (&expected, reference.port_or_known_default()));
+    assert_eq!((reference.username(), reference.password(), reference.fragment()), ("", None, None));
+    if let Host::Address(address) = host {
+        assert!(!is_internal(address) || GUARD.check(SocketAddr::new(address, port)).is_err(), "{address} is allowed");
+    }
+
+    let Ok(joined) = join(&base, path) else { return false };
+    let joined = Url::parse(&joined.to_string()).unwrap();
+    assert_eq!(joined.origin(), reference.origin());
+    let directory = |url: &Url| format!("{}/", url.path().trim_end_matches('/'));
+    assert!(directory(&joined).starts_with(&directory(&reference)), "{joined} leaves the base URL");
+    // Lossy decoding makes different invalid names look alike.
+    for (name, _) in reference.query_pairs().filter(|(name, _)| !name.contains(char::REPLACEMENT_CHARACTER)) {
+        let count = |url: &Url| url.query_pairs().filter(|(other, _)| *other == name).count();
+        assert_eq!(count(&joined), count(&reference), "{joined} overrides `{name}`");
+    }
+    true
+}
+
+fn is_internal(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        address if address.is_loopback() || address.is_unspecified() => true,
+        IpAddr::V4(address) => address.is_private() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_unique_local() || address.is_unicast_link_local(),
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let seeds = [
+        "https://api.example/v1/?account=1\n/items/a%2Fb?page=2",
+        "https://A.example.:8443/a/b\n/.x./%2e%2ex/..x;y",
+        "http://a.example/a?b%20c=1\n?b+c=2",
+        "http://127.0.0.1:80/a\n/%252e%252e/",
+        "http://0x7f.1/\n",
+        "http://169.254.169.254\n?a",
+        "http://[::ffff:10.0.0.1]:1/\n/",
+        "http://[fe80::1]/\n//b.example",
+        "http://user:password@a.example/#b\n\\",
+    ];
+    seeds.map(Vec::from).into()
+}
