@@ -27,7 +27,8 @@ FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
-GUESTS := comment-poller dunning github hello hostile hubspot pr-bot relay scripted
+CHAOS := $(FOREBAY)-chaos run --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/chaos $(if $(SEED),--seed $(SEED))
+GUESTS := comment-poller dunning github hello hostile hubspot ledger pr-bot relay scripted
 
 .PHONY: help
 help: ## List the targets
@@ -103,7 +104,7 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 	else echo "cargo-deny is not installed: skipped (cargo install cargo-deny)"; fi
 
 .PHONY: check
-check: lint test deny ## Run everything that CI runs
+check: lint test chaos-short deny ## Run everything that CI runs
 
 .PHONY: bench
 bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
@@ -119,6 +120,23 @@ bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)
+
+.PHONY: chaos-driver
+chaos-driver: test-setup pack-ledger
+	cargo build --locked --workspace --bin forebay-chaos
+
+.PHONY: chaos
+chaos: chaos-driver ## Run hosts under random faults and check the history (FAULTS=1000, SEED=.., ENGINES=..)
+	cargo build --locked --release --workspace --bin forebay
+	$(CHAOS) --binary $(CARGO_TARGET_DIR)/release/forebay $(if $(FAULTS),--faults $(FAULTS)) $(if $(ENGINES),--engines $(ENGINES))
+
+.PHONY: chaos-short
+chaos-short: chaos-driver ## Inject each kind of fault at least once, into the debug build
+	$(CHAOS) --binary $(FOREBAY) --faults 24 --engines sqlite,mariadb
+
+.PHONY: chaos-bugs
+chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it
+	tests/chaos/plant-bugs $(CHAOS) --faults 300 --engines postgres
 
 .PHONY: drr-long
 drr-long: ## Check the fairness bounds on many random configurations (CONFIGURATIONS=100000)

@@ -154,6 +154,11 @@ impl HostProcess {
         self.wait().await
     }
 
+    /// Returns the exit status, or `None` if the host is still running.
+    pub fn exit_status(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
     /// Waits for the host to exit.
     pub async fn wait(mut self) -> anyhow::Result<ExitStatus> {
         Ok(self.child.wait().await?)

@@ -157,12 +157,12 @@ impl Proxy {
         self.shared.state.lock().links.values().filter(|link| link.frozen.load(Ordering::Relaxed)).count()
     }
 
-    /// Resumes all connections and delivers what was held back.
-    pub fn thaw(&self) {
+    /// Resumes all connections and delivers what was held back. Returns the number of streams that were waiting.
+    pub fn thaw(&self) -> usize {
         let mut state = self.shared.state.lock();
         (state.frozen, state.trigger) = (false, None);
         state.links.values().for_each(|link| link.frozen.store(false, Ordering::Relaxed));
-        self.shared.thawed.notify_all();
+        self.shared.thawed.notify_all()
     }
 }
 

@@ -83,7 +83,9 @@ fn test_examples(source_file: &str) -> anyhow::Result<()> {
     let (dir, mut tested) = (tempfile::tempdir()?, 0);
     for entry in std::fs::read_dir(paths::root().join("guest-examples"))? {
         let example = entry?.path();
-        if example.join(source_file).exists() && !example.ends_with("hostile") && !example.ends_with("scripted") {
+        if example.join(source_file).exists()
+            && !["hostile", "ledger", "scripted"].iter().any(|name| example.ends_with(name))
+        {
             let example = example.to_str().expect("path is not UTF-8");
             let test_output = forebay(dir.path(), &["pack", "test", example, "--output", "tested.fpk"]);
             assert!(test_output.status.success(), "{example}: {test_output:?}");

@@ -6,5 +6,6 @@ mod contract;
 mod dependencies;
 mod documents;
 mod metrics;
+mod planted_bugs;
 mod source;
 mod statements;

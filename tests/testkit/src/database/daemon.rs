@@ -45,6 +45,8 @@ impl Drop for Guard {
 /// The temporary directory of a server, and the user that the server runs as.
 pub(super) struct Home {
     pub(super) path: PathBuf,
+    /// Additional environment variables of the server.
+    pub(super) env: Vec<(&'static str, String)>,
     user: Option<u32>,
     _cleanup: Guard,
 }
@@ -56,7 +58,7 @@ impl Home {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700))?;
         let mut remove = Command::new("sh");
         let cleanup = Guard::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
-        Ok(Self { path, user: None, _cleanup: cleanup })
+        Ok(Self { path, env: Vec::new(), user: None, _cleanup: cleanup })
     }
 
     /// Like [`Home::new`], for a server that refuses to run as root.
@@ -102,7 +104,7 @@ impl Home {
     fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         // On startup, MariaDB deletes the temporary tables of all servers that share its temporary directory.
-        command.current_dir(&self.path).env("TMPDIR", &self.path).env("LC_ALL", "C");
+        command.current_dir(&self.path).env("TMPDIR", &self.path).env("LC_ALL", "C").envs(self.env.clone());
         if let Some(user) = self.user {
             command.uid(user).gid(user);
         }

@@ -94,6 +94,21 @@ impl DatabaseServer {
         self.home.path.join("ca.pem")
     }
 
+    /// Returns the data directory.
+    pub fn data_dir(&self) -> PathBuf {
+        self.home.path.join("data")
+    }
+
+    /// Returns everything that the server has logged.
+    pub fn log(&self) -> anyhow::Result<String> {
+        Ok(String::from_utf8_lossy(&std::fs::read(self.home.path.join("log"))?).into_owned())
+    }
+
+    /// Sets additional environment variables, which apply from the next restart.
+    pub fn set_env(&mut self, env: Vec<(&'static str, String)>) {
+        self.home.env = env;
+    }
+
     /// Creates an empty database. Returns its URL.
     pub fn create_database(&self) -> anyhow::Result<String> {
         let name = format!("forebay_{}", self.databases.fetch_add(1, Ordering::Relaxed));

@@ -1,0 +1,368 @@
+//! Checks a history against the contract. It shares no code with the host and never queries one.
+//!
+//! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
+//! first accepted, and a repetition must be identical.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt;
+
+use crate::history::{Cause, Effect, Entry, FaultKind, Feature, Operation, OperationId, Receipt, Record, Response};
+
+/// Number of violations of each kind that a report shows.
+const EXAMPLES_MAX: usize = 5;
+
+/// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
+const REQUIRED_COUNTS: [&str; 12] = [
+    "flows",
+    "steps",
+    "timers fired",
+    "timers cancelled or replaced",
+    "ticks",
+    "forwarded webhooks",
+    "ordered messages",
+    "delayed messages",
+    "tenant messages",
+    "cancellations",
+    "postponements",
+    "retries",
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Violation {
+    /// An acknowledged operation, a timer or the next tick never took effect (ADM-3, TL-2, TL-6).
+    Lost,
+    /// A message, timer or tick arrived before it was due (TL-3).
+    Early,
+    /// An effect overtook an earlier one of its stream (CLM-3, LAN-4).
+    OutOfOrder,
+    /// A cancelled message or timer was sent (TL-5, TMR-2).
+    SentAfterCancel,
+    /// An effect was repeated with another key or body, or two effects shared a key (ADM-5, STP-4, TMR-3).
+    Duplicated,
+    /// A source's state skipped or repeated a flow (STT-1).
+    WrongState,
+    /// A flow did not see the responses to its own steps (STP-3).
+    WrongAnswer,
+    /// An effect that no client asked for.
+    Phantom,
+    /// A host crashed, panicked, responded wrongly or did not recover (RDY-5).
+    Malfunction,
+}
+
+/// An effect's identity.
+type EffectId = (OperationId, Cause);
+
+/// Consumes the records of a history in order.
+#[derive(Default)]
+pub(crate) struct Checker {
+    /// Number of records consumed.
+    line: usize,
+    requirements: Option<Requirements>,
+    is_finished: bool,
+    clock: TrustedClock,
+    operations: HashMap<OperationId, Operation>,
+    cancelled: BTreeSet<OperationId>,
+    effects: HashMap<EffectId, Attempts>,
+    keys: BTreeSet<String>,
+    /// Effects that must still take place, and since when.
+    outstanding: BTreeMap<EffectId, i64>,
+    streams: HashMap<String, Stream>,
+    latest_tick: i64,
+    counts: BTreeMap<&'static str, usize>,
+    faults: BTreeMap<FaultKind, usize>,
+    violations: BTreeMap<Violation, Vec<String>>,
+}
+
+struct Requirements {
+    faults: usize,
+    kinds: Vec<FaultKind>,
+}
+
+/// The clock that decides when something is due. Hosts trust it even after a step (TL-3).
+#[derive(Default)]
+struct TrustedClock {
+    stepped_by: Option<FaultKind>,
+    lead_ms: i64,
+    /// The latest time that it can have shown so far.
+    reached: i64,
+}
+
+struct Attempts {
+    first: Receipt,
+    responses: Vec<Response>,
+}
+
+#[derive(Default)]
+struct Stream {
+    count: u64,
+    /// The operation that set each pending timer.
+    timers: HashMap<String, OperationId>,
+}
+
+impl Checker {
+    /// Consumes the records that were appended to `history` since the last call.
+    pub(crate) fn update(&mut self, history: &[Record]) -> &Self {
+        for record in &history[self.line..] {
+            self.line += 1;
+            self.clock.reached = self.clock.reached.max(record.at + self.clock.lead_ms);
+            self.apply(record);
+        }
+        self
+    }
+
+    /// Returns the kinds of violations so far.
+    pub(crate) fn violations(&self) -> Vec<Violation> {
+        self.violations.keys().copied().collect()
+    }
+
+    /// Returns whether everything that was acknowledged before `since` has taken effect, and a later tick has run.
+    pub(crate) fn is_settled(&self, since: i64) -> bool {
+        self.latest_tick >= since && self.outstanding.values().all(|at| *at >= since)
+    }
+
+    /// Returns the number of effects of a stream that must still take place.
+    pub(crate) fn backlog(&self, stream: &str) -> usize {
+        self.outstanding.keys().filter(|(id, _)| id.stream == stream).count()
+    }
+
+    pub(crate) fn confirmed_faults(&self) -> usize {
+        self.faults.values().sum()
+    }
+
+    /// Returns the kinds of faults that have yet to be confirmed.
+    pub(crate) fn missing_faults(&self) -> Vec<FaultKind> {
+        let kinds = self.requirements.iter().flat_map(|required| &required.kinds);
+        kinds.copied().filter(|kind| !self.faults.contains_key(kind)).collect()
+    }
+
+    /// Returns the reasons why the run has not exercised enough to prove anything.
+    pub(crate) fn gaps(&self) -> Vec<String> {
+        let Some(required) = &self.requirements else { return vec!["the run did not start".to_owned()] };
+        let counts = REQUIRED_COUNTS.iter().filter(|name| !self.counts.contains_key(*name));
+        let mut gaps: Vec<_> = counts.map(|name| format!("no {name}")).collect();
+        gaps.extend(self.missing_faults().iter().map(|kind| format!("no confirmed {kind:?}")));
+        if self.confirmed_faults() < required.faults {
+            gaps.push(format!("only {} of {} faults", self.confirmed_faults(), required.faults));
+        }
+        gaps
+    }
+
+    pub(crate) fn has_passed(&self) -> bool {
+        self.is_finished && self.violations.is_empty() && self.gaps().is_empty()
+    }
+
+    fn apply(&mut self, Record { at, entry }: &Record) {
+        match entry {
+            Entry::Started { engine, faults, .. } => {
+                self.requirements = Some(Requirements { faults: *faults, kinds: engine.fault_kinds() });
+                self.clock.stepped_by = Some(engine.trusted_clock_step());
+            }
+            Entry::Submitted(operation) => _ = self.operations.insert(operation.id.clone(), operation.clone()),
+            Entry::Acknowledged(id) => {
+                self.count("acknowledged operations");
+                self.require(id, Cause::Request, *at);
+            }
+            Entry::Cancelling(id) => _ = self.outstanding.remove(&(id.clone(), Cause::Request)),
+            Entry::NotCancelled(id) => self.require(id, Cause::Request, *at),
+            Entry::Cancelled(id) => {
+                self.count("cancellations");
+                self.cancelled.insert(id.clone());
+                if self.responses(id, Cause::Request).iter().any(|response| *response != Response::Refused) {
+                    self.report(Violation::SentAfterCancel, format!("{id} was cancelled although it had arrived"));
+                }
+            }
+            Entry::Postponed { id, due } => {
+                self.count("postponements");
+                self.operations.entry(id.clone()).and_modify(|operation| operation.due = Some(*due));
+            }
+            Entry::Received(receipt) => self.receive(receipt, *at),
+            Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by => {
+                self.clock.lead_ms = fault.step_ms.max(0);
+            }
+            Entry::FaultStarted(_) => {}
+            Entry::FaultEnded { fault, evidence } => {
+                if Some(fault.kind) == self.clock.stepped_by {
+                    self.clock.lead_ms = 0;
+                }
+                match evidence {
+                    Some(_) => *self.faults.entry(fault.kind).or_default() += 1,
+                    None => self.count("faults without effect"),
+                }
+            }
+            Entry::Malfunction(description) => self.report(Violation::Malfunction, description.clone()),
+            Entry::Settled { since } => {
+                self.report_lost(*since);
+                if self.latest_tick < *since {
+                    self.report(Violation::Lost, "the schedule has stopped".to_owned());
+                }
+            }
+            Entry::Finished {} => {
+                self.is_finished = true;
+                self.report_lost(i64::MAX);
+            }
+        }
+    }
+
+    fn receive(&mut self, receipt: &Receipt, at: i64) {
+        let Effect { id, cause, .. } = &receipt.effect;
+        let is_first = !self.is_accepted(id, *cause);
+        self.record_attempt(receipt);
+        let takes_place = is_first && self.is_accepted(id, *cause);
+        if takes_place {
+            self.check_state(&receipt.effect);
+        }
+        if *cause == Cause::Tick {
+            self.check_due(&receipt.effect, Some(id.seq.cast_signed()));
+            if takes_place {
+                self.count("ticks");
+                self.latest_tick = self.latest_tick.max(id.seq.cast_signed());
+            }
+            return;
+        }
+        let Some(operation) = self.operations.get(id).cloned() else {
+            return self.report(Violation::Phantom, format!("{id} was never submitted"));
+        };
+        self.check_attempt(&receipt.effect, &operation);
+        if takes_place {
+            self.complete(*cause, operation, at);
+        }
+    }
+
+    fn record_attempt(&mut self, receipt: &Receipt) {
+        let Effect { id, cause, .. } = &receipt.effect;
+        let is_new_key = self.keys.insert(receipt.key.clone());
+        let attempts = self.effects.entry((id.clone(), *cause));
+        let attempts = attempts.or_insert_with(|| Attempts { first: receipt.clone(), responses: Vec::new() });
+        let is_retry = !attempts.responses.is_empty();
+        attempts.responses.push(receipt.response);
+        if (&attempts.first.key, &attempts.first.effect) != (&receipt.key, &receipt.effect) {
+            self.report(Violation::Duplicated, format!("{id} ({cause:?}) was repeated with another key or body"));
+        } else if is_retry {
+            self.count("retries");
+        } else if !is_new_key {
+            self.report(Violation::Duplicated, format!("{id} ({cause:?}) has the key of another effect"));
+        }
+    }
+
+    /// Checks what must hold for every request, even one that the receiver refuses.
+    fn check_attempt(&mut self, effect: &Effect, operation: &Operation) {
+        let id = &effect.id;
+        let steps = match effect.cause {
+            Cause::Request => operation.steps,
+            Cause::Step(step) => step,
+            Cause::Timer | Cause::Tick => {
+                return self.check_due(effect, operation.timer.as_ref().and_then(|timer| timer.due));
+            }
+        };
+        let was_given = |(step, answer): (usize, &u64)| {
+            self.responses(id, Cause::Step(step)).contains(&Response::Accepted(*answer))
+        };
+        if effect.answers.len() != steps || !effect.answers.iter().enumerate().all(was_given) {
+            self.report(Violation::WrongAnswer, format!("{id} saw the answers {:?}", effect.answers));
+        }
+        self.check_due(effect, operation.due);
+        if self.cancelled.contains(id) {
+            self.report(Violation::SentAfterCancel, format!("{id} arrived after its cancellation"));
+        }
+        if effect.cause == Cause::Request && operation.feature != Feature::Delayed && id.seq > 0 {
+            let previous = OperationId { seq: id.seq - 1, ..id.clone() };
+            if !self.is_accepted(&previous, Cause::Request) {
+                self.report(Violation::OutOfOrder, format!("{id} arrived before {previous} was accepted"));
+            }
+        }
+    }
+
+    fn check_due(&mut self, Effect { id, cause, .. }: &Effect, due: Option<i64>) {
+        if let Some(early @ 1..) = due.map(|due| due - self.clock.reached) {
+            self.report(Violation::Early, format!("{id} ({cause:?}) arrived {early} ms early"));
+        }
+    }
+
+    fn check_state(&mut self, Effect { id, count, .. }: &Effect) {
+        let Some(count) = *count else { return };
+        let previous = std::mem::replace(&mut self.streams.entry(id.stream.clone()).or_default().count, count);
+        if count != previous + 1 {
+            self.report(Violation::WrongState, format!("{id} counted {count} after {previous}"));
+        }
+    }
+
+    /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
+    fn complete(&mut self, cause: Cause, Operation { id, feature, timer, .. }: Operation, at: i64) {
+        let since = self.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
+        self.count(match (cause, feature) {
+            (Cause::Step(_), _) => "steps",
+            (Cause::Timer, _) => "timers fired",
+            (_, Feature::Flow) => "flows",
+            (_, Feature::Forward) => "forwarded webhooks",
+            (_, Feature::Send) => "ordered messages",
+            (_, Feature::Delayed) => "delayed messages",
+            (_, Feature::Tenant) => "tenant messages",
+        });
+        let timers = &mut self.streams.entry(id.stream.clone()).or_default().timers;
+        if cause == Cause::Timer {
+            if timers.extract_if(|_, setter| *setter == id).count() == 0 {
+                self.report(Violation::SentAfterCancel, format!("the timer of {id} fired although it was not set"));
+            }
+        } else if let (Cause::Request, Some(timer)) = (cause, timer) {
+            let replaced = timers.remove(&timer.name);
+            if timer.due.is_some() {
+                timers.insert(timer.name, id.clone());
+                self.require(&id, Cause::Timer, since);
+            }
+            if let Some(replaced) = replaced {
+                self.count("timers cancelled or replaced");
+                self.outstanding.remove(&(replaced, Cause::Timer));
+            }
+        }
+    }
+
+    fn require(&mut self, id: &OperationId, cause: Cause, since: i64) {
+        if !self.is_accepted(id, cause) {
+            self.outstanding.insert((id.clone(), cause), since);
+        }
+    }
+
+    fn report_lost(&mut self, since: i64) {
+        let lost: Vec<_> = self.outstanding.extract_if(.., |_, at| *at < since).collect();
+        for ((id, cause), _) in lost {
+            self.report(Violation::Lost, format!("{id} ({cause:?}) did not arrive"));
+        }
+    }
+
+    fn responses(&self, id: &OperationId, cause: Cause) -> &[Response] {
+        self.effects.get(&(id.clone(), cause)).map_or(&[], |attempts| &attempts.responses)
+    }
+
+    fn is_accepted(&self, id: &OperationId, cause: Cause) -> bool {
+        self.responses(id, cause).iter().any(|response| response.is_accepted())
+    }
+
+    fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
+    }
+
+    fn report(&mut self, violation: Violation, description: String) {
+        self.violations.entry(violation).or_default().push(format!("line {}: {description}", self.line));
+    }
+}
+
+impl fmt::Display for Checker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:8} confirmed faults: {:?}", self.confirmed_faults(), self.faults)?;
+        for (name, count) in &self.counts {
+            writeln!(f, "{count:8} {name}")?;
+        }
+        for (violation, examples) in &self.violations {
+            writeln!(f, "violation: {violation:?} ({})", examples.len())?;
+            examples.iter().take(EXAMPLES_MAX).try_for_each(|example| writeln!(f, "  {example}"))?;
+        }
+        self.gaps().iter().try_for_each(|gap| writeln!(f, "inconclusive: {gap}"))?;
+        if !self.is_finished {
+            writeln!(f, "inconclusive: the run did not finish")?;
+        }
+        writeln!(f, "{}", if self.has_passed() { "passed" } else { "FAILED" })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+use super::Violation::*;
+use super::*;
+use crate::history::{Engine, Fault, Timer};
+
+const OK: Response = Response::Accepted(7);
+
+/// Builds a history by hand. Operations belong to the stream that was named last.
+#[derive(Clone)]
+struct Script {
+    records: Vec<Record>,
+    now: i64,
+    stream: &'static str,
+}
+
+fn on(engine: Engine) -> Script {
+    Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, faults: 9 })
+}
+
+fn start() -> Script {
+    on(Engine::Sqlite)
+}
+
+fn fault(kind: FaultKind) -> Fault {
+    Fault { kind, host: 0, delay_ms: 0, duration_ms: 0, step_ms: 50 }
+}
+
+impl Script {
+    fn then(mut self, entry: Entry) -> Self {
+        self.records.push(Record { at: self.now, entry });
+        self
+    }
+
+    fn at(self, now: i64) -> Self {
+        Self { now, ..self }
+    }
+
+    fn stream(self, stream: &'static str) -> Self {
+        Self { stream, ..self }
+    }
+
+    fn about(self, seq: u64, entry: impl FnOnce(OperationId) -> Entry) -> Self {
+        let id = OperationId { stream: self.stream.to_owned(), seq };
+        self.then(entry(id))
+    }
+
+    fn submit(self, feature: Feature, seq: u64, edit: impl FnOnce(&mut Operation)) -> Self {
+        let mut operation = Operation::new(feature, self.stream, seq);
+        edit(&mut operation);
+        self.then(Entry::Submitted(operation)).about(seq, Entry::Acknowledged)
+    }
+
+    fn send(self, seq: u64) -> Self {
+        self.submit(Feature::Send, seq, |_| ())
+    }
+
+    fn delay(self, seq: u64, due: i64) -> Self {
+        self.submit(Feature::Delayed, seq, |operation| operation.due = Some(due))
+    }
+
+    fn cancel(self, seq: u64) -> Self {
+        self.about(seq, Entry::Cancelling).about(seq, Entry::Cancelled)
+    }
+
+    /// Runs a flow that sets or cancels the timer.
+    fn timer(self, seq: u64, due: Option<i64>) -> Self {
+        let timer = Some(Timer { name: "t".to_owned(), due });
+        self.submit(Feature::Flow, seq, |operation| operation.timer = timer).receive(seq, OK)
+    }
+
+    fn receive_with(self, seq: u64, cause: Cause, edit: impl FnOnce(&mut Receipt)) -> Self {
+        self.about(seq, |id| {
+            let key = format!("{id} {cause:?}");
+            let mut receipt = Receipt { effect: Effect { id, cause, ..Effect::default() }, key, response: OK };
+            edit(&mut receipt);
+            Entry::Received(receipt)
+        })
+    }
+
+    fn receive(self, seq: u64, response: Response) -> Self {
+        self.receive_with(seq, Cause::Request, |receipt| receipt.response = response)
+    }
+
+    fn accept(self, seq: u64, cause: Cause) -> Self {
+        self.receive_with(seq, cause, |_| ())
+    }
+
+    /// Runs a flow with one step, which reports `answers`.
+    fn step(self, answers: &[u64]) -> Self {
+        let called = self.submit(Feature::Flow, 0, |operation| operation.steps = 1).accept(0, Cause::Step(0));
+        called.receive_with(0, Cause::Request, |receipt| receipt.effect.answers = answers.to_vec())
+    }
+
+    #[track_caller]
+    fn assert(self, expected: &[Violation]) {
+        assert_eq!(Checker::default().update(&self.then(Entry::Finished {}).records).violations(), expected);
+    }
+}
+
+#[test]
+fn acknowledged_operation_must_be_accepted() {
+    start().send(0).receive(0, OK).assert(&[]);
+    start().send(0).assert(&[Lost]);
+    start().send(0).receive(0, Response::Refused).receive(0, Response::Dropped).assert(&[Lost]);
+}
+
+#[test]
+fn recovery_covers_earlier_operations_and_the_schedule() {
+    let settle = |script: Script, tick| script.at(1).accept(tick, Cause::Tick).then(Entry::Settled { since: 1 });
+    settle(start().at(1).send(0), 1).receive(0, OK).assert(&[]);
+    settle(start().send(0), 1).receive(0, OK).assert(&[Lost]);
+    settle(start(), 0).assert(&[Lost]);
+}
+
+#[test]
+fn only_submitted_operations_may_arrive() {
+    let submitted = || start().then(Entry::Submitted(Operation::new(Feature::Send, "a", 0)));
+    submitted().assert(&[]);
+    submitted().receive(0, OK).about(0, Entry::Acknowledged).assert(&[]);
+    submitted().receive(1, OK).assert(&[Phantom]);
+}
+
+#[test]
+fn nothing_may_arrive_early() {
+    start().delay(0, 100).at(100).receive(0, OK).assert(&[]);
+    start().delay(0, 100).at(99).receive(0, Response::Refused).at(100).receive(0, OK).assert(&[Early]);
+    start().delay(0, 0).about(0, |id| Entry::Postponed { id, due: 1 }).receive(0, OK).assert(&[Early]);
+    start().timer(0, Some(1)).accept(0, Cause::Timer).assert(&[Early]);
+    start().accept(1, Cause::Tick).assert(&[Early]);
+}
+
+#[test]
+fn only_the_trusted_clock_excuses_an_early_message() {
+    let check = |engine, kind, due, expected: &[Violation]| {
+        let stepped = on(engine).delay(0, due).then(Entry::FaultStarted(fault(kind)));
+        let restored = stepped.at(10).then(Entry::FaultEnded { fault: fault(kind), evidence: None });
+        restored.at(20).receive(0, OK).assert(expected);
+    };
+    check(Engine::Sqlite, FaultKind::ClockStep, 60, &[]);
+    check(Engine::Sqlite, FaultKind::ClockStep, 61, &[Early]);
+    check(Engine::Postgres, FaultKind::ClockStep, 60, &[Early]);
+    check(Engine::Postgres, FaultKind::DatabaseClockStep, 60, &[]);
+}
+
+#[test]
+fn successor_must_wait_until_its_predecessor_is_accepted() {
+    let sent = || start().send(0).send(1);
+    sent().receive(0, OK).receive(1, OK).receive(0, OK).assert(&[]);
+    sent().receive(1, OK).receive(0, OK).assert(&[OutOfOrder]);
+    sent().receive(0, Response::Dropped).receive(1, OK).receive(0, OK).assert(&[OutOfOrder]);
+    start().delay(0, 0).delay(1, 0).receive(1, OK).receive(0, OK).assert(&[]);
+}
+
+#[test]
+fn cancelled_message_must_not_arrive() {
+    start().send(0).receive(0, Response::Refused).cancel(0).assert(&[]);
+    start().send(0).cancel(0).receive(0, Response::Refused).assert(&[SentAfterCancel]);
+    start().send(0).receive(0, Response::Dropped).cancel(0).assert(&[SentAfterCancel]);
+}
+
+#[test]
+fn unconfirmed_cancellation_allows_both_outcomes() {
+    let cancelling = || start().send(0).about(0, Entry::Cancelling);
+    cancelling().assert(&[]);
+    cancelling().receive(0, OK).assert(&[]);
+    cancelling().about(0, Entry::NotCancelled).assert(&[Lost]);
+}
+
+#[test]
+fn timer_fires_unless_a_flow_cancelled_it_first() {
+    let set = || start().timer(0, Some(0));
+    set().assert(&[Lost]);
+    set().timer(1, None).assert(&[]);
+    set().accept(0, Cause::Timer).timer(1, None).assert(&[]);
+    set().timer(1, None).accept(0, Cause::Timer).assert(&[SentAfterCancel]);
+    set().timer(1, Some(0)).accept(0, Cause::Timer).accept(1, Cause::Timer).assert(&[SentAfterCancel]);
+}
+
+#[test]
+fn keys_identify_effects() {
+    let received = || start().send(0).receive_with(0, Cause::Request, |receipt| receipt.key.clear());
+    received().receive(0, OK).assert(&[Duplicated]);
+    received().send(1).receive_with(1, Cause::Request, |receipt| receipt.key.clear()).assert(&[Duplicated]);
+    let ticked = start().accept(0, Cause::Tick);
+    ticked.receive_with(0, Cause::Tick, |receipt| receipt.effect.count = Some(2)).assert(&[Duplicated]);
+}
+
+#[test]
+fn state_counts_each_flow_once() {
+    for (count, expected) in [(1, &[WrongState][..]), (2, &[]), (3, &[WrongState])] {
+        let first = start().at(1).receive_with(0, Cause::Tick, |receipt| receipt.effect.count = Some(1));
+        first.receive_with(1, Cause::Tick, |receipt| receipt.effect.count = Some(count)).assert(expected);
+    }
+}
+
+#[test]
+fn flow_sees_the_answers_to_its_steps() {
+    start().step(&[7]).assert(&[]);
+    start().step(&[8]).assert(&[WrongAnswer]);
+    start().step(&[]).assert(&[WrongAnswer]);
+}
+
+#[test]
+fn vacuous_run_does_not_pass() {
+    let mut script = start().step(&[7]).timer(1, Some(0)).timer(2, Some(0)).accept(2, Cause::Timer);
+    script = script.stream("b").delay(0, 0).cancel(0).delay(1, 0).about(1, |id| Entry::Postponed { id, due: 0 });
+    script = script.receive(1, OK).receive(1, OK).accept(0, Cause::Tick);
+    for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
+        script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);
+    }
+    for kind in Engine::Sqlite.fault_kinds().into_iter().chain([FaultKind::Kill]) {
+        script = script.then(Entry::FaultEnded { fault: fault(kind), evidence: Some(String::new()) });
+    }
+    let complete = script.then(Entry::Finished {});
+    let passes = |records: &[Record]| Checker::default().update(records).has_passed();
+    assert!(passes(&complete.records));
+    assert!(!passes(&complete.clone().then(Entry::Malfunction(String::new())).records));
+    assert!(!passes(&[]));
+
+    // This history is minimal, so it fails without any one observation.
+    for index in 0..complete.records.len() {
+        let mut records = complete.records.clone();
+        match &mut records[index].entry {
+            Entry::Submitted(_) | Entry::Acknowledged(_) => continue,
+            Entry::FaultEnded { evidence, .. } => *evidence = None,
+            _ => _ = records.remove(index),
+        }
+        assert!(!passes(&records), "passed without {:?}", complete.records[index]);
+    }
+}

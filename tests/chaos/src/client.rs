@@ -1,0 +1,65 @@
+//! An HTTP client that behaves like a provider behind a load balancer: it retries on random hosts.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use forebay_platform::env;
+use forebay_testkit::http::{Connection, HttpResponse};
+use http::{Method, Request};
+use http_body_util::Full;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
+
+/// Shorter than many faults, so that an abandoned request can take effect after its retry.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+pub(crate) struct Client<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) rng: StdRng,
+}
+
+/// The result of a request.
+pub(crate) struct Outcome {
+    pub(crate) response: HttpResponse,
+    /// Whether there were earlier attempts, which may still take effect.
+    pub(crate) was_retried: bool,
+}
+
+/// Builds a request for the admin API.
+pub(crate) fn api(method: Method, path: &str, body: &Value) -> anyhow::Result<Request<Full<Bytes>>> {
+    let request = Request::builder().method(method).uri(format!("/api/v1/{path}")).header("host", "localhost");
+    Ok(request.header("content-type", "application/json").body(body.to_string().into())?)
+}
+
+impl Client<'_> {
+    /// Repeats `request` until the response has one of the `expected` statuses.
+    ///
+    /// # Errors
+    ///
+    /// Fails after [`RECOVERY_TIMEOUT`], and on any other status that does not ask for a retry.
+    pub(crate) async fn call(&mut self, request: Request<Full<Bytes>>, expected: &[u16]) -> anyhow::Result<Outcome> {
+        let mut last = None;
+        let attempts = within(RECOVERY_TIMEOUT, async {
+            loop {
+                let host = self.cluster.hosts.choose(&mut self.rng).context("no hosts")?.command();
+                let address = if request.uri().path().starts_with("/in/") { host.intake } else { host.admin };
+                let attempt = async { Connection::open(address).await?.send(request.clone()).await };
+                match within(ATTEMPT_TIMEOUT, attempt).await.flatten() {
+                    Ok(response) if expected.contains(&response.status.as_u16()) => {
+                        return Ok(Outcome { response, was_retried: last.is_some() });
+                    }
+                    Ok(response) if ![429, 503].contains(&response.status.as_u16()) => bail!("{response:?}"),
+                    failure => last = Some(failure),
+                }
+                env::sleep(POLL_INTERVAL).await;
+            }
+        });
+        let result = attempts.await.with_context(|| format!("last attempt: {last:?}")).flatten();
+        result.with_context(|| format!("{} {}", request.method(), request.uri()))
+    }
+}

@@ -1,0 +1,169 @@
+//! The system under test: one host on SQLite, or several that reach a database server through proxies.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use forebay_platform::env;
+use forebay_testkit::database::{DatabaseServer, Product};
+use forebay_testkit::deployment::{Deployment, NAMESPACE, destination};
+use forebay_testkit::http;
+use forebay_testkit::process::{HostCommand, HostProcess};
+use forebay_testkit::proxy::Proxy;
+use serde_json::json;
+use tokio::sync::Mutex;
+
+use crate::history::Engine;
+use crate::machine::Machine;
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, RunOptions, within};
+
+/// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
+const SETTINGS: &str = r#"
+flow.deadline_ms = 2_000
+inbound = { lease_seconds = 7, retry_initial_ms = 50, retry_max_ms = 200 }
+timeline.lease_seconds = 2
+shutdown.timeout_seconds = 3
+store.shards = 2
+publish = { allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"] }
+forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
+"#;
+
+pub(crate) struct Cluster {
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) database: Option<Database>,
+}
+
+pub(crate) struct Database {
+    pub(crate) server: Arc<Mutex<DatabaseServer>>,
+    pub(crate) machine: Machine,
+    url: String,
+}
+
+/// A fault locks the part that it manipulates.
+pub(crate) struct Host {
+    pub(crate) process: Mutex<Process>,
+    pub(crate) proxy: Option<Mutex<Proxy>>,
+    pub(crate) machine: Machine,
+    deployment: Deployment,
+}
+
+pub(crate) struct Process {
+    pub(crate) child: HostProcess,
+    /// It was started during a fault and is not serving yet, so it may exit with an error.
+    pub(crate) may_fail_to_start: bool,
+}
+
+impl Cluster {
+    /// Starts the processes. Logs and checkpoints go to `dir`.
+    pub(crate) fn start(
+        options: &RunOptions,
+        engine: Engine,
+        dir: &Path,
+        receiver: SocketAddr,
+    ) -> anyhow::Result<Self> {
+        let database = match engine {
+            Engine::Sqlite => None,
+            Engine::Postgres => Some(Database::start(Product::Postgres)?),
+            Engine::Mariadb => Some(Database::start(Product::MariaDb)?),
+            Engine::Mysql => Some(Database::start(Product::MySql)?),
+        };
+        let mut settings =
+            format!("{SETTINGS}[checkpoints]\ninterval_seconds = 5\ndirectory = {:?}\n", dir.join("checkpoints"));
+        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact")] {
+            let extra = format!("ordering = '{ordering}'\nretry_initial_ms = 300\nretry_max_ms = 600");
+            settings += &destination(name, receiver, &extra);
+        }
+        let count = if database.is_some() { options.hosts.get() } else { 1 };
+        let start = |index| Host::start(options, &settings, database.as_ref(), &dir.join(format!("host-{index}.log")));
+        Ok(Self { hosts: (0..count).map(start).collect::<Result<_, _>>()?, database })
+    }
+
+    /// Waits until every host serves webhooks. Its shards and leases may still be recovering.
+    pub(crate) async fn wait_until_serving(&self) -> anyhow::Result<()> {
+        for (index, host) in self.hosts.iter().enumerate() {
+            let serving = within(RECOVERY_TIMEOUT, host.wait_until_serving()).await.flatten();
+            serving.with_context(|| format!("host {index} does not serve webhooks"))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `/readyz` succeeds on every host.
+    pub(crate) async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        for (index, host) in self.hosts.iter().enumerate() {
+            let mut reasons = None;
+            let ready = within(RECOVERY_TIMEOUT, async {
+                loop {
+                    let response = http::get(host.command().admin, "/readyz").await?;
+                    if response.status.is_success() {
+                        return Ok(());
+                    }
+                    reasons = Some(response.body);
+                    env::sleep(POLL_INTERVAL).await;
+                }
+            });
+            ready.await.flatten().with_context(|| format!("host {index} is not ready: {reasons:?}"))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a host has logged a panic. Hosts restart most tasks, so clients may not have noticed.
+    pub(crate) fn check_logs(&self) -> anyhow::Result<()> {
+        for log in self.hosts.iter().map(|host| &host.command().log) {
+            ensure!(!std::fs::read_to_string(log)?.contains("panicked"), "{} reports a panic", log.display());
+        }
+        Ok(())
+    }
+}
+
+impl Database {
+    fn start(product: Product) -> anyhow::Result<Self> {
+        let mut server = DatabaseServer::start(product)?;
+        let machine = Machine::new(&server.data_dir())?;
+        server.set_env(machine.env());
+        server.kill_and_restart()?;
+        Ok(Self { url: server.create_database()?, server: Arc::new(Mutex::new(server)), machine })
+    }
+}
+
+impl Host {
+    fn start(options: &RunOptions, settings: &str, database: Option<&Database>, log: &Path) -> anyhow::Result<Self> {
+        let (proxy, url) = database.map(|database| Proxy::for_url(&database.url)).transpose()?.unzip();
+        let settings = url.map(|url| format!("database.url = '{url}'\n")).unwrap_or_default() + settings;
+        let mut deployment = Deployment::new(options.binary.clone(), vec![options.pack.clone()], &settings)?;
+        let machine = Machine::new(&deployment.host.data)?;
+        deployment.host.env = machine.env();
+        deployment.host.log = log.to_owned();
+        let process = Mutex::new(Process { child: deployment.host.spawn()?, may_fail_to_start: false });
+        Ok(Self { process, proxy: proxy.map(Mutex::new), machine, deployment })
+    }
+
+    pub(crate) fn command(&self) -> &HostCommand {
+        &self.deployment.host
+    }
+
+    async fn wait_until_serving(&self) -> anyhow::Result<()> {
+        let mut process = self.process.lock().await;
+        loop {
+            if !process.is_running()? {
+                *process = Process { child: self.command().spawn()?, may_fail_to_start: false };
+            }
+            // An open route rejects the missing signature.
+            let response = http::post(self.command().intake, &format!("/in/{NAMESPACE}/ledger"), &json!({})).await;
+            if response.is_ok_and(|response| response.status == 401) {
+                process.may_fail_to_start = false;
+                return Ok(());
+            }
+            env::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Process {
+    /// Returns `false` if a fault has kept the process from starting. Any other exit is an error.
+    pub(crate) fn is_running(&mut self) -> anyhow::Result<bool> {
+        let Some(status) = self.child.exit_status()? else { return Ok(true) };
+        ensure!(self.may_fail_to_start && status.code().is_some(), "the host exited by itself ({status})");
+        Ok(false)
+    }
+}

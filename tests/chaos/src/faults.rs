@@ -1,0 +1,230 @@
+//! Chooses faults, injects them and collects evidence that they took effect.
+
+use std::os::unix::process::ExitStatusExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Context;
+use forebay_platform::env;
+use forebay_testkit::database::DatabaseServer;
+use forebay_testkit::proxy::Proxy;
+use http::Request;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::client::Client;
+use crate::cluster::{Database, Host, Process};
+use crate::history::{Engine, Entry, Fault, FaultKind};
+use crate::machine::Machine;
+use crate::run::Run;
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
+
+/// Maximum number of faults that overlap.
+const ROUND_SIZE_MAX: usize = 7;
+/// Time that a fault waits for the traffic which it needs.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Duration of some pauses and partitions. It exceeds the lease of a work item.
+const LONG_FAULT_MS: u64 = 7_500;
+
+/// What shows that a fault took effect, if it did.
+type Evidence = Option<String>;
+
+/// The seeded sequence of faults. Kinds are drawn from a shuffled deck, so all occur equally often.
+pub(crate) struct Plan {
+    engine: Engine,
+    hosts: usize,
+    deck: Vec<FaultKind>,
+    rng: StdRng,
+}
+
+impl Plan {
+    pub(crate) fn new(engine: Engine, hosts: usize, rng: StdRng) -> Self {
+        Self { engine, hosts, deck: Vec::new(), rng }
+    }
+
+    /// Returns faults of distinct kinds, to be injected concurrently.
+    pub(crate) fn next_round(&mut self) -> Vec<Fault> {
+        if self.deck.is_empty() {
+            self.deck = self.engine.fault_kinds();
+            self.deck.shuffle(&mut self.rng);
+        }
+        let remaining = self.deck.len().saturating_sub(self.rng.random_range(3..=ROUND_SIZE_MAX));
+        self.deck.split_off(remaining).into_iter().map(|kind| self.fault(kind)).collect()
+    }
+
+    pub(crate) fn fault(&mut self, kind: FaultKind) -> Fault {
+        let rng = &mut self.rng;
+        let is_long = matches!(kind, FaultKind::Pause | FaultKind::Partition) && rng.random_ratio(1, 6);
+        let step_seconds: &[i64] = match kind {
+            // Messages and leases take their times from this clock, so recovery can take as long as the step.
+            _ if kind == self.engine.trusted_clock_step() => &[-8, -3, -1, 1, 3, 8],
+            FaultKind::ClockStep => &[-86_400, -600, -5, 5, 600, 86_400],
+            _ => &[],
+        };
+        Fault {
+            kind,
+            host: rng.random_range(0..self.hosts),
+            delay_ms: rng.random_range(0..1_000),
+            duration_ms: if is_long { LONG_FAULT_MS } else { rng.random_range(200..3_000) },
+            step_ms: step_seconds.choose(rng).map_or(0, |seconds| seconds * 1_000),
+        }
+    }
+}
+
+/// Injects a fault, heals it and records both.
+pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
+    env::sleep(Duration::from_millis(fault.delay_ms)).await;
+    // The load is light, so wait for a moment at which something is in flight.
+    let is_traffic = |entry: &Entry| matches!(entry, Entry::Acknowledged(_) | Entry::Received(_));
+    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), is_traffic)).await;
+    run.history.record(Entry::FaultStarted(fault));
+    let evidence = within(RECOVERY_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
+    run.history.record(Entry::FaultEnded { fault, evidence });
+    Ok(())
+}
+
+async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
+    let (host, duration) = (&run.cluster.hosts[fault.host], Duration::from_millis(fault.duration_ms));
+    let proxy = || host.proxy.as_ref().context("no database proxy");
+    let database = || run.cluster.database.as_ref().context("no database server");
+    match fault.kind {
+        FaultKind::Kill | FaultKind::IndexLoss | FaultKind::Restart => restart(host, fault.kind, duration).await,
+        FaultKind::Pause => pause(host, duration).await,
+        FaultKind::FullDisk => fill_disk(&host.machine, duration).await,
+        FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
+        FaultKind::Rollout => roll_out(run).await,
+        FaultKind::ReceiverOutage => Ok(fail_receiver(run, duration).await),
+        FaultKind::Partition => Ok(partition(&*proxy()?.lock().await, duration).await),
+        FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&*proxy()?.lock().await).await),
+        FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,
+        FaultKind::DatabaseFullDisk => fill_database_disk(database()?, duration).await,
+        FaultKind::DatabaseClockStep => step_clock(&database()?.machine, fault.step_ms, duration).await,
+    }
+}
+
+async fn restart(host: &Host, kind: FaultKind, duration: Duration) -> anyhow::Result<Evidence> {
+    let mut process = host.process.lock().await;
+    if !process.is_running()? {
+        return Ok(None);
+    }
+    process.child.signal(if kind == FaultKind::Restart { Signal::TERM } else { Signal::KILL })?;
+    let status = loop {
+        match process.child.exit_status()? {
+            Some(status) => break status,
+            None => env::sleep(POLL_INTERVAL).await,
+        }
+    };
+    let took_effect = match kind {
+        FaultKind::Restart => status.code().is_some(),
+        FaultKind::IndexLoss => std::fs::remove_dir_all(host.command().data.join("timeline")).is_ok(),
+        _ => status.signal() == Some(Signal::KILL.as_raw()),
+    };
+    *process = Process { child: host.command().spawn()?, may_fail_to_start: true };
+    // The next fault may hit the process while it starts or recovers.
+    env::sleep(duration / 2).await;
+    Ok(took_effect.then(|| status.to_string()))
+}
+
+async fn pause(host: &Host, duration: Duration) -> anyhow::Result<Evidence> {
+    let mut process = host.process.lock().await;
+    if !process.is_running()? {
+        return Ok(None);
+    }
+    process.child.signal(Signal::STOP)?;
+    env::sleep(duration).await;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.child.pid()?.as_raw_nonzero()))?;
+    process.child.signal(Signal::CONT)?;
+    // Let it act on its expired leases before another fault can kill it.
+    env::sleep(3 * POLL_INTERVAL).await;
+    Ok(status.contains("T (stopped)").then(|| "the process was stopped".to_owned()))
+}
+
+async fn fill_disk(machine: &Machine, duration: Duration) -> anyhow::Result<Evidence> {
+    machine.disk.fill()?;
+    env::sleep(duration).await;
+    Ok(counted(machine.disk.free()?, "writes failed"))
+}
+
+async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyhow::Result<Evidence> {
+    let before = machine.shifted_clock_reads()?;
+    machine.set_clock_offset(step_ms / 1_000)?;
+    env::sleep(duration).await;
+    machine.set_clock_offset(0)?;
+    Ok(counted(machine.shifted_clock_reads()? - before, "clock reads were shifted"))
+}
+
+/// Installs and activates a new generation. Other faults may interrupt that.
+async fn roll_out(run: &Run) -> anyhow::Result<Evidence> {
+    let nonce = run.history.position() as u64;
+    let file = with_new_digest(&run.pack, nonce)?;
+    let request = Request::post("/api/v1/packs?activate=true").header("host", "localhost");
+    let request = request.header("content-type", "application/octet-stream").body(file.into())?;
+    let mut client = Client { cluster: &run.cluster, rng: StdRng::seed_from_u64(nonce) };
+    let Ok(outcome) = within(TRAFFIC_TIMEOUT, client.call(request, &[200, 201])).await else { return Ok(None) };
+    let active = outcome?.response.json()?["activation"]["active"].as_u64().context("no active generation")?;
+    Ok((run.generation.fetch_max(active, Ordering::Relaxed) < active).then(|| format!("generation {active} is active")))
+}
+
+/// Changes the modification time of a pack file's first entry.
+fn with_new_digest(pack: &[u8], nonce: u64) -> anyhow::Result<Vec<u8>> {
+    let archive = zstd::decode_all(pack)?;
+    let (header, rest) = archive.split_at(size_of::<tar::Header>());
+    let mut header = tar::Header::from_byte_slice(header).clone();
+    header.set_mtime(nonce);
+    header.set_cksum();
+    Ok(zstd::bulk::compress(&[header.as_bytes(), rest].concat(), 1)?)
+}
+
+async fn fail_receiver(run: &Run, duration: Duration) -> Evidence {
+    run.receiver.is_down.store(true, Ordering::Relaxed);
+    let start = run.history.position();
+    env::sleep(duration).await;
+    let failed =
+        run.history.records()[start..].iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
+    run.receiver.is_down.store(false, Ordering::Relaxed);
+    counted(failed as u64, "requests failed")
+}
+
+async fn partition(proxy: &Proxy, duration: Duration) -> Evidence {
+    proxy.freeze();
+    env::sleep(duration).await;
+    counted(proxy.thaw() as u64, "streams were held back")
+}
+
+/// Lets a commit reach the database, and closes all connections before its response arrives.
+async fn drop_commit_response(proxy: &Proxy) -> Evidence {
+    proxy.freeze_after(b"COMMIT");
+    let _ = within(TRAFFIC_TIMEOUT, proxy.wait_until_frozen()).await;
+    let frozen = proxy.frozen_connections();
+    env::sleep(POLL_INTERVAL).await;
+    proxy.drop_connections();
+    proxy.thaw();
+    counted(frozen as u64, "commit was not confirmed")
+}
+
+async fn crash_database(mut server: OwnedMutexGuard<DatabaseServer>) -> anyhow::Result<Evidence> {
+    let crash = move || {
+        let start = server.log()?.len();
+        server.kill_and_restart()?;
+        Ok(server.log()?[start..].lines().find(|line| line.contains("recovery")).map(str::to_owned))
+    };
+    tokio::task::spawn_blocking(crash).await?
+}
+
+async fn fill_database_disk(database: &Database, duration: Duration) -> anyhow::Result<Evidence> {
+    let server = Arc::clone(&database.server).lock_owned().await;
+    let evidence = fill_disk(&database.machine, duration).await?;
+    // PostgreSQL exits if it cannot extend its write-ahead log.
+    if server.execute("SELECT 1").is_err() {
+        crash_database(server).await?;
+    }
+    Ok(evidence)
+}
+
+fn counted(count: u64, what: &str) -> Evidence {
+    (count > 0).then(|| format!("{count} {what}"))
+}

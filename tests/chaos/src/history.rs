@@ -1,0 +1,289 @@
+//! The history of a run: what clients and the receiver observed, and which faults were injected.
+//!
+//! It is stored as JSON Lines, and is the checker's only input. Times are Unix milliseconds on the driver's clock,
+//! which no fault affects.
+
+use std::fmt;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::Context;
+use clap::ValueEnum;
+use forebay_platform::env::Env;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+/// The database of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Engine {
+    Sqlite,
+    Postgres,
+    Mariadb,
+    Mysql,
+}
+
+/// One line of the history.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) at: i64,
+    #[serde(flatten)]
+    pub(crate) entry: Entry,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Entry {
+    /// The run began. It must confirm at least `faults` faults.
+    Started {
+        engine: Engine,
+        seed: u64,
+        faults: usize,
+    },
+    /// A client is about to send an operation for the first time.
+    Submitted(Operation),
+    /// A host acknowledged an operation.
+    Acknowledged(OperationId),
+    /// A cancellation is about to be sent.
+    Cancelling(OperationId),
+    /// A host acknowledged a cancellation.
+    Cancelled(OperationId),
+    /// Every attempt at a cancellation was refused, so none can still take effect.
+    NotCancelled(OperationId),
+    /// A host acknowledged a later due time.
+    Postponed {
+        id: OperationId,
+        due: i64,
+    },
+    /// A request reached the receiver.
+    Received(Receipt),
+    FaultStarted(Fault),
+    /// `evidence` shows that the fault took effect. Without it, the fault does not count.
+    FaultEnded {
+        fault: Fault,
+        evidence: Option<String>,
+    },
+    /// A host exited, panicked, failed to recover or responded in a way that no fault excuses.
+    Malfunction(String),
+    /// All faults were healed, and the driver waited for everything that was acknowledged before `since`.
+    Settled {
+        since: i64,
+    },
+    /// The run ended normally.
+    Finished {},
+}
+
+/// Identifies an operation. Each client has a stream, and submits an operation once the previous one is acknowledged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct OperationId {
+    pub(crate) stream: String,
+    pub(crate) seq: u64,
+}
+
+impl fmt::Display for OperationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.stream, self.seq)
+    }
+}
+
+/// How an operation reaches the receiver. All features except `Delayed` keep the order of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Feature {
+    /// A webhook for the `ledger` pack.
+    Flow,
+    /// A webhook that is forwarded.
+    Forward,
+    /// A message of the send API.
+    Send,
+    /// A message of the send API with a due time.
+    Delayed,
+    /// A message to the subscribed destination of a tenant that was created at runtime.
+    Tenant,
+}
+
+/// A client's request. It is also the body of the webhook or message.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Operation {
+    #[serde(flatten)]
+    pub(crate) id: OperationId,
+    pub(crate) feature: Feature,
+    pub(crate) due: Option<i64>,
+    /// Number of sequential steps in the flow.
+    pub(crate) steps: usize,
+    pub(crate) timer: Option<Timer>,
+}
+
+impl Operation {
+    pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
+        Self { id: OperationId { stream: stream.to_owned(), seq }, feature, due: None, steps: 0, timer: None }
+    }
+}
+
+/// A timer that a flow sets or, without a due time, cancels.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Timer {
+    pub(crate) name: String,
+    pub(crate) due: Option<i64>,
+}
+
+/// A request from a host, and the receiver's response.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Receipt {
+    pub(crate) effect: Effect,
+    /// The `webhook-id`, or a step's idempotency key.
+    pub(crate) key: String,
+    pub(crate) response: Response,
+}
+
+/// The body of a request from a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Effect {
+    /// For a timer, the operation that set it. For a tick, the schedule and the tick's time.
+    #[serde(flatten)]
+    pub(crate) id: OperationId,
+    #[serde(default)]
+    pub(crate) cause: Cause,
+    /// Number of flows of the source up to this one, according to its state.
+    pub(crate) count: Option<u64>,
+    /// Responses to the flow's earlier steps.
+    #[serde(default)]
+    pub(crate) answers: Vec<u64>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Cause {
+    /// The operation itself.
+    #[default]
+    Request,
+    Step(usize),
+    Timer,
+    Tick,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Response {
+    /// `200`. A step gets the number as its answer, which differs for each request.
+    Accepted(u64),
+    /// `500`.
+    Refused,
+    /// The connection was closed, so the host cannot know whether the request was processed.
+    Dropped,
+}
+
+impl Response {
+    pub(crate) fn is_accepted(self) -> bool {
+        matches!(self, Self::Accepted(_))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
+    /// The affected host, for the kinds that have one.
+    pub(crate) host: usize,
+    /// Time from the start of its round.
+    pub(crate) delay_ms: u64,
+    /// Duration, for the kinds that last.
+    pub(crate) duration_ms: u64,
+    /// Size of a clock step.
+    pub(crate) step_ms: i64,
+}
+
+/// See `docs/reliability.md` for each fault and its evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FaultKind {
+    Kill,
+    IndexLoss,
+    Restart,
+    Pause,
+    FullDisk,
+    ClockStep,
+    Rollout,
+    ReceiverOutage,
+    Partition,
+    UnconfirmedCommit,
+    DatabaseCrash,
+    DatabaseFullDisk,
+    DatabaseClockStep,
+}
+
+impl Engine {
+    /// Returns the faults that apply to this engine.
+    pub(crate) fn fault_kinds(self) -> Vec<FaultKind> {
+        use FaultKind::*;
+        let mut kinds = vec![Kill, IndexLoss, Restart, Pause, FullDisk, ClockStep, Rollout, ReceiverOutage];
+        if self != Self::Sqlite {
+            kinds.extend([Partition, UnconfirmedCommit, DatabaseCrash, DatabaseClockStep]);
+        }
+        // InnoDB preallocates so much space that this workload rarely grows a file.
+        if self == Self::Postgres {
+            kinds.push(DatabaseFullDisk);
+        }
+        kinds
+    }
+
+    /// Returns the fault that steps the clock which decides when a message is due (TL-3).
+    pub(crate) fn trusted_clock_step(self) -> FaultKind {
+        if self == Self::Sqlite { FaultKind::ClockStep } else { FaultKind::DatabaseClockStep }
+    }
+}
+
+/// A history that is being written.
+pub(crate) struct History {
+    file: File,
+    records: Mutex<Vec<Record>>,
+    appended: Notify,
+}
+
+impl History {
+    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
+        Ok(Self { file: File::create(path)?, records: Mutex::default(), appended: Notify::new() })
+    }
+
+    pub(crate) fn record(&self, entry: Entry) {
+        let mut records = self.records.lock();
+        let record = Record { at: now(), entry };
+        let line = serde_json::to_string(&record).expect("records are serializable") + "\n";
+        (&self.file).write_all(line.as_bytes()).expect("failed to write the history");
+        records.push(record);
+        self.appended.notify_waiters();
+    }
+
+    pub(crate) fn records(&self) -> MutexGuard<'_, Vec<Record>> {
+        self.records.lock()
+    }
+
+    /// Returns the index of the next record.
+    pub(crate) fn position(&self) -> usize {
+        self.records().len()
+    }
+
+    /// Waits until an entry at or after `position` satisfies `condition`.
+    pub(crate) async fn wait_for(&self, mut position: usize, condition: impl Fn(&Entry) -> bool) {
+        loop {
+            let (appended, end) = (self.appended.notified(), self.position());
+            if self.records()[position..end].iter().any(|record| condition(&record.entry)) {
+                return;
+            }
+            position = end;
+            appended.await;
+        }
+    }
+}
+
+/// Reads a history file.
+pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<Record>> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+    let parse = |(line, number)| serde_json::from_str(line).with_context(|| format!("{}:{number}", path.display()));
+    text.lines().zip(1..).map(parse).collect()
+}
+
+pub(crate) fn now() -> i64 {
+    Env::system().now().as_millis()
+}

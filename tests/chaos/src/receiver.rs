@@ -1,0 +1,63 @@
+//! The destination of all messages and steps. It records every request, and fails some at random.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use crate::history::{Cause, Effect, Entry, History, Receipt, Response};
+
+/// Share of requests that fail outside an outage.
+const FAILURE_RATE: f64 = 0.04;
+/// Keeps attempts in flight long enough for faults to hit them.
+const RESPONSE_DELAY_MS_MAX: u64 = 60;
+
+pub(crate) struct RecordingReceiver {
+    server: Receiver,
+    /// While set, every request fails.
+    pub(crate) is_down: Arc<AtomicBool>,
+}
+
+impl RecordingReceiver {
+    pub(crate) async fn start(history: Arc<History>, rng: StdRng) -> anyhow::Result<Self> {
+        let is_down = Arc::<AtomicBool>::default();
+        let (outage, rng) = (Arc::clone(&is_down), Mutex::new(rng));
+        let server = Receiver::start(move |request| {
+            let failure_rate = if outage.load(Ordering::Relaxed) { 1.0 } else { FAILURE_RATE };
+            let (entry, reply) = respond(&request, failure_rate, &mut rng.lock())
+                .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
+            history.record(entry);
+            reply
+        });
+        Ok(Self { server: server.await?, is_down })
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.server.address
+    }
+}
+
+fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> anyhow::Result<(Entry, Reply)> {
+    let effect: Effect = serde_json::from_slice(&request.body)?;
+    let answer = u64::from(rng.random::<u32>());
+    let (key_header, success) = if let Cause::Step(_) = effect.cause {
+        let body = answer.to_string().into();
+        ("idempotency-key", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body })
+    } else {
+        ("webhook-id", Reply::Delayed(Duration::from_millis(rng.random_range(0..RESPONSE_DELAY_MS_MAX))))
+    };
+    let key = request.headers.get(key_header).context("no idempotency key")?.to_str()?.to_owned();
+    let (response, reply) = match rng.random_bool(failure_rate) {
+        false => (Response::Accepted(answer), success),
+        true if rng.random() => (Response::Refused, Reply::Status(StatusCode::INTERNAL_SERVER_ERROR)),
+        true => (Response::Dropped, Reply::Hangup),
+    };
+    Ok((Entry::Received(Receipt { effect, key, response }), reply))
+}

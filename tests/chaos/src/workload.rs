@@ -1,0 +1,194 @@
+//! Clients that keep using every feature while faults are injected.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::Context;
+use forebay_platform::env;
+use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE};
+use forebay_testkit::github::Delivery;
+use futures_util::future::try_join_all;
+use http::Method;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::client::{Client, api};
+use crate::history::{Entry, Feature, Operation, OperationId, Timer, now};
+use crate::run::Run;
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
+
+/// One client each.
+const STREAMS: [Feature; 8] = {
+    use Feature::*;
+    [Flow, Flow, Flow, Forward, Send, Delayed, Delayed, Tenant]
+};
+/// Time between a client's operations.
+const PAUSE_MS: Range<u64> = 0..1_500;
+/// Delay of messages and timers. Similar to the pause, so that cancellations race with deliveries.
+const DELAY_MS: Range<i64> = 0..3_000;
+/// A client waits while this many of its effects are outstanding, so that a slow machine can keep up.
+const BACKLOG_MAX: usize = 8;
+const MESSAGES_PER_TENANT: u64 = 4;
+
+/// Runs the clients. After `stop`, each completes its current operation.
+pub(crate) async fn run(run: &Run, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
+    let streams = STREAMS.into_iter().enumerate().map(|(index, feature)| {
+        let client = Client { cluster: &run.cluster, rng: StdRng::from_rng(&mut rng) };
+        let name = format!("{feature:?}-{index}").to_lowercase();
+        Stream { run, client, rng: StdRng::from_rng(&mut rng) }.submit_until(stop, feature, name)
+    });
+    try_join_all(streams).await.map(drop)
+}
+
+struct Stream<'a> {
+    run: &'a Run,
+    client: Client<'a>,
+    rng: StdRng,
+}
+
+impl Stream<'_> {
+    async fn submit_until(mut self, stop: &CancellationToken, feature: Feature, name: String) -> anyhow::Result<()> {
+        for seq in (0..).take_while(|_| !stop.is_cancelled()) {
+            let operation = Operation::new(feature, &name, seq);
+            match feature {
+                Feature::Flow => self.start_flow(operation).await?,
+                Feature::Forward => self.post_webhook("forwarded", operation).await?,
+                Feature::Send => {
+                    self.send(NAMESPACE, operation, json!({"destination": "ordered", "ordering_key": name})).await?;
+                }
+                Feature::Delayed => self.send_delayed(operation).await?,
+                Feature::Tenant => self.cycle_tenant(&format!("{name}-{seq}")).await?,
+            }
+            self.pause().await;
+            while !stop.is_cancelled() && self.run.check(|checker| checker.backlog(&name)) >= BACKLOG_MAX {
+                self.pause().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_flow(&mut self, mut operation: Operation) -> anyhow::Result<()> {
+        let seq = operation.id.seq;
+        operation.steps = if seq.is_multiple_of(5) { 2 } else { 0 };
+        // The second flow of each pair replaces or cancels the timer of the first, or leaves it alone.
+        let (name, due) = (format!("timer-{}", seq / 2), Some(self.due()));
+        operation.timer = match seq % 8 {
+            0 | 2 | 3 | 4 => Some(Timer { name, due }),
+            1 => Some(Timer { name, due: None }),
+            _ => None,
+        };
+        self.post_webhook("ledger", operation).await
+    }
+
+    async fn post_webhook(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
+        let id = operation.id.clone();
+        let delivery =
+            Delivery::signed(GITHUB_SECRET.as_bytes(), id.to_string(), "push", serde_json::to_vec(&operation)?);
+        self.run.history.record(Entry::Submitted(operation));
+        self.client.call(delivery.request("localhost", &format!("/in/{NAMESPACE}/{route}"))?, &[202]).await?;
+        self.run.history.record(Entry::Acknowledged(id));
+        Ok(())
+    }
+
+    /// Sends `message` with the operation as its body. Returns the message's ID.
+    async fn send(&mut self, namespace: &str, operation: Operation, mut message: Value) -> anyhow::Result<String> {
+        let id = operation.id.clone();
+        message["idempotency_key"] = json!(format!("{}-{}", id.stream, id.seq));
+        message["body"] = json!(operation);
+        self.run.history.record(Entry::Submitted(operation));
+        let request = api(Method::POST, &format!("messages?namespace={namespace}"), &message)?;
+        let receipt = self.client.call(request, &[202]).await?.response.json()?;
+        self.run.history.record(Entry::Acknowledged(id));
+        let message = receipt["items"][0]["messages"][0]["id"].as_str();
+        Ok(message.with_context(|| format!("no message in {receipt}"))?.to_owned())
+    }
+
+    async fn send_delayed(&mut self, operation: Operation) -> anyhow::Result<()> {
+        let (id, due) = (operation.id.clone(), self.due());
+        let message = json!({"destination": "delayed", "due_at": rfc3339(due)?});
+        let message = self.send(NAMESPACE, Operation { due: Some(due), ..operation }, message).await?;
+        match id.seq % 4 {
+            0 => self.postpone(id, &message, due).await,
+            1 => self.cancel(id, &message).await,
+            2 => {
+                // Race with the first attempt.
+                let wait = due + self.rng.random_range(-100..100) - now();
+                env::sleep(Duration::from_millis(wait.try_into().unwrap_or(0))).await;
+                self.cancel(id, &message).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn postpone(&mut self, id: OperationId, message: &str, due: i64) -> anyhow::Result<()> {
+        let due = due + self.rng.random_range(DELAY_MS);
+        let request = api(Method::POST, &format!("messages/{message}/reschedule"), &json!({"due_at": rfc3339(due)?}))?;
+        if self.client.call(request, &[200, 409]).await?.response.status.is_success() {
+            self.run.history.record(Entry::Postponed { id, due });
+        }
+        Ok(())
+    }
+
+    async fn cancel(&mut self, id: OperationId, message: &str) -> anyhow::Result<()> {
+        self.run.history.record(Entry::Cancelling(id.clone()));
+        let request = api(Method::POST, &format!("messages/{message}/cancel"), &json!({}))?;
+        let outcome = self.client.call(request, &[200, 409]).await?;
+        if outcome.response.status.is_success() {
+            self.run.history.record(Entry::Cancelled(id));
+        } else if !outcome.was_retried {
+            self.run.history.record(Entry::NotCancelled(id));
+        }
+        Ok(())
+    }
+
+    /// Creates a tenant with a destination, sends messages before and during a suspension, and deletes it.
+    async fn cycle_tenant(&mut self, name: &str) -> anyhow::Result<()> {
+        let (history, position) = (&self.run.history, self.run.history.position());
+        let tenant = |method, action| api(method, &format!("tenants/{name}{action}"), &json!({}));
+        let url = format!("http://{}/", self.run.receiver.address());
+        let destination = json!({"url": url, "subscribe": ["chaos.*"]});
+        self.client.call(api(Method::PUT, &format!("tenants/{name}"), &json!({"packs": []}))?, &[200]).await?;
+        self.client.call(api(Method::PUT, &format!("destinations/{name}.hooks"), &destination)?, &[200, 201]).await?;
+        for seq in 0..MESSAGES_PER_TENANT {
+            if seq == MESSAGES_PER_TENANT / 2 {
+                self.client.call(tenant(Method::POST, "/suspend")?, &[200]).await?;
+            }
+            let message = json!({"type": "chaos.test", "ordering_key": name});
+            self.send(name, Operation::new(Feature::Tenant, name, seq), message).await?;
+            self.pause().await;
+        }
+        let last = OperationId { stream: name.to_owned(), seq: MESSAGES_PER_TENANT - 1 };
+        let is_last = |entry: &Entry| matches!(entry, Entry::Received(receipt) if receipt.effect.id == last && receipt.response.is_accepted());
+        let delivered = within(RECOVERY_TIMEOUT, async {
+            // Repeated, because an abandoned attempt to suspend may take effect late.
+            loop {
+                self.client.call(tenant(Method::POST, "/resume")?, &[200]).await?;
+                if within(30 * POLL_INTERVAL, history.wait_for(position, is_last)).await.is_ok() {
+                    return Ok(());
+                }
+            }
+        });
+        delivered.await.flatten().with_context(|| format!("waiting for {last}"))?;
+        let erased = within(RECOVERY_TIMEOUT, async {
+            while self.client.call(tenant(Method::DELETE, "")?, &[200, 404]).await?.response.status.is_success() {
+                self.pause().await;
+            }
+            Ok(())
+        });
+        erased.await.flatten().with_context(|| format!("erasing {name}"))
+    }
+
+    fn due(&mut self) -> i64 {
+        now() + self.rng.random_range(DELAY_MS)
+    }
+
+    async fn pause(&mut self) {
+        env::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS))).await;
+    }
+}
+
+fn rfc3339(millis: i64) -> anyhow::Result<String> {
+    Ok(jiff::Timestamp::from_millisecond(millis)?.to_string())
+}
