@@ -42,10 +42,17 @@ setup: ## Install missing build dependencies (Debian, Ubuntu)
 build: setup ## Build the host and the demo
 	cargo build --locked --workspace --bin forebay --bin forebay-demo
 
-.PHONY: install
-install: setup ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
+.PHONY: release
+release: setup
 	cargo build --locked --release --package forebay
+
+.PHONY: install
+install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
 	install -D $(CARGO_TARGET_DIR)/release/forebay $(DESTDIR)$(PREFIX)/bin/forebay
+
+.PHONY: dist
+dist: release ## Package a release binary, completions and deployment files in target/dist
+	host/deploy/dist $(CARGO_TARGET_DIR)/release/forebay $(CARGO_TARGET_DIR)/dist
 
 .PHONY: $(GUESTS:%=pack-%)
 $(GUESTS:%=pack-%): pack-%: build
@@ -80,6 +87,10 @@ test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database s
 .PHONY: test-gitea
 test-gitea: test-setup pack-pr-bot pack-comment-poller ## Run the bot and the poller against Gitea, with 40 kills
 	FOREBAY_PULL_REQUESTS=20 cargo test --locked --workspace --test it gitea::bot_and_poller
+
+.PHONY: test-packages
+test-packages: test-setup build ## Build packs against the output of `npm pack` and `cargo package`
+	.ci/sdk-packages $(FOREBAY)
 
 .PHONY: fmt
 fmt: ## Format the code

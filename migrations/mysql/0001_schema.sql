@@ -228,6 +228,7 @@ CREATE TABLE schedule_tick (
     pack      VARCHAR(63) NOT NULL,
     name      VARCHAR(63) NOT NULL,
     tick      BIGINT NOT NULL,
+    cadence   TEXT NOT NULL,
     PRIMARY KEY (namespace, pack, name)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 

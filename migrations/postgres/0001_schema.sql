@@ -235,6 +235,7 @@ CREATE TABLE schedule_tick (
     pack      TEXT COLLATE "C" NOT NULL,
     name      TEXT COLLATE "C" NOT NULL,
     tick      BIGINT NOT NULL,
+    cadence   TEXT NOT NULL,
     PRIMARY KEY (namespace, pack, name)
 );
 

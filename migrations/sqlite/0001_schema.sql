@@ -292,6 +292,8 @@ CREATE TABLE schedule_tick (
     pack      TEXT NOT NULL,
     name      TEXT NOT NULL,
     tick      INTEGER NOT NULL,
+    -- The interval or cron expression that produced the tick.
+    cadence   TEXT NOT NULL,
     PRIMARY KEY (namespace, pack, name)
 ) STRICT, WITHOUT ROWID;
 

@@ -14,6 +14,7 @@ pub mod harness;
 pub mod hubspot;
 pub mod partial_request;
 pub mod paths;
+pub mod programs;
 pub mod provider;
 pub mod received;
 pub mod tls;

@@ -16,14 +16,18 @@ pub fn pack(name: &str) -> PathBuf {
 
 /// Returns the file of an example pack, or `None` if it has not been built. Some packs need optional toolchains.
 pub fn built_pack(name: &str) -> Option<PathBuf> {
-    let target = profile_dir().parent().map(Path::to_owned).expect("profile directory has no parent");
-    let pack = target.join("packs").join(name).with_extension("fpk");
+    let pack = target_dir().join("packs").join(name).with_extension("fpk");
     pack.exists().then_some(pack)
 }
 
 /// Returns the repository root.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("manifest directory has no parent").to_owned()
+}
+
+/// Returns Cargo's target directory.
+pub fn target_dir() -> PathBuf {
+    profile_dir().parent().expect("profile directory has no parent").to_owned()
 }
 
 fn profile_dir() -> PathBuf {

@@ -3,6 +3,8 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use forebay_store::StoreError;
+
 /// Exit code for usage errors, the same as clap's.
 pub(super) const USAGE: u8 = 2;
 
@@ -62,6 +64,12 @@ impl From<io::Error> for CliError {
             io::ErrorKind::BrokenPipe => CliError::OutputClosed,
             _ => CliError::Failed(error.to_string()),
         }
+    }
+}
+
+impl From<StoreError> for CliError {
+    fn from(error: StoreError) -> Self {
+        CliError::Failed(error.to_string())
     }
 }
 

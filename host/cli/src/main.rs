@@ -1,10 +1,12 @@
 //! The `forebay` command-line interface, with one module per command.
 //!
 //! Commands print data to stdout, as text or JSON, and diagnostics to stderr. Exit codes distinguish kinds of failure
-//! (see [`exit`]). Commands that operate on a running host use its admin API and never open its store.
+//! (see [`exit`]). Commands that operate on a running host use its admin API. Only `backup` reads its store.
 
+mod backup;
 mod bulk;
 mod client;
+mod completions;
 mod config;
 mod credential;
 mod cutover;
@@ -27,6 +29,7 @@ mod serve;
 mod shard;
 mod state;
 mod stats;
+mod store;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -105,11 +108,20 @@ enum Command {
     /// Show retention periods and cleanup progress
     Retention(retention::Arguments),
     /// Apply schema migrations and repair missing work items
-    Migrate(migrate::Arguments),
+    #[command(after_help = migrate::HELP)]
+    Migrate(store::StoreArguments),
+    /// Back up the embedded store, even while a host is running
+    #[command(after_help = backup::BACKUP_HELP)]
+    Backup(backup::Arguments),
+    /// Replace the embedded store with a backup
+    #[command(after_help = backup::RESTORE_HELP)]
+    Restore(backup::Arguments),
     /// Diagnose setup problems and suggest fixes
     Doctor(doctor::Arguments),
     /// Validate a configuration or print the reference
     Config(config::Arguments),
+    /// Print a shell completion script
+    Completions(completions::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -149,7 +161,10 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Stats(args) => stats::run(args).await,
         Command::Retention(args) => retention::run(args).await,
         Command::Migrate(args) => migrate::run(args).await,
+        Command::Backup(args) => backup::backup(args).await,
+        Command::Restore(args) => backup::restore(args).await,
         Command::Doctor(args) => doctor::run(args).await,
         Command::Config(args) => config::run(args),
+        Command::Completions(args) => completions::run(&args),
     }
 }

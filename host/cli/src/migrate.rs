@@ -4,43 +4,25 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::PathBuf;
 
-use clap::Args;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::QueueClassRule;
 use forebay_platform::env::Env;
-use forebay_store::{
-    self as store, CounterMismatch, CoverageRepair, DatabaseUrl, MigrationReport, RepairReport, RouteRules,
-};
+use forebay_store::{self as store, CounterMismatch, CoverageRepair, MigrationReport, RepairReport, RouteRules};
 use forebay_wasm::parse_manifest;
 use serde::Serialize;
 
 use super::exit::CliError;
 use super::output::print;
+use super::store::StoreArguments;
 
-const HELP: &str = "\
+pub(super) const HELP: &str = "\
 Applies pending migrations to a shared database, or to a data directory that is not in use, as startup would. Then \
 creates missing work items and repairs counters. Migrations cannot be reverted, so take a backup first.
 
 Examples:
   forebay migrate --data /var/lib/forebay
   FOREBAY_DATABASE_URL=mysql://forebay:…@db:3306/forebay forebay migrate";
-
-/// Arguments for `forebay migrate`.
-#[derive(Debug, Args)]
-#[command(after_help = HELP)]
-pub(super) struct Arguments {
-    /// Data directory
-    #[arg(long, value_name = "DIR", default_value = super::serve::DEFAULT_DATA_DIR)]
-    data: PathBuf,
-    /// URL of a shared database to migrate instead of the data directory
-    #[arg(long, value_name = "URL", env = "FOREBAY_DATABASE_URL", hide_env_values = true)]
-    database_url: Option<DatabaseUrl>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
 
 #[derive(Serialize)]
 struct Report {
@@ -61,11 +43,10 @@ struct AppliedMigration {
     description: String,
 }
 
-pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let store_error = |error: store::StoreError| CliError::Failed(error.to_string());
+pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
     let url = args.database_url.as_ref();
-    let report = store::migrate(&args.data, url).await.map_err(store_error)?;
-    let repair = store::repair(&args.data, url, &Env::system(), &route_rules).await.map_err(store_error)?;
+    let report = store::migrate(&args.data, url).await?;
+    let repair = store::repair(&args.data, url, &Env::system(), &route_rules).await?;
     let text = if args.json { format_json(report, &repair)? } else { format_text(&report, &repair) };
     print(&text)?;
     match repair.coverage.skipped {

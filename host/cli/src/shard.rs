@@ -1,15 +1,15 @@
 //! `forebay shard`: lists Delay Shards, triggers checkpoints and changes the number of shards.
 
 use std::fmt::Write;
-use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use forebay_server::admin::wire;
-use forebay_store::{DatabaseUrl, SHARDS_MAX, resize_shards};
+use forebay_store::{SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::output::{NONE, Table, print, print_json, sanitize};
+use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -47,15 +47,8 @@ pub(super) struct ResizeArguments {
     /// New number of shards
     #[arg(value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(SHARDS_MAX)))]
     shards: u16,
-    /// Data directory
-    #[arg(long, value_name = "DIR", default_value = super::serve::DEFAULT_DATA_DIR)]
-    data: PathBuf,
-    /// URL of a shared database to change instead of the data directory
-    #[arg(long, value_name = "URL", env = "FOREBAY_DATABASE_URL", hide_env_values = true)]
-    database_url: Option<DatabaseUrl>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    store: StoreArguments,
 }
 
 #[derive(Debug, Args)]
@@ -151,7 +144,7 @@ async fn checkpoint(CheckpointArguments { shard, host }: CheckpointArguments) ->
     })
 }
 
-async fn resize(ResizeArguments { shards, data, database_url, json }: ResizeArguments) -> Result<(), CliError> {
+async fn resize(ResizeArguments { shards, store }: ResizeArguments) -> Result<(), CliError> {
     let mut reported = 0;
     let mut progress = |moved| {
         if moved >= reported + PROGRESS_MESSAGES {
@@ -159,9 +152,8 @@ async fn resize(ResizeArguments { shards, data, database_url, json }: ResizeArgu
             eprintln!("moved {moved} messages so far");
         }
     };
-    let moved = resize_shards(&data, database_url.as_ref(), shards, &mut progress).await;
-    let moved = moved.map_err(|error| CliError::Failed(error.to_string()))?;
-    if json {
+    let moved = resize_shards(&store.data, store.database_url.as_ref(), shards, &mut progress).await?;
+    if store.json {
         return Ok(print_json(&serde_json::json!({ "shards": shards, "moved": moved }))?);
     }
     Ok(print(&format!("the store has {shards} shards; moved {moved} messages\n"))?)

@@ -56,9 +56,10 @@ pub use engine::url::DatabaseUrl;
 pub use error::StoreError;
 pub use flows::state::StateSummary;
 pub use flows::summary::StepSummary;
-pub use flows::{FlowQuery, LoadedFlows, ScheduleId};
+pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
 pub use history::{HistoryRange, SeriesCounts};
+pub use maintenance::backup::{CopyProgress, RESTORE_DIRECTORY, backup, restore};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageGap, CoverageRepair, GAP_EVENTS_SHOWN_MAX, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{NAMESPACE, destination};
 use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
-use forebay_testkit::{apply, server_engines};
+use forebay_testkit::{all_engines, apply, server_engines};
 use forebay_tests::browser::Browser;
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
@@ -406,6 +406,64 @@ async fn schedule_keeps_its_cursor_across_a_restart() -> anyhow::Result<()> {
     wait::until("both reach page 3", async || Ok(env.count("/page/3/").1), |keys| *keys == 2).await?;
     assert_eq!([env.count("/page/1/").1, env.count("/page/2/").1], [2, 2]);
     Ok(())
+}
+
+/// Returns a schedule `poll` that performs `ops`.
+fn schedule(cadence: &str, ops: &Value) -> String {
+    format!("[settings]\non_tick = '{}'\n[[schedules]]\nname = 'poll'\n{cadence}", json!({"ops": ops}))
+}
+
+/// Waits for `count` ticks of another pack, which shows that the host has checked all schedules meanwhile.
+async fn await_clock(env: &TestEnv, count: usize) -> anyhow::Result<()> {
+    let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
+    let header = "name = 'clock'\nversion = '1'\nimports = ['config', 'clock', 'random']\ndestinations = ['api']\n";
+    let manifest = header.to_owned() + &schedule("every_seconds = 1", &json!([])).replace("poll", "clock");
+    let path = env.harness.deployment.path().join("clock.fpk");
+    std::fs::write(&path, PackFile::encode(&manifest, &pack.component)?)?;
+    env.forebay(&format!("pack install --activate {}", path.display())).await?;
+    ticks(env, "clock", ticks(env, "clock", 0).await? + count).await.map(drop)
+}
+
+/// Waits until a schedule has at least this many Events in the test namespace, and returns their number.
+async fn ticks(env: &TestEnv, schedule: &str, at_least: usize) -> anyhow::Result<usize> {
+    let is_tick = |event: &&Value| event["namespace"] == NAMESPACE && event["route"] == schedule;
+    let count = async || Ok(env.harness.admin().events().await?.iter().filter(is_tick).count());
+    wait::until("the schedule ticks", count, |count| *count >= at_least).await
+}
+
+// TMR-3
+#[apply(all_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn one_tick_waits_behind_a_failing_run() -> anyhow::Result<()> {
+    let database = match Backend::current() {
+        Backend::Sqlite => String::new(),
+        server => format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", server.create_database()),
+    };
+    let ops = json!([{"call": {"path": "/down", "retry_on": "down", "retry_ms": 600_000}}]);
+    let env = TestEnv::start_with(&schedule("every_seconds = 1", &ops), &database).await?;
+    await_clock(&env, 4).await?;
+    assert_eq!(ticks(&env, "poll", 2).await?, 2);
+    Ok(())
+}
+
+// TMR-4
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
+    let yearly = |hours_ago: i64| {
+        let second = forebay_platform::env::Env::system().now().as_millis() / 1_000 - hours_ago * 3_600;
+        let time = jiff::Timestamp::from_second(second).unwrap().in_tz("UTC").unwrap();
+        schedule(&format!("cron = '0 {} {} {} *'", time.hour(), time.day(), time.month()), &json!([]))
+    };
+    let env = TestEnv::start(&yearly(2)).await?;
+    let activate = async |manifest: String| {
+        env.forebay(&format!("pack install --activate {}", write_pack(&env.harness, &manifest)?.display())).await
+    };
+    await_clock(&env, 1).await?;
+    activate(yearly(1)).await?;
+    await_clock(&env, 2).await?;
+    assert_eq!(ticks(&env, "poll", 0).await?, 0);
+    activate(schedule("every_seconds = 1", &json!([]))).await?;
+    ticks(&env, "poll", 1).await.map(drop)
 }
 
 // STP-8

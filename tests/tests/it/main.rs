@@ -1,6 +1,7 @@
 //! End-to-end tests with the real binary, guests and databases, over loopback HTTP.
 
 mod actions;
+mod backup;
 mod batch_reads;
 mod batches;
 mod cli;
@@ -10,6 +11,7 @@ mod console;
 mod crash;
 mod credentials;
 mod cutover;
+mod deploy;
 mod destinations;
 mod dev;
 mod examples;

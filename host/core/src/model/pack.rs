@@ -80,6 +80,15 @@ pub enum Cadence {
     },
 }
 
+impl std::fmt::Display for Cadence {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Cadence::Every(interval) => write!(f, "every {} s", interval.as_secs()),
+            Cadence::Cron { expression, time_zone } => write!(f, "{expression} in {time_zone}"),
+        }
+    }
+}
+
 impl Manifest {
     /// Returns all queue classes that the routes and schedules can assign.
     pub fn queue_classes(&self) -> QueueClasses {

@@ -10,6 +10,12 @@ use super::{LaunchOptions, StartError};
 /// Owner-only permissions.
 const MODE: u32 = 0o700;
 
+const TIMELINE: &str = "timeline";
+const CHECKPOINTS: &str = "checkpoints";
+
+/// Subdirectories of the data directory that are valid only for the database that they were built from.
+pub const DERIVED_DIRECTORIES: [&str; 2] = [TIMELINE, CHECKPOINTS];
+
 /// Paths of the directories that a host uses.
 pub(super) struct Directories {
     /// The data directory, which contains the SQLite database.
@@ -28,8 +34,8 @@ pub(super) struct Directories {
 pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, StartError> {
     let data = launch.data.clone();
     let directories = Directories {
-        timeline: data.join("timeline"),
-        checkpoints: data.join("checkpoints"),
+        timeline: data.join(TIMELINE),
+        checkpoints: data.join(CHECKPOINTS),
         cache: data.join("cache"),
         secrets: secrets(launch),
         data,
@@ -69,7 +75,8 @@ pub(super) fn check_store(data: &Path) -> Result<(), StartError> {
     }
     let is_non_empty =
         |name: &&str| std::fs::read_dir(data.join(name)).is_ok_and(|mut entries| entries.next().is_some());
-    let leftovers: Vec<&str> = ["timeline", "checkpoints"].into_iter().filter(is_non_empty).collect();
+    let leftovers: Vec<&str> =
+        [TIMELINE, CHECKPOINTS, forebay_store::RESTORE_DIRECTORY].into_iter().filter(is_non_empty).collect();
     if leftovers.is_empty() {
         return Ok(());
     }

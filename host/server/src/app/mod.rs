@@ -31,6 +31,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use check::{check, check_environment};
+pub use directories::DERIVED_DIRECTORIES;
 pub use doctor::{Finding, Health, diagnose};
 use forebay_core::model::ids::NodeId;
 use forebay_core::model::pack::Manifest;

@@ -1,8 +1,8 @@
 //! Turns the ticks of manifest schedules into Events.
 //!
 //! Every host does this for the active generations. The tick is the Event's delivery key, so each is stored once. Only
-//! the latest tick is ever enqueued, which collapses those missed during downtime, and ticks that queue up behind a
-//! slow run supersede one another.
+//! the latest tick is ever enqueued, which collapses those missed during downtime. At most one tick queues up
+//! behind a slow or failing run, and stands in for all that follow until it starts.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
 use forebay_platform::trace::{Span, SpanKind};
-use forebay_store::{Delivery, NewEvent, ScheduleId, Store, StoreError};
+use forebay_store::{Delivery, NewEvent, RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError};
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
 use sha2::{Digest, Sha256};
@@ -35,14 +35,29 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 pub(super) struct ScheduleRunner {
     store: Store,
     env: Env,
-    /// The latest tick of each schedule that is known to be handled.
-    handled: HashMap<ScheduleId, Timestamp>,
+    /// The latest tick of each schedule that is known to be handled, and the generation that declared it.
+    handled: HashMap<ScheduleId, (GenerationNumber, Timestamp)>,
 }
 
 struct Tick {
     schedule: ScheduleId,
     generation: GenerationNumber,
+    cadence: String,
     at: Timestamp,
+}
+
+impl Tick {
+    /// Returns `true` if the tick creates an Event.
+    fn fires(&self, status: &ScheduleStatus) -> bool {
+        // A new cadence applies from its activation. Its earlier ticks were not missed: they never happened.
+        let happened = status.last.cadence == self.cadence || status.activated_at < Some(self.at);
+        status.last.at < self.at && happened && !status.has_blocked_tick
+    }
+
+    /// Returns `true` if some host has already recorded this tick or a later one.
+    fn is_recorded(&self, last: &RecordedTick, now: Timestamp) -> bool {
+        last.cadence == self.cadence && (self.at..=now.max(self.at) + CLOCK_SKEW_MAX).contains(&last.at)
+    }
 }
 
 impl ScheduleRunner {
@@ -64,7 +79,7 @@ impl ScheduleRunner {
         }
         for batch in due.chunks(BATCH_MAX) {
             self.enqueue(batch).await?;
-            self.handled.extend(batch.iter().map(|tick| (tick.schedule.clone(), tick.at)));
+            self.handled.extend(batch.iter().map(|tick| (tick.schedule.clone(), (tick.generation, tick.at))));
         }
         Ok(())
     }
@@ -77,8 +92,8 @@ impl ScheduleRunner {
                 for namespace in namespaces {
                     let schedule =
                         ScheduleId { namespace: namespace.clone(), pack: pack.clone(), name: declared.name.clone() };
-                    if self.handled.get(&schedule) != Some(&at) {
-                        due.push(Tick { schedule, generation: *number, at });
+                    if self.handled.get(&schedule) != Some(&(*number, at)) {
+                        due.push(Tick { schedule, generation: *number, cadence: declared.cadence.to_string(), at });
                     }
                 }
             }
@@ -88,16 +103,16 @@ impl ScheduleRunner {
 
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
     async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
-        let last_ticks = self.store.last_ticks(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
+        let schedules = self.store.schedules(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
         let (mut deliveries, mut recorded) = (Vec::new(), Vec::new());
         for tick in ticks {
-            match last_ticks.get(&tick.schedule) {
-                Some(last) if *last < tick.at => deliveries.push(self.store.enqueue(self.delivery(tick))),
-                Some(last) if *last <= self.env.now().max(tick.at) + CLOCK_SKEW_MAX => continue,
-                // The schedule starts with its next tick. Installing a monthly job must not run it.
+            match schedules.get(&tick.schedule) {
+                Some(status) if tick.fires(status) => deliveries.push(self.store.enqueue(self.delivery(tick))),
+                Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
+                // The schedule continues with its next tick. Installing a monthly job must not run it.
                 Some(_) | None => {}
             }
-            recorded.push((tick.schedule.clone(), tick.at));
+            recorded.push((tick.schedule.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
         }
         try_join_all(deliveries).await?;
         if recorded.is_empty() { Ok(()) } else { self.store.record_ticks(recorded).await }
@@ -177,12 +192,25 @@ mod tests {
         assert_eq!(fixture.claim(10).await.len(), 2, "runs of a schedule must not overlap");
     }
 
+    // TMR-4
+    #[tokio::test]
+    async fn lagging_host_does_not_suppress_the_new_cadence() {
+        let fixture = Fixture::new().await;
+        let id = ScheduleId { namespace: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
+        assert_eq!(poll_all(&fixture).await, 0);
+        let tick = RecordedTick { at: fixture.now(), cadence: "every 1 s".to_owned() };
+        fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
+        fixture.advance(HOUR);
+        assert_eq!(poll_all(&fixture).await, 2);
+    }
+
     // TMR-3
     #[tokio::test]
     async fn tick_from_a_wrong_clock_does_not_suspend_the_schedule() {
         let fixture = Fixture::new().await;
         let id = ScheduleId { namespace: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
-        fixture.store.record_ticks(vec![(id, fixture.now() + 10_000 * HOUR)]).await.unwrap();
+        let tick = RecordedTick { at: fixture.now() + 10_000 * HOUR, cadence: "every 3600 s".to_owned() };
+        fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
         assert_eq!(poll_all(&fixture).await, 0);
         fixture.advance(HOUR);
         assert_eq!(poll_all(&fixture).await, 2);

@@ -13,16 +13,16 @@ use super::connection::Connection;
 use super::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
 use crate::StoreError;
 
-const DATABASE_FILE: &str = "forebay.sqlite";
+pub(crate) const DATABASE_FILE: &str = "forebay.sqlite";
 
 /// The lock uses a separate file, because closing any descriptor of the database file would release SQLite's locks.
-const LOCK_FILE: &str = "forebay.lock";
+pub(crate) const LOCK_FILE: &str = "forebay.lock";
 
 /// Permissions of a new data directory: owner only.
 const DIRECTORY_MODE: u32 = 0o700;
 
 /// ASCII "Fbay", written to the file header by the first migration.
-const APPLICATION_ID: i64 = 0x4662_6179;
+pub(crate) const APPLICATION_ID: i64 = 0x4662_6179;
 
 /// Largest database that gets an integrity check on open. Checking this much takes well under a second.
 const QUICK_CHECK_BYTES_MAX: i64 = 64 * 1024 * 1024;
@@ -149,7 +149,7 @@ async fn count_shards(connection: &mut SqliteConnection) -> Result<i64, sqlx::Er
     sqlx::query_scalar("SELECT count(*) FROM shard").fetch_one(connection).await
 }
 
-fn options(path: &Path) -> SqliteConnectOptions {
+pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
     SqliteConnectOptions::new()
         .filename(path)
         .foreign_keys(false)
@@ -267,7 +267,7 @@ async fn release_leases(connection: &mut SqliteConnection) -> Result<(), StoreEr
 /// INTERRUPT, IOERR, FULL and CANTOPEN (<https://www.sqlite.org/rescode.html>).
 const ENVIRONMENT_CODES: [i64; 9] = [3, 5, 6, 7, 8, 9, 10, 13, 14];
 
-fn is_environment_error(error: &sqlx::Error) -> bool {
+pub(crate) fn is_environment_error(error: &sqlx::Error) -> bool {
     let code = match error {
         sqlx::Error::Database(error) => error.code().and_then(|code| code.parse::<i64>().ok()),
         sqlx::Error::Io(_) => return true,

@@ -19,7 +19,7 @@ use forebay_core::model::journal::Journal;
 use forebay_core::model::time::Timestamp;
 
 use self::journal::JournalReads;
-pub use self::schedules::ScheduleId;
+pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use crate::engine::dialect::Lock;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::{ReadBatch, Statement};

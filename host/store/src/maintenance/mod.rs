@@ -1,7 +1,8 @@
-//! Checks and repairs behind `forebay doctor` and `forebay migrate`: the schema, the counters and coverage gaps.
+//! Backups, and the checks and repairs behind `forebay doctor` and `forebay migrate`.
 //!
 //! Running hosts use the `readiness` module for their online checks.
 
+pub(super) mod backup;
 pub(super) mod counters;
 pub(super) mod coverage;
 pub(super) mod doctor;

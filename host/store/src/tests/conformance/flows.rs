@@ -287,8 +287,9 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
 async fn last_tick_is_recorded() {
     let fixture = start().await;
     let id = ScheduleId { namespace: namespace(), pack: pack(), name: "poll".parse().unwrap() };
-    for tick in [START, START + DAY] {
-        fixture.store.record_ticks(vec![(id.clone(), tick)]).await.unwrap();
-        assert_eq!(fixture.store.last_ticks(vec![id.clone()]).await.unwrap()[&id], tick);
+    for (at, cadence) in [(START, "hourly"), (START + DAY, "daily")] {
+        let tick = crate::RecordedTick { at, cadence: cadence.to_owned() };
+        fixture.store.record_ticks(vec![(id.clone(), tick.clone())]).await.unwrap();
+        assert_eq!(fixture.store.schedules(vec![id.clone()]).await.unwrap()[&id].last, tick);
     }
 }

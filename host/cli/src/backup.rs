@@ -1,0 +1,75 @@
+//! `forebay backup` and `forebay restore`, for the embedded store.
+
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use forebay_server::app::DERIVED_DIRECTORIES;
+use forebay_store::CopyProgress;
+use serde_json::json;
+
+use super::exit::CliError;
+use super::output::{print, print_json};
+use super::store::StoreArguments;
+
+pub(super) const BACKUP_HELP: &str = "\
+Writes a consistent snapshot to a new file and verifies it. The host can keep running. The configuration and the \
+secrets directory are not included: back them up separately, above all `credentials.key`.
+
+Example:
+  forebay backup --data /var/lib/forebay /backup/monday.sqlite";
+
+pub(super) const RESTORE_HELP: &str = "\
+The host must be stopped. The backup is verified first, and the old store is kept in a subdirectory. Secrets are not \
+touched. Messages that were pending in the backup are sent again, and tokens revoked since then work again.
+
+Example:
+  forebay restore --data /var/lib/forebay /backup/monday.sqlite";
+
+/// Arguments for `forebay backup` and `forebay restore`.
+#[derive(Debug, Args)]
+#[command(mut_arg("database_url", |argument| argument.hide(true)))]
+pub(super) struct Arguments {
+    /// Backup file
+    file: PathBuf,
+    #[command(flatten)]
+    store: StoreArguments,
+}
+
+pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), CliError> {
+    let bytes = forebay_store::backup(embedded(&store)?, &file, report).await?;
+    let file = file.to_string_lossy();
+    if store.json {
+        return Ok(print_json(&json!({ "file": file, "bytes": bytes }))?);
+    }
+    Ok(print(&format!("wrote {file} ({bytes} bytes); back up the secrets directory separately\n"))?)
+}
+
+pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), CliError> {
+    let replaced = forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, report).await?;
+    let replaced = replaced.as_deref().map(Path::to_string_lossy);
+    if store.json {
+        return Ok(print_json(&json!({ "replaced": replaced }))?);
+    }
+    let mut text = format!("restored {}; start the host with the original secrets directory\n", file.display());
+    if let Some(replaced) = replaced {
+        let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
+    }
+    Ok(print(&text)?)
+}
+
+/// Returns the data directory, unless the host keeps its store elsewhere.
+fn embedded(store: &StoreArguments) -> Result<&Path, CliError> {
+    if store.database_url.is_some() {
+        let message = "FOREBAY_DATABASE_URL names a database server: use its own tools, such as pg_dump or mysqldump";
+        return Err(CliError::Usage(message.to_owned()));
+    }
+    Ok(&store.data)
+}
+
+fn report(progress: CopyProgress) {
+    match progress {
+        CopyProgress::Copied(bytes) => eprintln!("copied {} MiB so far", bytes >> 20),
+        CopyProgress::Verifying => eprintln!("verifying the copy"),
+    }
+}

@@ -1,0 +1,60 @@
+# A host with PostgreSQL. Generate the secrets once, and keep the file:
+#
+#   (umask 077; set -C; for name in POSTGRES_PASSWORD ADMIN_TOKEN CREDENTIALS_KEY; do
+#     echo "$name=$(openssl rand -hex 32)"; done > .env)
+#   docker compose up --wait
+name: forebay
+
+services:
+  forebay:
+    build:
+      context: ../..
+      dockerfile: host/deploy/Containerfile
+    command: [serve, --data, /var/lib/forebay, --secrets, /run/secrets]
+    environment:
+      FOREBAY_CONFIG: /etc/forebay/forebay.toml
+      FOREBAY_ADMIN_TOKEN: ${ADMIN_TOKEN:?see the top of compose.yaml}
+      FOREBAY_DATABASE_URL: postgres://forebay:${POSTGRES_PASSWORD}@postgres:5432/forebay?sslmode=disable
+    secrets:
+      - { source: credentials-key, target: /run/secrets/credentials.key, uid: "10001", gid: "10001", mode: 0o400 }
+    volumes:
+      - ./forebay.toml:/etc/forebay/forebay.toml:ro
+      - data:/var/lib/forebay
+    ports:
+      - "8080:8080"
+      - "127.0.0.1:8081:8081"
+    healthcheck:
+      test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:8081/readyz"]
+      interval: 5s
+      start_period: 5m
+    depends_on:
+      postgres: { condition: service_healthy }
+    restart: unless-stopped
+    # Must exceed shutdown.timeout_seconds (25).
+    stop_grace_period: 30s
+    ulimits:
+      nofile: 65536
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+
+  postgres:
+    image: postgres:15
+    environment:
+      POSTGRES_USER: forebay
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?see the top of compose.yaml}
+    volumes:
+      - postgres:/var/lib/postgresql/data
+    healthcheck:
+      # Uses TCP, because the temporary server of the first start answers on the socket.
+      test: [CMD, pg_isready, --host, 127.0.0.1, --username, forebay]
+      interval: 2s
+      start_period: 5m
+    restart: unless-stopped
+
+secrets:
+  credentials-key:
+    environment: CREDENTIALS_KEY
+
+volumes:
+  data:
+  postgres:

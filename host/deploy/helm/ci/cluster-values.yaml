@@ -1,0 +1,25 @@
+# Three hosts with TLS that forward GitHub's webhooks. The tests start a host with these values.
+image:
+  repository: registry.example.com/forebay
+sharedDatabase: true
+replicas: 3
+readiness: readyz
+intake:
+  tlsSecretName: hooks-tls
+admin:
+  tlsSecretName: admin-tls
+ingress:
+  host: hooks.example.com
+  tlsSecretName: hooks-tls
+extraEnv:
+  - { name: FOREBAY_LOG_FORMAT, value: json }
+config: |
+  [forward.github]
+  verify = "github"
+  to = ["app"]
+
+  [destinations.app]
+  url = "https://app.invalid/webhooks"
+
+  [tracing]
+  endpoint = "http://collector.invalid:4318"

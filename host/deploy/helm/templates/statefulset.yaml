@@ -1,0 +1,122 @@
+{{- if and (gt (int .Values.replicas) 1) (not .Values.sharedDatabase) }}
+{{- fail "more than one replica needs sharedDatabase=true: with SQLite, each pod would have its own events" }}
+{{- end }}
+{{- $repository := required "set image.repository to where you pushed the image" .Values.image.repository }}
+{{- $scheme := empty .Values.admin.tlsSecretName | ternary "HTTP" "HTTPS" }}
+{{- $tls := dict }}
+{{- range $name, $listener := pick .Values "intake" "admin" }}
+{{- with $listener.tlsSecretName }}{{ $_ := set $tls $name . }}{{ end }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "forebay.name" $ }}
+  labels: {{- include "forebay.labels" $ | nindent 4 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ include "forebay.name" $ }}-pods
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "forebay.selector" $ | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "forebay.labels" $ | nindent 8 }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum .Values.config)) .Values.podAnnotations | toJson }}
+    spec:
+      automountServiceAccountToken: false
+      # Service links would add FOREBAY_* variables, which the host reads as settings.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 10 }}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      affinity: {{ toJson .Values.affinity }}
+      containers:
+        - name: forebay
+          image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          args: [serve, --data, /var/lib/forebay, --secrets, /etc/forebay/secrets]
+          env:
+            - { name: FOREBAY_CONFIG, value: /etc/forebay/config/forebay.toml }
+            - { name: FOREBAY_SHUTDOWN_TIMEOUT_SECONDS, value: {{ quote .Values.shutdownTimeoutSeconds }} }
+            - name: FOREBAY_ADMIN_TOKEN
+              valueFrom:
+                secretKeyRef: { name: {{ quote .Values.secretName }}, key: admin.token }
+            {{- if .Values.sharedDatabase }}
+            - name: FOREBAY_DATABASE_URL
+              valueFrom:
+                secretKeyRef: { name: {{ quote .Values.secretName }}, key: database.url }
+            {{- end }}
+            {{- range $name, $_ := $tls }}
+            - { name: FOREBAY_{{ upper $name }}_TLS_CERT_FILE, value: /etc/forebay/{{ $name }}-tls/tls.crt }
+            - { name: FOREBAY_{{ upper $name }}_TLS_KEY_FILE, value: /etc/forebay/{{ $name }}-tls/tls.key }
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - { name: intake, containerPort: 8080 }
+            - { name: admin, containerPort: 8081 }
+          # The admin listener answers only after migrations, which must not be cut short.
+          startupProbe:
+            httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
+            periodSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            {{- if eq .Values.readiness "readyz" }}
+            httpGet: { path: /readyz, port: admin, scheme: {{ $scheme }} }
+            {{- else }}
+            tcpSocket: { port: intake }
+            # The port opens shortly before intake serves it.
+            successThreshold: 2
+            {{- end }}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            # Keeps accepting webhooks until load balancers have dropped the pod.
+            preStop:
+              exec: { command: [sleep, "5"] }
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/forebay }
+            - { name: tmp, mountPath: /tmp }
+            - { name: config, mountPath: /etc/forebay/config }
+            - { name: secrets, mountPath: /etc/forebay/secrets }
+            {{- range $name, $_ := $tls }}
+            - { name: {{ $name }}-tls, mountPath: /etc/forebay/{{ $name }}-tls }
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - name: tmp
+          emptyDir: {}
+        - name: config
+          configMap: { name: {{ include "forebay.name" $ }} }
+        - name: secrets
+          secret: { secretName: {{ quote .Values.secretName }}, defaultMode: 0440 }
+        {{- range $name, $secret := $tls }}
+        - name: {{ $name }}-tls
+          secret: { secretName: {{ quote $secret }}, defaultMode: 0440 }
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ quote .Values.storage.size }} }

@@ -1,0 +1,73 @@
+image:
+  # Required. No image is published: build host/deploy/Containerfile and push it to your registry.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullSecrets: []
+
+# An existing Secret, mounted as the secrets directory. Its keys:
+#   admin.token      bearer token of the admin API
+#   credentials.key  encrypts stored credentials and secrets
+#   database.url     only with sharedDatabase
+#   NAME             any secret that a route or destination refers to
+secretName: forebay
+
+# Use the database server at `database.url` instead of SQLite. Required for more than one replica.
+sharedDatabase: false
+replicas: 1
+
+# Contents of forebay.toml. The chart sets the listeners, the token, the database and the shutdown timeout.
+config: ""
+shutdownTimeoutSeconds: 25
+
+intake:
+  serviceType: ClusterIP
+  port: 8080
+  annotations: {}
+  # A kubernetes.io/tls Secret. Renewals need no restart.
+  tlsSecretName: ""
+
+admin:
+  serviceType: ClusterIP
+  port: 8081
+  annotations: {}
+  tlsSecretName: ""
+
+# Exposes intake, and never the admin API, if `host` is set.
+ingress:
+  host: ""
+  className: ""
+  annotations: {}
+  tlsSecretName: ""
+
+# When a pod receives traffic:
+#   intake  while it listens for webhooks, so that a fault in processing does not stop them from being stored
+#   readyz  only while /readyz succeeds, which also halts a rollout that breaks processing
+readiness: intake
+
+# One volume per pod. SQLite needs block storage, not NFS.
+storage:
+  size: 10Gi
+  className: ""
+
+resources:
+  requests:
+    cpu: 250m
+    memory: 1Gi
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

@@ -1,0 +1,200 @@
+//! Online backup and atomic restore of the SQLite store.
+//!
+//! A backup is a plain SQLite file. Both directions write a copy under a temporary name, verify and sync it, and then
+//! rename it. Every step of a restore before that rename leaves the old store usable (BAK-2).
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sqlx::sqlite::SqliteConnection;
+use sqlx::{ConnectOptions, Connection as _};
+use tempfile::{Builder, NamedTempFile};
+
+use crate::StoreError;
+use crate::engine::connection::Connection;
+use crate::engine::migrations::{self, MIGRATIONS};
+use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, LOCK_FILE};
+
+/// Subdirectory of the data directory in which [`restore`] prepares the new database.
+pub const RESTORE_DIRECTORY: &str = "partial-restore";
+
+/// Suffixes of the files that SQLite would apply to whichever database has their name.
+const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The restored store reuses epochs and feed positions, so it must not share checkpoint paths with the original.
+const FORK: &str = "UPDATE store_identity SET id = randomblob(16); DELETE FROM shard_checkpoint";
+
+/// State of a backup or restore, reported every few seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyProgress {
+    /// This many bytes have been copied.
+    Copied(u64),
+    /// The copy's integrity is being checked.
+    Verifying,
+}
+
+/// Writes a snapshot of the store in `data` to the new file `target`, and returns its size in bytes.
+///
+/// A host may be running. It is not blocked, but its WAL grows until the copy is complete.
+///
+/// # Errors
+///
+/// Fails if `target` exists, or the store is missing or corrupt. No file is left behind.
+pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> Result<u64, StoreError> {
+    if schema::is_missing(data) {
+        return Err(failure(
+            data,
+            "no store found: pass the host's data directory, or use your database server's tools",
+        ));
+    }
+    if target.exists() {
+        return Err(failure(target, "already exists: choose a new file name"));
+    }
+    let io_error = |error: io::Error| failure(target, error);
+    let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (file, connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
+    connection.close().await?;
+    file.as_file().sync_all().map_err(io_error)?;
+    let file = file.persist_noclobber(target).map_err(|error| io_error(error.error))?;
+    sync_directory(directory).map_err(io_error)?;
+    Ok(file.metadata().map_err(io_error)?.len())
+}
+
+/// Replaces the store in `data` with the backup `source`.
+///
+/// The old database and the `derived` subdirectories move to a new subdirectory. Returns its path, or `None` if there
+/// was nothing to replace.
+///
+/// # Errors
+///
+/// Fails if the store is in use, or if `source` is not an intact backup that this binary can open.
+pub async fn restore(
+    source: &Path,
+    data: &Path,
+    derived: &[&str],
+    progress: fn(CopyProgress),
+) -> Result<Option<PathBuf>, StoreError> {
+    let io_error = |error: io::Error| failure(data, error);
+    let dir = DataDir::lock(data)?;
+    inherit_owner(&data.join(LOCK_FILE), data);
+    if data.join(RESTORE_DIRECTORY).exists() {
+        fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
+    }
+    let staging = Builder::new().prefix(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
+
+    let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
+    let compatibility = migrations::compare(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
+    compatibility.map_err(|error| failure(source, error))?;
+    sqlx::raw_sql(FORK).execute(&mut connection).await?;
+    connection.close().await?;
+    inherit_owner(file.path(), data);
+    file.as_file().sync_all().map_err(io_error)?;
+
+    merge_wal(&dir.database_path()).await?;
+    let replaced = set_aside(data, derived)?;
+    file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
+    sync_directory(data).map_err(io_error)?;
+    Ok(replaced)
+}
+
+/// Copies the database `source` to a private temporary file in `directory`, and returns it with a connection to it.
+async fn verified_copy(
+    source: &Path,
+    directory: &Path,
+    progress: fn(CopyProgress),
+) -> Result<(NamedTempFile, SqliteConnection), StoreError> {
+    let sql_error =
+        |error: sqlx::Error| failure(source, format!("cannot be copied to {}: {error}", directory.display()));
+    if !fs::metadata(source).map_err(|error| failure(source, error))?.is_file() {
+        return Err(failure(source, "is not a regular file"));
+    }
+    let mut reader = schema::reader_options(source).connect().await.map_err(sql_error)?;
+    let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut reader).await;
+    if application.map_err(sql_error)? != APPLICATION_ID {
+        return Err(failure(source, "is not a Forebay database"));
+    }
+
+    let file = Builder::new().prefix("forebay-").suffix(".partial").tempfile_in(directory);
+    let file = file.map_err(|error| failure(directory, error))?;
+    let path = file.path().to_str().ok_or_else(|| failure(directory, "is not a UTF-8 path"))?;
+    let copy = sqlx::query("VACUUM INTO ?").bind(path).execute(&mut reader);
+    let copied = || CopyProgress::Copied(file.as_file().metadata().map_or(0, |metadata| metadata.len()));
+    with_progress(copy, || progress(copied())).await.map_err(sql_error)?;
+    reader.close().await?;
+
+    let mut connection = schema::options(file.path()).connect().await.map_err(sql_error)?;
+    let check = sqlx::query_scalar::<_, String>("PRAGMA integrity_check(1)").fetch_one(&mut connection);
+    match with_progress(check, || progress(CopyProgress::Verifying)).await.map_err(sql_error)?.as_str() {
+        "ok" => Ok((file, connection)),
+        problem => Err(failure(source, format!("is corrupt: {problem}"))),
+    }
+}
+
+async fn with_progress<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            Ok(output) => return output,
+            Err(_) => report(),
+        }
+    }
+}
+
+/// Makes the old database a single file, so that one rename can replace it. Fails if any program has it open.
+async fn merge_wal(database: &Path) -> Result<(), StoreError> {
+    let merge = async {
+        let mut connection = schema::options(database).busy_timeout(Duration::ZERO).connect().await?;
+        let result = sqlx::query("PRAGMA journal_mode = DELETE").execute(&mut connection).await;
+        result.and(connection.close().await)
+    };
+    match merge.await {
+        Err(error) if database.exists() && schema::is_environment_error(&error) => Err(failure(
+            database,
+            format!("cannot be replaced ({error}): close all programs that use it, or restore into a new directory"),
+        )),
+        // A missing or corrupt database is the usual reason for a restore.
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Links the old database into a new subdirectory, and moves there everything that depends on it.
+fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, StoreError> {
+    let io_error = |error: io::Error| failure(data, format!("failed to keep the old store: {error}"));
+    let replaced = Builder::new().prefix("replaced-").tempdir_in(data).map_err(io_error)?.keep();
+    inherit_owner(&replaced, data);
+    if data.join(DATABASE_FILE).exists() {
+        fs::hard_link(data.join(DATABASE_FILE), replaced.join(DATABASE_FILE)).map_err(io_error)?;
+    }
+    let journals = JOURNAL_SUFFIXES.map(|suffix| format!("{DATABASE_FILE}{suffix}"));
+    for name in derived.iter().copied().chain(journals.iter().map(String::as_str)) {
+        let path = data.join(name);
+        // A mount point cannot be moved, but it can be emptied.
+        let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+        if path.exists() && !is_empty {
+            fs::rename(&path, replaced.join(name))
+                .map_err(|error| failure(&path, format!("cannot be moved ({error}): empty it and try again")))?;
+        }
+    }
+    sync_directory(&replaced).and_then(|()| sync_directory(data)).map_err(io_error)?;
+    let was_empty = fs::remove_dir(&replaced).is_ok();
+    Ok((!was_empty).then_some(replaced))
+}
+
+/// Gives `path` to the owner of `directory`, so that the host can use what root has restored.
+fn inherit_owner(path: &Path, directory: &Path) {
+    // Only root may change an owner, and nobody else needs to.
+    let _ = fs::metadata(directory).and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid())));
+}
+
+fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn failure(path: &Path, reason: impl std::fmt::Display) -> StoreError {
+    StoreError::InvalidState(format!("{}: {reason}", path.display()))
+}

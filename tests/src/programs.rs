@@ -1,0 +1,28 @@
+//! Finds and runs external programs.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use forebay_testkit::optional::skip_test;
+use tokio::process::Command;
+
+use crate::paths;
+
+/// Looks for a program on the `PATH`, and among those that `.ci/setup` installs. Reports a skipped test if it is missing.
+pub fn find(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).chain([paths::target_dir().join("deploy-tools/bin")]);
+    let program = directories.map(|directory| directory.join(name)).find(|program| program.is_file());
+    if program.is_none() {
+        skip_test(&format!("{name} is not installed"));
+    }
+    program
+}
+
+/// Runs `command` and returns its standard output. If it fails, the error contains both output streams.
+pub async fn run(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.kill_on_drop(true).output().await.with_context(|| format!("{:?}", command.as_std()))?;
+    let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "{:?}: {}\n{stdout}{stderr}", command.as_std(), output.status);
+    Ok(stdout)
+}
