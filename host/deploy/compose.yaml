@@ -15,6 +15,8 @@ services:
       FOREBAY_CONFIG: /etc/forebay/forebay.toml
       FOREBAY_ADMIN_TOKEN: ${ADMIN_TOKEN:?see the top of compose.yaml}
       FOREBAY_DATABASE_URL: postgres://forebay:${POSTGRES_PASSWORD}@postgres:5432/forebay?sslmode=disable
+      # Set this in .env to export traces.
+      OTEL_EXPORTER_OTLP_ENDPOINT:
     secrets:
       - { source: credentials-key, target: /run/secrets/credentials.key, uid: "10001", gid: "10001", mode: 0o400 }
     volumes:

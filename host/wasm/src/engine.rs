@@ -20,8 +20,8 @@ const WASM_STACK_BYTES: usize = 512 * 1024;
 const CALL_STACK_BYTES: usize = 1024 * 1024;
 
 /// Per-component limits. A Rust pack has three core modules, one memory and two tables. A TypeScript pack has eleven
-/// modules plus adapters, three memories (two are empty) and three tables.
-const CORE_INSTANCES_PER_CALL: u32 = 24;
+/// modules plus adapters, three memories (two are empty) and three tables. Python needs about 40 modules.
+pub(super) const CORE_INSTANCES_PER_CALL: u32 = 64;
 pub(super) const MEMORIES_PER_CALL: u32 = 3;
 pub(super) const TABLES_PER_CALL: u32 = 4;
 /// A table needs one element per indirectly called function.

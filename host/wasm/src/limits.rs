@@ -4,10 +4,7 @@
 
 use wasmtime::ResourceLimiter;
 
-use super::engine::{MEMORIES_PER_CALL, TABLE_ELEMENTS_MAX, TABLES_PER_CALL};
-
-/// Maximum number of core and component instances in one store.
-const INSTANCES_MAX: usize = 32;
+use super::engine::{CORE_INSTANCES_PER_CALL, MEMORIES_PER_CALL, TABLE_ELEMENTS_MAX, TABLES_PER_CALL};
 
 /// A [`ResourceLimiter`] that remembers the last denied request.
 pub(super) struct MemoryLimiter {
@@ -63,7 +60,7 @@ impl ResourceLimiter for MemoryLimiter {
     }
 
     fn instances(&self) -> usize {
-        INSTANCES_MAX
+        CORE_INSTANCES_PER_CALL as usize
     }
 
     fn memories(&self) -> usize {

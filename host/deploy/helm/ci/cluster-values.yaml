@@ -13,6 +13,7 @@ ingress:
   tlsSecretName: hooks-tls
 extraEnv:
   - { name: FOREBAY_LOG_FORMAT, value: json }
+  - { name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.invalid:4318" }
 config: |
   [forward.github]
   verify = "github"
@@ -20,6 +21,3 @@ config: |
 
   [destinations.app]
   url = "https://app.invalid/webhooks"
-
-  [tracing]
-  endpoint = "http://collector.invalid:4318"
