@@ -506,3 +506,15 @@ CREATE TABLE scheduler_lease (
     fence       BIGINT NOT NULL,
     lease_until BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE audit_entry (
+    id         BINARY(16) NOT NULL PRIMARY KEY,
+    created_at BIGINT NOT NULL,
+    actor      VARCHAR(255) NOT NULL,
+    address    VARCHAR(255) NOT NULL,
+    operation  VARCHAR(255) NOT NULL,
+    path       MEDIUMTEXT NOT NULL,
+    namespace  VARCHAR(63),
+    details    MEDIUMTEXT NOT NULL,
+    status     BIGINT
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -515,3 +515,15 @@ CREATE TABLE scheduler_lease (
     fence       BIGINT NOT NULL,
     lease_until BIGINT NOT NULL
 );
+
+CREATE TABLE audit_entry (
+    id         BYTEA NOT NULL PRIMARY KEY,
+    created_at BIGINT NOT NULL,
+    actor      TEXT NOT NULL,
+    address    TEXT NOT NULL,
+    operation  TEXT NOT NULL,
+    path       TEXT NOT NULL,
+    namespace  TEXT,
+    details    TEXT NOT NULL,
+    status     BIGINT
+);

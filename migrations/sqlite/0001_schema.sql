@@ -638,3 +638,16 @@ CREATE TABLE scheduler_lease (
     fence       INTEGER NOT NULL,
     lease_until INTEGER NOT NULL
 ) STRICT;
+
+-- The audit log. An id starts with its time, so the key also serves time ranges and retention.
+CREATE TABLE audit_entry (
+    id         BLOB NOT NULL PRIMARY KEY,
+    created_at INTEGER NOT NULL,
+    actor      TEXT NOT NULL,
+    address    TEXT NOT NULL,
+    operation  TEXT NOT NULL,
+    path       TEXT NOT NULL,
+    namespace  TEXT,
+    details    TEXT NOT NULL,
+    status     INTEGER
+) STRICT, WITHOUT ROWID;

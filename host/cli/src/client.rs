@@ -2,6 +2,7 @@
 
 use std::fmt::{Display, Write};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use clap::Args;
 use forebay_server::admin::wire::{ErrorBody, List};
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
+use reqwest::Certificate;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -23,6 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PACK_TIMEOUT: Duration = Duration::from_secs(330);
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 64 * 1_024 * 1_024;
+/// Connection errors that indicate a TLS mismatch, and their remedies.
+const TLS_HINTS: [(&str, &str); 4] = [
+    ("UnknownIssuer", " (pass the CA's certificate with --ca-file)"),
+    ("CaUsedAsEndEntity", " (create a self-signed certificate with basicConstraints=CA:FALSE)"),
+    ("invalid HTTP version", " (if the host uses TLS, pass an https URL)"),
+    ("InvalidContentType", " (if the host does not use TLS, pass an http URL)"),
+];
 
 /// Options shared by all commands that call the admin API.
 #[derive(Debug, Clone, Args)]
@@ -31,6 +40,9 @@ pub(super) struct HostArguments {
     #[arg(long, value_name = "URL", env = "FOREBAY_ADMIN_URL", hide_env_values = true)]
     #[arg(default_value = "http://127.0.0.1:8081", global = true)]
     admin: Uri,
+    /// PEM file of CA certificates to trust for an https URL, instead of the system's
+    #[arg(long, value_name = "FILE", env = "FOREBAY_CA_FILE", global = true)]
+    ca_file: Option<PathBuf>,
     /// Print the raw JSON response
     #[arg(long, global = true)]
     pub(super) json: bool,
@@ -51,11 +63,11 @@ pub(super) struct ApiResponse {
 
 impl Client {
     pub(super) fn new(args: &HostArguments) -> Result<Self, CliError> {
-        Self::with_url(&args.admin)
+        Self::with_url(&args.admin, args.ca_file.as_deref())
     }
 
     /// Creates a client for the admin API at `admin`.
-    pub(super) fn with_url(admin: &Uri) -> Result<Self, CliError> {
+    pub(super) fn with_url(admin: &Uri, ca_file: Option<&Path>) -> Result<Self, CliError> {
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (admin.scheme_str(), admin.authority()) else {
             return Err(CliError::Usage(
                 "--admin must be an http or https URL, such as http://127.0.0.1:8081".to_owned(),
@@ -64,7 +76,8 @@ impl Client {
         if admin.to_string().contains('@') {
             return Err(CliError::Usage(format!("--admin must not contain a user or a password: set {TOKEN_ENV_VAR}")));
         }
-        let http = http_client(admin).map_err(|error| CliError::Failed(with_sources(&error)))?;
+        let roots = ca_file.map(read_ca_file).transpose()?;
+        let http = http_client(admin, roots).map_err(|error| CliError::Failed(with_sources(&error)))?;
         let token = std::env::var(TOKEN_ENV_VAR).ok().filter(|token| !token.is_empty());
         Ok(Self { http, origin: format!("{scheme}://{authority}"), token })
     }
@@ -155,20 +168,28 @@ impl Client {
     }
 
     fn unreachable(&self, error: &dyn std::error::Error) -> CliError {
-        CliError::Unreachable(format!("cannot reach the host at {}: {}", self.origin, with_sources(error)))
+        let reason = with_sources(error);
+        let hint = TLS_HINTS.iter().find(|(symptom, _)| reason.contains(symptom)).map_or("", |(_, hint)| hint);
+        CliError::Unreachable(format!("cannot reach the host at {}: {reason}{hint}", self.origin))
     }
 }
 
-/// Builds an HTTP client for the origin of `url`.
+fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
+    let invalid = |reason: String| CliError::Usage(format!("--ca-file: {} {reason}", file.display()));
+    forebay_platform::outbound::check_ca_file(file).map_err(invalid)?;
+    Certificate::from_pem_bundle(&std::fs::read(file)?).map_err(|error| invalid(with_sources(&error)))
+}
+
+/// Builds an HTTP client for the origin of `url`. `roots` replaces the system's CA certificates.
 ///
 /// It does not follow redirects, and uses the proxy from the environment unless the host is local.
-pub(super) fn http_client(url: &Uri) -> reqwest::Result<reqwest::Client> {
+pub(super) fn http_client(url: &Uri, roots: Option<Vec<Certificate>>) -> reqwest::Result<reqwest::Client> {
     // This only fails if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
-    if url.scheme_str() != Some("https") {
+    if roots.is_some() || url.scheme_str() != Some("https") {
         // Skip loading the system's CA certificates, which fails if there are none.
-        builder = builder.tls_certs_only([]);
+        builder = builder.tls_certs_only(roots.unwrap_or_default());
     }
     if url.host().is_some_and(is_local) {
         builder = builder.no_proxy();

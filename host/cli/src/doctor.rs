@@ -1,6 +1,6 @@
 //! `forebay doctor`: checks startup prerequisites and, optionally, the readiness of a running host.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forebay_server::admin::wire::Readiness;
@@ -39,6 +39,9 @@ pub(super) struct Arguments {
     /// Also check the readiness of this running host; the token is read from FOREBAY_ADMIN_TOKEN
     #[arg(long, value_name = "URL")]
     admin: Option<Uri>,
+    /// PEM file of CA certificates to trust for an https URL, instead of the system's
+    #[arg(long, value_name = "FILE", env = "FOREBAY_CA_FILE")]
+    ca_file: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -63,7 +66,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let mut findings = diagnose(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {
-        findings.extend(check_host(admin).await?);
+        findings.extend(check_host(admin, args.ca_file.as_deref()).await?);
     }
     let text = if args.json { format_json(&findings)? } else { format_table(&findings) };
     print(&text)?;
@@ -75,8 +78,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 /// Checks that a running host is reachable and ready.
-async fn check_host(admin: &Uri) -> Result<Vec<Finding>, CliError> {
-    let response = match Client::with_url(admin)?.get_any_status("/readyz").await {
+async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>, CliError> {
+    let response = match Client::with_url(admin, ca_file)?.get_any_status("/readyz").await {
         Ok(response) => response,
         Err(CliError::Unreachable(text)) => {
             let remedy = "check that the host is running and that --admin points to its admin listener";

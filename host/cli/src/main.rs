@@ -3,6 +3,7 @@
 //! Commands print data to stdout, as text or JSON, and diagnostics to stderr. Exit codes distinguish kinds of failure
 //! (see [`exit`]). Commands that operate on a running host use its admin API. Only `backup` reads its store.
 
+mod audit;
 mod backup;
 mod bulk;
 mod client;
@@ -33,6 +34,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod time;
+mod token;
 mod usage;
 mod work_item;
 
@@ -103,6 +105,11 @@ enum Command {
     /// Move from a worker that polls an inbox table to a pack
     #[command(subcommand, after_help = cutover::HELP)]
     Cutover(cutover::Command),
+    /// Create, list and revoke API tokens
+    #[command(subcommand, after_help = token::HELP)]
+    Token(token::Command),
+    /// List who changed what through the API
+    Audit(audit::Arguments),
     /// Count work items and messages by state
     Stats(stats::Arguments),
     /// Show retention periods and cleanup progress
@@ -158,6 +165,8 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Lane(command) => lane::run(command).await,
         Command::Shard(command) => shard::run(command).await,
         Command::Cutover(command) => cutover::run(command).await,
+        Command::Token(command) => token::run(command).await,
+        Command::Audit(args) => audit::run(args).await,
         Command::Stats(args) => stats::run(args).await,
         Command::Retention(args) => retention::run(args).await,
         Command::Migrate(args) => migrate::run(args).await,

@@ -1,6 +1,7 @@
-//! Clock, randomness, tasks, secrets, spans and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans, listeners and outbound HTTP.
 
 pub mod env;
+pub mod listener;
 pub mod outbound;
 pub mod secrets;
 pub mod trace;

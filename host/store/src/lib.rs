@@ -17,6 +17,7 @@ mod error;
 mod gauges;
 mod health;
 
+mod audit;
 mod compat;
 mod flows;
 mod history;
@@ -44,6 +45,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use audit::{AuditEntry, AuditFilter};
 pub use compat::{
     CutoverStatus, LegacyAction, LegacyEvent, LegacyLease, LegacyOutcome, LegacyScan, LegacySummary, SchedulerLease,
 };
@@ -84,6 +86,7 @@ pub use query::inspect::{
     ProjectionStatus, WorkItemDetail,
 };
 pub use query::live::{CheapStats, ClaimableCounts, ExactStats};
+pub use query::owners::RowId;
 pub use query::peek::{ClaimStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem, QueuePreview};
 pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;

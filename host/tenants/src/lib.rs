@@ -15,6 +15,7 @@ mod rate_limiter;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::sync::Arc;
 
@@ -34,6 +35,7 @@ pub use self::mirror::Mirror;
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::settings::Settings;
+pub use self::tokens::{PresentedToken, Token};
 
 /// Failure of an operator's request. Messages contain no secrets.
 #[derive(Debug, thiserror::Error)]

@@ -21,8 +21,8 @@ const UPDATE_ATTEMPTS_MAX: usize = 16;
 
 /// All resources, as of the last [`Mirror::sync`].
 pub struct Mirror {
-    store: Store,
-    env: Env,
+    pub(crate) store: Store,
+    pub(crate) env: Env,
     /// Store version that has been applied. Locked for the duration of a sync.
     version: Mutex<u64>,
     state: RwLock<State>,

@@ -34,7 +34,7 @@ pub(super) fn hints_while_running(deployment: &Deployment) {
     let admin = deployment.host.admin;
     let binary = deployment.host.binary.display();
     println!("\nNext steps");
-    line(format_args!("{}    web console", console_url(admin)));
+    line(format_args!("{}    web console", console_url("http", admin)));
     line(format_args!("{binary} event list --admin http://{admin}"));
     line(format_args!("{binary} stats --admin http://{admin}"));
     line(format_args!("curl http://{admin}/metrics"));

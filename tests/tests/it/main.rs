@@ -1,5 +1,6 @@
 //! End-to-end tests with the real binary, guests and databases, over loopback HTTP.
 
+mod access;
 mod actions;
 mod backup;
 mod batch_reads;
@@ -32,4 +33,5 @@ mod rollout;
 mod shards;
 mod shutdown;
 mod startup;
+mod tls;
 mod tooling;

@@ -97,7 +97,7 @@ impl FixtureSender {
 
     async fn post(&self, fixture: Fixture<'_>) -> anyhow::Result<reqwest::Response> {
         let url = format!("http://{}/in/{}/{}", self.intake, self.namespace, fixture.route.path);
-        Ok(http_client(&url.parse()?)?.post(url).headers(fixture.headers).body(fixture.body).send().await?)
+        Ok(http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?)
     }
 
     /// Returns the event IDs in an intake response. Falls back to the newest event if the response has none.

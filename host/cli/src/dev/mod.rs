@@ -181,7 +181,7 @@ impl DevSession {
         let launch = LaunchOptions { data, secrets: Some(secrets.clone()), packs: Vec::new() };
         let running = App::start(config, launch).await.map_err(|error| CliError::Failed(error.to_string()))?;
         let admin: Uri = format!("http://{}", running.admin_addr()).parse().map_err(anyhow::Error::from)?;
-        let client = Arc::new(Client::with_url(&admin)?);
+        let client = Arc::new(Client::with_url(&admin, None)?);
         let intake = running.intake_addr();
         print_line(&format!(
             "host started: webhooks at http://{intake}/in/{namespace}/ROUTE, admin API at http://{}",

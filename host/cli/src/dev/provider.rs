@@ -92,7 +92,7 @@ mod tests {
             |text: &str| provider.set_responses("hubspot", serde_json::from_str(text).unwrap()).unwrap();
         let next = async |path: &str| {
             let url = format!("http://{}{path}", provider.address());
-            let response = http_client(&url.parse().unwrap()).unwrap().get(url).send().await.unwrap();
+            let response = http_client(&url.parse().unwrap(), None).unwrap().get(url).send().await.unwrap();
             (response.status().as_u16(), response.bytes().await.unwrap())
         };
         assert_eq!(next("/hubspot/contacts/crm/v3").await.0, 501);

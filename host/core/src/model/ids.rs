@@ -92,6 +92,10 @@ identifier!(
     /// Identifies a host process. Regenerated on every start.
     NodeId, "node", "a node"
 );
+identifier!(
+    /// Identifies an entry of the audit log.
+    AuditId, "aud", "an audit entry"
+);
 
 fn uuid_v7(now: Timestamp, entropy: [u8; 10]) -> Uuid {
     let millis = u64::try_from(now.as_millis()).unwrap_or(0);

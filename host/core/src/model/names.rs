@@ -101,6 +101,10 @@ name!(
     CredentialName, "credential", check_credential_name
 );
 name!(
+    /// Name of an API token, unique within its namespace.
+    TokenName, "token"
+);
+name!(
     /// Name of an operator-provided secret.
     SecretName, "secret", check_secret_name
 );

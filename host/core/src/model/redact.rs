@@ -19,6 +19,7 @@ pub fn may_be_credential(text: &str) -> bool {
     text.contains("://")
         || (text.contains(':') && text.contains('@'))
         || text.starts_with("whsec_")
+        || text.starts_with("fbt.")
         || (!is_id && text.split(['-', '_', '.', ' ', ':']).any(is_random))
 }
 

@@ -47,6 +47,7 @@ use std::time::Duration;
 
 use admit::Intake;
 use forebay_platform::env::Env;
+use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secrets;
 use forebay_store::Store;
 pub use form::payload as form_payload;
@@ -55,7 +56,6 @@ pub use rejections::{RejectedRequest, RejectionLog};
 pub use routes::{ActiveGeneration, RouteConflict, RouteSecret, RouteTable};
 pub use sample::Sample;
 use server::ServerLimits;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 pub use verify::{keyed_hash, signed_form};
 
@@ -100,7 +100,7 @@ pub struct IntakeDeps {
 /// once every request has a response, which can take slightly longer than `options.deadline` if the store is slow.
 ///
 /// The metrics recorder must already be installed, because metric handles are created once, here.
-pub async fn serve(listener: TcpListener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {
+pub async fn serve(listener: Listener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {
     let limits = ServerLimits::new(options.connections_max);
     server::run(listener, Intake::new(options, deps), limits, stop).await;
 }

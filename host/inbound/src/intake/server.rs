@@ -17,12 +17,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use forebay_platform::env;
+use forebay_platform::listener::{Listener, Stream};
+use futures_util::FutureExt;
 use http::HeaderValue;
 use http::header::CONNECTION;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +71,7 @@ impl ServerLimits {
 }
 
 /// Serves until `stop` is cancelled, then drains and returns.
-pub(super) async fn run(listener: TcpListener, intake: Arc<Intake>, limits: ServerLimits, stop: CancellationToken) {
+pub(super) async fn run(listener: Listener, intake: Arc<Intake>, limits: ServerLimits, stop: CancellationToken) {
     let closing = CancellationToken::new();
     let connections = TaskTracker::new();
     let shutdown = async {
@@ -88,7 +90,7 @@ pub(super) async fn run(listener: TcpListener, intake: Arc<Intake>, limits: Serv
 }
 
 async fn accept_loop(
-    listener: &TcpListener,
+    listener: &Listener,
     intake: &Arc<Intake>,
     limits: ServerLimits,
     closing: &CancellationToken,
@@ -134,12 +136,10 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-async fn serve_connection(mut stream: TcpStream, slot: &ConnectionSlot, intake: &Intake, closing: &CancellationToken) {
-    // A response is one small write that Nagle's algorithm would delay. Failure here only costs latency.
-    let _ = stream.set_nodelay(true);
+async fn serve_connection(mut stream: Stream, slot: &ConnectionSlot, intake: &Intake, closing: &CancellationToken) {
     match serve_requests(&mut stream, slot, intake, closing).await {
-        // A request may be on its way. The write fails if the peer has stopped reading.
-        None => drop(stream.try_write(&intake.eviction_notice())),
+        // A request may be on its way. The write fails if the peer has stopped reading or is still in its TLS handshake.
+        None => drop(stream.write(&intake.eviction_notice()).now_or_never()),
         Some(Err(error)) if error.is_parse() => intake.metrics.malformed.increment(1),
         // Other errors are ordinary client behavior: disconnects and timeouts.
         Some(_) => {}
@@ -148,7 +148,7 @@ async fn serve_connection(mut stream: TcpStream, slot: &ConnectionSlot, intake: 
 
 /// Serves HTTP until the connection ends. Returns `None` if it was evicted with no request to respond to.
 async fn serve_requests(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     slot: &ConnectionSlot,
     intake: &Intake,
     closing: &CancellationToken,

@@ -1,4 +1,4 @@
-//! Access control for the admin listener: authentication, origin checks, concurrency limits and timeouts.
+//! Authentication and origin checks for the admin listener. Authorization follows in `endpoint`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,101 +6,102 @@ use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use forebay_platform::secrets::Secret;
+use forebay_tenants::PresentedToken;
 use http::{HeaderMap, HeaderValue, header};
+use metrics::counter;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use super::connections::ConnectionSlot;
-use super::console;
 use super::error::ApiError;
+use super::scope::Caller;
+use super::{AdminDeps, console, tokens};
 
-/// Maximum number of concurrent requests, excluding public paths. Excess requests receive `503`.
-pub(super) const REQUESTS_MAX: usize = 32;
-/// Default request timeout.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for requests that upload, compile, run or drain packs.
-const PACK_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Path prefix of requests that use [`PACK_REQUEST_TIMEOUT`].
-const PACK_PATH_PREFIX: &str = "/api/v1/packs";
-/// Path suffix of verification requests, which also use [`PACK_REQUEST_TIMEOUT`].
-const VERIFY_PATH_SUFFIX: &str = "/verify";
 /// Health probe paths. They require no token, and need no concurrency limit because the store probe is cached.
 const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// Fetch metadata header that gives the relation between a request's initiator and its target.
 const FETCH_SITE: &str = "sec-fetch-site";
+/// Bounds on looking for unknown tokens in the store, which anonymous clients can trigger.
+const LOOKUPS_MAX: usize = 8;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Request extension that marks an authenticated request: it carries the token or, if none is configured, is local.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Authenticated;
+pub(super) const DENIED: &str = "forebay_admin_denied_total";
 
 /// Shared state of the [`guard`] middleware.
 pub(super) struct AccessControl {
-    token: Option<Secret>,
-    permits: Semaphore,
+    admin_token: Option<Secret>,
+    deps: AdminDeps,
+    lookups: Semaphore,
 }
 
 impl AccessControl {
-    pub(super) fn new(token: Option<Secret>) -> Self {
-        Self { token, permits: Semaphore::new(REQUESTS_MAX) }
+    pub(super) fn new(admin_token: Option<Secret>, deps: AdminDeps) -> Self {
+        Self { admin_token, deps, lookups: Semaphore::new(LOOKUPS_MAX) }
     }
 
-    /// Authenticates a request. Returns `Ok(None)` for an unauthenticated request to a public path.
-    fn authenticate(&self, is_public: bool, headers: &HeaderMap) -> Result<Option<Authenticated>, ApiError> {
-        match &self.token {
-            None => check_local(headers, is_public).map(|()| Some(Authenticated)),
-            Some(token) => match check_token(token, headers) {
-                Ok(()) => Ok(Some(Authenticated)),
-                Err(_) if is_public => Ok(None),
-                Err(error) => Err(error),
-            },
+    async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
+        let bearer = bearer(headers).unwrap_or_default();
+        match (&self.admin_token, PresentedToken::parse(bearer)) {
+            (Some(token), _) if bool::from(bearer.ct_eq(token.expose())) => Ok(Caller::root(Caller::ADMIN_TOKEN)),
+            (_, Some(presented)) => self.check_token(&presented).await,
+            (Some(_), None) => Err(ApiError::Unauthorized),
+            (None, None) => Ok(Caller::root(Caller::LOCAL)),
         }
+    }
+
+    async fn check_token(&self, presented: &PresentedToken) -> Result<Caller, ApiError> {
+        let mirror = tokens::mirror(&self.deps)?;
+        let token = match mirror.verify_token(presented) {
+            Some(token) => token,
+            None => {
+                // Another host may have created it since the last poll. Store errors are not for anonymous clients.
+                let _permit = self.lookups.try_acquire().map_err(|_| ApiError::Busy)?;
+                let synced = tokio::time::timeout(LOOKUP_TIMEOUT, mirror.sync()).await;
+                synced.ok().and_then(Result::ok).ok_or(ApiError::Timeout)?;
+                mirror.verify_token(presented).ok_or(ApiError::Unauthorized)?
+            }
+        };
+        if token.expires_at.is_some_and(|at| at <= self.deps.env.now()) {
+            return Err(ApiError::TokenExpired);
+        }
+        Ok(token.into())
     }
 }
 
-/// Middleware that enforces authentication, the concurrency limits and the request timeout.
+/// Middleware that adds the [`Caller`] to a request. Only requests to public paths proceed without one.
 pub(super) async fn guard(
     State(access): State<Arc<AccessControl>>,
     Extension(slot): Extension<Arc<ConnectionSlot>>,
     mut request: Request,
     next: Next,
-) -> Response {
+) -> Result<Response, ApiError> {
     let path = request.uri().path();
     let is_public = PUBLIC_PATHS.contains(&path) || console::is_path(path);
-    match access.authenticate(is_public, request.headers()) {
-        Ok(Some(authenticated)) => drop(request.extensions_mut().insert(authenticated)),
-        Ok(None) => {}
-        Err(error) => return error.into_response(),
+    if access.admin_token.is_none() {
+        check_local(request.headers(), is_public)?;
     }
-    if is_public {
-        return next.run(request).await;
+    match access.authenticate(request.headers()).await {
+        Ok(caller) if is_public || slot.try_promote(caller.namespace.as_ref()) => {
+            request.extensions_mut().insert(caller);
+        }
+        Ok(_) => return Err(denied(ApiError::Busy)),
+        Err(_) if is_public => {}
+        Err(error) => return Err(denied(error)),
     }
-    if !slot.try_promote() {
-        return ApiError::Busy.into_response();
-    }
-    let Ok(_permit) = access.permits.try_acquire() else {
-        return ApiError::Busy.into_response();
-    };
-    let path = request.uri().path();
-    let runs_packs = path.starts_with(PACK_PATH_PREFIX) || path.ends_with(VERIFY_PATH_SUFFIX);
-    let timeout = if runs_packs { PACK_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT };
-    match tokio::time::timeout(timeout, next.run(request)).await {
-        Ok(response) => response,
-        Err(_) => ApiError::Timeout.into_response(),
-    }
+    Ok(next.run(request).await)
 }
 
-fn check_token(token: &Secret, headers: &HeaderMap) -> Result<(), ApiError> {
-    let credentials = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-    let credentials = credentials.and_then(|value| match value.split_at_checked(b"Bearer ".len()) {
-        Some((scheme, credentials)) if scheme.eq_ignore_ascii_case(b"Bearer ") => Some(credentials),
-        Some(_) | None => None,
-    });
-    match credentials {
-        Some(credentials) if bool::from(credentials.ct_eq(token.expose())) => Ok(()),
-        Some(_) | None => Err(ApiError::Unauthorized),
-    }
+/// Counts a request that is refused before it reaches its handler.
+pub(super) fn denied(error: ApiError) -> ApiError {
+    counter!(DENIED, "reason" => error.code().name).increment(1);
+    error
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    let (scheme, token) = headers.get(header::AUTHORIZATION)?.as_bytes().split_at_checked(b"Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
 /// Protects a listener without a token against DNS rebinding and cross-site requests.

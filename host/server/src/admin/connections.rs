@@ -17,19 +17,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forebay_core::model::names::Namespace;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of authenticated connections.
-const AUTHENTICATED_MAX: usize = 64;
-/// Maximum number of anonymous connections.
-pub(super) const ANONYMOUS_MAX: usize = 64;
+use super::quota::{Permit, Quota};
 
 /// Tracks and limits the listener's connections.
 pub(super) struct ConnectionLimiter {
     anonymous: Mutex<AnonymousSlots>,
-    authenticated: Arc<Semaphore>,
+    anonymous_max: usize,
+    authenticated: Arc<Quota>,
     /// Notified when an anonymous slot is released.
     slot_released: Notify,
 }
@@ -43,10 +42,12 @@ struct AnonymousSlots {
 }
 
 impl ConnectionLimiter {
-    pub(super) fn new() -> Arc<Self> {
+    /// Allows `connections_max` connections of each kind.
+    pub(super) fn new(connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
             anonymous: Mutex::default(),
-            authenticated: Arc::new(Semaphore::new(AUTHENTICATED_MAX)),
+            anonymous_max: connections_max,
+            authenticated: Quota::new(connections_max),
             slot_released: Notify::new(),
         })
     }
@@ -64,7 +65,7 @@ impl ConnectionLimiter {
 
     fn try_acquire(self: &Arc<Self>) -> Option<Arc<ConnectionSlot>> {
         let mut anonymous = self.anonymous();
-        if anonymous.waiting.len() + anonymous.handling >= ANONYMOUS_MAX {
+        if anonymous.waiting.len() + anonymous.handling >= self.anonymous_max {
             let (_, oldest) = anonymous.waiting.pop_first()?;
             oldest.cancel();
         }
@@ -94,7 +95,7 @@ enum SlotState {
     /// A request has been received, but the client is not authenticated.
     Handling,
     /// The client is authenticated.
-    Authenticated { _permit: OwnedSemaphorePermit },
+    Authenticated { _permit: Permit },
 }
 
 impl ConnectionSlot {
@@ -111,17 +112,17 @@ impl ConnectionSlot {
     }
 
     /// Promotes the connection to authenticated. Returns `false` if that limit has been reached.
-    pub(super) fn try_promote(&self) -> bool {
+    pub(super) fn try_promote(&self, namespace: Option<&Namespace>) -> bool {
         let mut state = self.state();
         match *state {
             SlotState::Authenticated { .. } => true,
-            SlotState::Waiting | SlotState::Handling => match self.limiter.authenticated.clone().try_acquire_owned() {
-                Ok(permit) => {
+            SlotState::Waiting | SlotState::Handling => match self.limiter.authenticated.try_acquire(namespace) {
+                Some(permit) => {
                     self.release_anonymous(&state);
                     *state = SlotState::Authenticated { _permit: permit };
                     true
                 }
-                Err(_) => false,
+                None => false,
             },
         }
     }
@@ -129,6 +130,11 @@ impl ConnectionSlot {
     /// Returns `true` if the connection has been promoted.
     pub(super) fn is_authenticated(&self) -> bool {
         matches!(*self.state(), SlotState::Authenticated { .. })
+    }
+
+    /// Returns `true` if the connection may idle after a response, without keeping other clients out.
+    pub(super) fn may_keep_alive(&self) -> bool {
+        self.is_authenticated() && !self.limiter.authenticated.is_scarce()
     }
 
     /// Returns `true` if no request has been received.

@@ -122,10 +122,10 @@ impl Console {
 }
 
 /// Returns the console URL for an admin listener, using `localhost` if it is bound to a wildcard address.
-pub fn url(admin: SocketAddr) -> String {
+pub fn url(scheme: &str, admin: SocketAddr) -> String {
     match admin.ip().is_unspecified() {
-        true => format!("http://localhost:{}{PAGE_PATH}", admin.port()),
-        false => format!("http://{admin}{PAGE_PATH}"),
+        true => format!("{scheme}://localhost:{}{PAGE_PATH}", admin.port()),
+        false => format!("{scheme}://{admin}{PAGE_PATH}"),
     }
 }
 

@@ -23,6 +23,9 @@ pub(super) enum ApiError {
     /// The bearer token is missing or invalid.
     #[error("missing or invalid admin token: send `Authorization: Bearer <token>`")]
     Unauthorized,
+    /// The bearer token is genuine, but past its expiry.
+    #[error("the token has expired: create a new one with `forebay token create`")]
+    TokenExpired,
     /// No token is configured, and the request is cross-origin or not addressed to a loopback name.
     #[error(
         "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed"
@@ -134,7 +137,7 @@ impl ApiError {
     pub(super) fn code(&self) -> Code {
         match self {
             ApiError::Invalid(_) => error_codes::INVALID,
-            ApiError::Unauthorized => error_codes::UNAUTHORIZED,
+            ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
             ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
             ApiError::Forbidden(_) => error_codes::FORBIDDEN,
             ApiError::NotFound { .. } | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
@@ -187,6 +190,7 @@ impl ApiError {
             }
             ApiError::Invalid(_)
             | ApiError::Unauthorized
+            | ApiError::TokenExpired
             | ApiError::ForbiddenOrigin
             | ApiError::Forbidden(_)
             | ApiError::NotFound { .. }

@@ -25,7 +25,7 @@ macro_rules! codes {
 
 codes! {
     INVALID = 400 "invalid": "The request is malformed. See `message` for details.";
-    UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing or invalid.";
+    UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing, invalid, expired or revoked.";
     FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a namespace. See `message`.";
     FORBIDDEN_ORIGIN = 403 "forbidden_origin":
         "No token is configured, and the request is cross-origin or not addressed to a loopback name.";
@@ -68,7 +68,8 @@ codes! {
 }
 
 /// Errors that any authenticated operation can return.
-pub(super) const COMMON_ERRORS: &[Code] = &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, BUSY, TIMEOUT];
+pub(super) const COMMON_ERRORS: &[Code] =
+    &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, BUSY, TIMEOUT, NOT_SERVING];
 
 /// Errors that any operation that accesses the store can return.
 pub(super) const STORE_ERRORS: &[Code] = &[STORE_BUSY, STORE_UNAVAILABLE, STORE_UNUSABLE];

@@ -61,10 +61,7 @@ pub(super) async fn run(
     let result = supervisor.run_next(&target.pack, target.id, target.queue_class).await;
     let item = reload_work_item(&deps, &target).await?;
     match result {
-        Some(ManualClaimResult::Claimed) => {
-            tracing::info!(event = %id, work_item = %item.id, "event prioritized by operator");
-            Ok(Json(item.into()))
-        }
+        Some(ManualClaimResult::Claimed) => Ok(Json(item.into())),
         Some(ManualClaimResult::NotClaimable) => Err(not_claimable(&item)),
         Some(ManualClaimResult::Denied(reason)) => Err(ApiError::ClaimUnavailable(format!(
             "the claim limiter of pack `{}` denied the claim ({reason})",

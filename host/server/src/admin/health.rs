@@ -13,7 +13,8 @@ use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::sync::Mutex;
 
-use super::access::Authenticated;
+use super::access::DENIED;
+use super::scope::{Caller, Role, Scope};
 use super::{AdminDeps, Stage, wire};
 
 /// Timeout for the store queries that these endpoints make.
@@ -39,6 +40,7 @@ pub fn describe() {
         metrics::Unit::Seconds,
         "Age of the oldest uncertain message awaiting manual resolution, or 0 if there is none"
     );
+    describe_counter!(DENIED, "API requests refused before they reached their handler, by error code");
     describe_counter!(STATS_FAILURES, "Failed store queries for statistics during metrics scrapes");
 }
 
@@ -79,8 +81,9 @@ impl StoreProbe {
 pub(super) async fn readyz(
     State(deps): State<AdminDeps>,
     Extension(probe): Extension<Arc<StoreProbe>>,
-    authenticated: Option<Extension<Authenticated>>,
+    caller: Option<Extension<Caller>>,
 ) -> Response {
+    let authorized = caller.filter(|caller| caller.check(Some(Role::Read), Scope::Host).is_ok());
     // Use a set, because the supervisor reports a failed store probe with the same message.
     let mut reasons = BTreeSet::new();
     reasons.extend(probe.check(&deps).await);
@@ -94,7 +97,7 @@ pub(super) async fn readyz(
             reasons.insert("the host is shutting down".to_owned());
         }
         Stage::Serving { supervisor, timeline, destinations, .. } => {
-            if authenticated.is_some() {
+            if authorized.is_some() {
                 // A store failure is already reported in `reasons`.
                 let warnings = destinations.warnings(supervisor.declared_destinations());
                 notes =
@@ -108,7 +111,7 @@ pub(super) async fn readyz(
     }
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let ready = reasons.is_empty();
-    let reasons = match authenticated {
+    let reasons = match authorized {
         None if !ready => vec![REASONS_REDACTED.to_owned()],
         Some(_) | None => reasons.into_iter().collect(),
     };

@@ -14,6 +14,7 @@ use forebay_store::{GateChange, GateOrigin, GateRow};
 
 use super::error::ApiError;
 use super::parameters::{Parameters, parse_json};
+use super::scope::Caller;
 use super::{AdminDeps, Stage, wire};
 
 /// Circuit state of a healthy lane.
@@ -73,19 +74,20 @@ fn is_degraded(lane: &LaneView) -> bool {
 
 pub(super) async fn set_gate(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::SetGate>, ApiError> {
-    let request: wire::SetGate = parse_json(body)?;
+    let mut request: wire::SetGate = parse_json(body)?;
     let destination: DestinationName = parse("destination", &request.destination)?;
     let namespace: Option<Namespace> = request.namespace.as_deref().map(|text| parse("namespace", text)).transpose()?;
+    let namespace = caller.resolve_namespace(namespace)?;
+    request.namespace = namespace.as_ref().map(Namespace::to_string);
     let gate = Gate::ALL.into_iter().find(|gate| gate.as_str() == request.gate);
     let gate = gate.ok_or_else(|| ApiError::Invalid("`gate` must be one of open, paused, closed".to_owned()))?;
     check_target(&deps, &destination, namespace.as_ref(), gate).await?;
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
     let change = GateChange { destination, namespace, gate, reason, origin: GateOrigin::Operator, now };
-    let namespace = change.namespace.as_ref().map_or("all", Namespace::as_str);
-    tracing::info!(destination = %change.destination, namespace, gate = gate.as_str(), "gate set by operator");
     deps.store.set_gate(change).await?;
     Ok(Json(request))
 }

@@ -1,6 +1,7 @@
 //! HTTP/1.1 accept loop for the admin listener, with connection limits and timeouts.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::Response;
 use forebay_platform::env;
+use forebay_platform::listener::{Listener, Stream};
 use http::{HeaderValue, header};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
@@ -30,8 +31,14 @@ pub(super) const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `stop` is cancelled, then waits for all of them to close.
-pub(super) async fn serve(listener: TcpListener, router: Router, anonymous_timeout: Duration, stop: CancellationToken) {
-    let limiter = ConnectionLimiter::new();
+pub(super) async fn serve(
+    listener: Listener,
+    router: Router,
+    connections_max: usize,
+    anonymous_timeout: Duration,
+    stop: CancellationToken,
+) {
+    let limiter = ConnectionLimiter::new(connections_max);
     let connections = TaskTracker::new();
     loop {
         let result = tokio::select! {
@@ -39,8 +46,8 @@ pub(super) async fn serve(listener: TcpListener, router: Router, anonymous_timeo
             result = accept(&listener, &limiter) => result,
         };
         match result {
-            Ok((stream, slot)) => {
-                let connection = serve_connection(stream, router.clone(), anonymous_timeout, stop.clone(), slot);
+            Ok((stream, peer, slot)) => {
+                let connection = serve_connection(stream, peer, router.clone(), anonymous_timeout, stop.clone(), slot);
                 env::spawn("admin connection", connections.track_future(connection));
             }
             Err(error) => {
@@ -55,16 +62,17 @@ pub(super) async fn serve(listener: TcpListener, router: Router, anonymous_timeo
 
 /// Accepts a connection before acquiring its slot, so that an older connection is evicted only when needed.
 async fn accept(
-    listener: &TcpListener,
+    listener: &Listener,
     limiter: &Arc<ConnectionLimiter>,
-) -> io::Result<(TcpStream, Arc<ConnectionSlot>)> {
-    let (stream, _) = listener.accept().await?;
-    Ok((stream, limiter.acquire().await))
+) -> io::Result<(Stream, SocketAddr, Arc<ConnectionSlot>)> {
+    let (stream, peer) = listener.accept().await?;
+    Ok((stream, peer, limiter.acquire().await))
 }
 
 /// Serves a connection until the client closes it, it times out, it is evicted, or `stop` is cancelled.
 async fn serve_connection(
-    stream: TcpStream,
+    stream: Stream,
+    peer: SocketAddr,
     router: Router,
     anonymous_timeout: Duration,
     stop: CancellationToken,
@@ -75,6 +83,7 @@ async fn serve_connection(
         service_slot.begin_request();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(service_slot.clone());
+        request.extensions_mut().insert(peer);
         handle_request(router.clone(), request, service_slot.clone())
     });
     let connection = http1::Builder::new()
@@ -106,7 +115,7 @@ async fn handle_request(
     slot: Arc<ConnectionSlot>,
 ) -> Result<Response, std::convert::Infallible> {
     let mut response = router.oneshot(request).await?;
-    if !slot.is_authenticated() {
+    if !slot.may_keep_alive() {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)

@@ -12,13 +12,15 @@ use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
-    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, Resolution, ResolveOutcome,
+    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, Resolution, ResolveOutcome, RowId,
 };
 use futures_util::future::try_join_all;
 
+use super::batch::Batch;
 use super::error::ApiError;
 use super::parameters::{Parameters, PathId, parse_json};
-use super::{AdminDeps, batch, wire};
+use super::scope::Caller;
+use super::{AdminDeps, wire};
 
 /// Maximum reschedule delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
@@ -57,20 +59,18 @@ pub(super) async fn cancel(
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
-    if outcome == CancelOutcome::Cancelled {
-        tracing::info!(message_id = %id, "message cancelled by operator");
-    }
     Ok(Json(find(&deps, id).await?.into()))
 }
 
 pub(super) async fn cancel_batch(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::BatchResult>, ApiError> {
-    let ids: Vec<MessageId> = batch::parse_ids(body)?;
+    let batch = Batch::parse(&deps, &caller, body, RowId::Message).await?;
     // Concurrent requests share a commit.
-    let outcomes = try_join_all(ids.iter().map(|id| deps.store.cancel(*id, deps.env.now()))).await?;
-    Ok(Json(batch::summarize("cancel", &ids, outcomes, |id, outcome| check_cancel(&deps, id, outcome))))
+    let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.cancel(*id, deps.env.now()))).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_cancel(&deps, id, outcome))))
 }
 
 fn check_cancel(deps: &AdminDeps, id: MessageId, outcome: CancelOutcome) -> Result<(), ApiError> {
@@ -92,7 +92,7 @@ pub(super) async fn reschedule(
         Due::After(delay) => deps.store.delay(id, delay, now).await?,
     };
     match result {
-        RescheduleOutcome::Rescheduled { .. } => tracing::info!(message_id = %id, "message rescheduled by operator"),
+        RescheduleOutcome::Rescheduled { .. } => {}
         RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
         RescheduleOutcome::NotFound => return Err(deps.message_not_found(id)),
     }
@@ -106,17 +106,17 @@ pub(super) async fn redrive(
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let results = deps.store.redrive(vec![id], deps.env.now()).await?;
     check_redrive(&deps, id, results.first().copied().unwrap_or(RedriveOutcome::NotFound))?;
-    tracing::info!(message_id = %id, "message redriven by operator");
     Ok(Json(find(&deps, id).await?.into()))
 }
 
 pub(super) async fn redrive_batch(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::BatchResult>, ApiError> {
-    let ids: Vec<MessageId> = batch::parse_ids(body)?;
-    let outcomes = deps.store.redrive(ids.clone(), deps.env.now()).await?;
-    Ok(Json(batch::summarize("redrive", &ids, outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
+    let batch = Batch::parse(&deps, &caller, body, RowId::Message).await?;
+    let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
 }
 
 fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Result<(), ApiError> {
@@ -139,7 +139,7 @@ pub(super) async fn resolve(
     let resolution =
         resolution.ok_or_else(|| ApiError::Invalid("`as` must be one of retry, published, dead".to_owned()))?;
     match deps.store.resolve(id, resolution, deps.env.now()).await? {
-        ResolveOutcome::Resolved => tracing::info!(message_id = %id, "message resolved by operator"),
+        ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
         ResolveOutcome::NotFound => return Err(deps.message_not_found(id)),
     }

@@ -8,22 +8,25 @@
 //! ```
 //!
 //! Invariants:
-//! - If a bearer token is configured, all requests require it except for the two probes and the console's static files.
+//! - If a bearer token is configured, requests need it or an API token, except for the probes and the console's files.
 //!   Without a token, the listener is bound to loopback and accepts only same-origin requests addressed to a loopback
 //!   name, which prevents cross-site requests and DNS rebinding.
-//! - Responses never contain secrets. Payloads are truncated to [`BODY_DISPLAY_BYTES_MAX`].
+//! - Every operation declares a role and a scope, which `endpoint` enforces. Changes are recorded by `audit`.
+//! - Stored secrets are never returned. Payloads are truncated to [`BODY_DISPLAY_BYTES_MAX`].
 //! - Connections, concurrent requests, request duration and page sizes are bounded, so admin traffic cannot starve
 //!   intake or delivery.
 //! - The probes respond under any load, even while other clients hold idle connections (see `connections`).
 //! - JSON types are defined in [`wire`], separately from the domain model.
 
 mod access;
+mod audit;
 mod batch;
 mod compat;
 mod connections;
 mod console;
 mod destinations;
 mod diagnosis;
+mod endpoint;
 mod error;
 mod error_codes;
 mod events;
@@ -37,6 +40,7 @@ mod operations;
 mod packs;
 mod parameters;
 mod queue;
+mod quota;
 mod rejections;
 mod retention;
 mod routes;
@@ -46,6 +50,7 @@ mod state;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod tokens;
 pub mod wire;
 mod work_items;
 
@@ -59,12 +64,12 @@ use forebay_delivery::publish::Publisher;
 use forebay_delivery::timeline::Timeline;
 use forebay_inbound::intake::RejectionLog;
 use forebay_platform::env::Env;
+use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secret;
 use forebay_store::Store;
 pub use health::describe;
 use metrics_exporter_prometheus::PrometheusHandle;
 pub use routes::openapi_document as openapi;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 pub use wire::BODY_DISPLAY_BYTES_MAX;
@@ -81,6 +86,8 @@ const REQUEST_BYTES_MAX: usize = 16 * 1_024;
 pub struct AdminOptions {
     /// Bearer token. May be `None` only if the listener is bound to loopback.
     pub token: Option<Secret>,
+    /// Maximum number of authenticated connections, and again of anonymous ones.
+    pub connections_max: usize,
 }
 
 /// Dependencies shared by all handlers.
@@ -121,16 +128,16 @@ pub enum Stage {
 }
 
 /// Serves the admin API until `stop` is cancelled, then completes in-flight requests and returns.
-pub async fn serve(listener: TcpListener, options: AdminOptions, deps: AdminDeps, stop: CancellationToken) {
-    listener::serve(listener, router(options, deps), listener::ANONYMOUS_TIMEOUT, stop).await;
+pub async fn serve(listener: Listener, options: AdminOptions, deps: AdminDeps, stop: CancellationToken) {
+    let connections_max = options.connections_max;
+    listener::serve(listener, router(options, deps), connections_max, listener::ANONYMOUS_TIMEOUT, stop).await;
 }
 
 fn router(options: AdminOptions, deps: AdminDeps) -> Router {
     let console = Arc::new(console::Console::new(options.token.is_some()));
-    let access_control = Arc::new(access::AccessControl::new(options.token));
-    let api_operations = routes::operations().into_iter();
-    let routes = api_operations.map(|operation| (operation.path, operation.handler)).chain(console::routes());
-    routes
+    let access_control = Arc::new(access::AccessControl::new(options.token, deps.clone()));
+    endpoint::routes(&deps)
+        .chain(console::routes())
         .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
         .fallback(error::path_not_found)
         .method_not_allowed_fallback(error::method_not_allowed)

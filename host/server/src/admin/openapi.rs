@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::error_codes::{COMMON_ERRORS, Code};
 use super::operations::{Content, JsonContent, Operation};
+use super::scope::{Role, Scope};
 use super::wire::ErrorBody;
 
 const API_DESCRIPTION: &str = "\
@@ -41,7 +42,7 @@ pub(super) fn document(operations: Vec<Operation>) -> Value {
             "securitySchemes": {"token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "The value of `admin.token`. Not required if the host listens on loopback without a token.",
+                "description": "An API token or `admin.token`. Not required on loopback if the latter is unset.",
             }},
             "schemas": schemas.finish(),
         },
@@ -50,11 +51,14 @@ pub(super) fn document(operations: Vec<Operation>) -> Value {
 
 fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {
     let mut spec = json!({"operationId": operation.id, "summary": operation.summary});
-    if let Some(description) = operation.description {
-        spec["description"] = description.into();
-    }
+    let description = operation.description.map(str::to_owned).into_iter().chain([describe_access(operation)]);
+    spec["description"] = description.collect::<Vec<_>>().join("\n\n").into();
     if operation.is_public {
         spec["security"] = json!([]);
+    } else {
+        spec["security"] = json!([{"token": operation.role.map(Role::as_str).as_slice()}]);
+        spec["x-scope"] = <&str>::from(operation.scope).into();
+        spec["x-audited"] = operation.audit.is_some().into();
     }
     if !operation.parameters.is_empty() {
         spec["parameters"] = operation
@@ -78,6 +82,15 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     }
     spec["responses"] = responses(operation, schemas, error);
     spec
+}
+
+fn describe_access(operation: &Operation) -> String {
+    match (operation.role, operation.scope) {
+        (None, _) if operation.is_public => "Requires no token.".to_owned(),
+        (None, _) => "Requires any valid token.".to_owned(),
+        (Some(role), Scope::Host) => format!("Requires the role `{role}` for all namespaces."),
+        (Some(role), _) => format!("Requires the role `{role}`. A namespace's token is confined to that namespace."),
+    }
 }
 
 fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {

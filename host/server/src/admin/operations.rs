@@ -240,6 +240,11 @@ impl Operation {
         Self { role: Some(role), scope, ..self }
     }
 
+    /// Allows every valid token. The response must reveal nothing about the host or other callers.
+    pub(super) fn any_token(self) -> Self {
+        Self { role: None, scope: Scope::Handler, ..self }
+    }
+
     /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.
     pub(super) fn audit_values(self, names: &'static [&'static str]) -> Self {
         Self { audit: Some(names), ..self }
@@ -252,6 +257,6 @@ impl Operation {
 
     /// Documents the operation as requiring no token.
     pub(super) fn public(self) -> Self {
-        Self { is_public: true, ..self }
+        Self { is_public: true, ..self.any_token() }
     }
 }

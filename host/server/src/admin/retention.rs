@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::retention::DAY;
+use forebay_store::RowId;
 
 use super::error::ApiError;
 use super::parameters::Parameters;
@@ -22,6 +23,14 @@ pub(super) async fn show(
 }
 
 impl AdminDeps {
+    pub(super) fn row_not_found(&self, row: RowId) -> ApiError {
+        match row {
+            RowId::Event(id) => self.event_not_found(id),
+            RowId::WorkItem(id) => self.work_item_not_found(id),
+            RowId::Message(id) => self.message_not_found(id),
+        }
+    }
+
     pub(super) fn event_not_found(&self, id: EventId) -> ApiError {
         self.event_data_not_found(format!("event {id}"))
     }

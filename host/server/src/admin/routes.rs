@@ -35,6 +35,8 @@ pub(super) fn operations() -> Vec<Operation> {
         shard_routes(),
         pack_routes(),
         compat_routes(),
+        super::tokens::operations(),
+        super::audit::operations(),
     ]
     .into_iter()
     .flatten()
@@ -54,7 +56,7 @@ fn host_routes() -> Vec<Operation> {
         get("/readyz", "readiness", health::readyz)
             .public()
             .summary("Checks whether the host is ready to accept and process webhooks")
-            .description("`reasons` and `notes` are withheld from unauthenticated requests.")
+            .description("`reasons` and `notes` require a token that may read all namespaces.")
             .response::<wire::Readiness>("The host is ready.")
             .response_with_status::<wire::Readiness>(503, "The host is not ready. See `reasons`."),
         get("/metrics", "metrics", health::metrics)
@@ -62,6 +64,7 @@ fn host_routes() -> Vec<Operation> {
             .summary("Returns the host's metrics")
             .raw_response("text/plain; version=0.0.4", "Metrics in the Prometheus text format."),
         get("/api/v1/openapi.json", "openapi", show_openapi)
+.any_token()
             .summary("Returns this OpenAPI document")
             .raw_response("application/json", "The OpenAPI 3.1 document."),
         get("/api/v1/stats", "stats", queue::stats)
@@ -591,7 +594,7 @@ fn batch(operation: Operation) -> Operation {
         .errors(codes::WRITE_ERRORS)
 }
 
-fn id_schema(prefix: &str) -> Value {
+pub(super) fn id_schema(prefix: &str) -> Value {
     json!({"type": "string", "pattern": format!("^{prefix}_[0-9a-f]{{32}}$")})
 }
 

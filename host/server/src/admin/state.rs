@@ -35,7 +35,6 @@ pub(super) async fn delete(
     let source = parse_source(parameters)?;
     let deleted = find(&deps, &source).await?;
     deps.store.delete_state(source).await?;
-    tracing::info!(namespace = deleted.namespace, pack = deleted.pack, "source state deleted by operator");
     Ok(deleted)
 }
 

@@ -22,7 +22,7 @@ use super::error::ApiError;
 use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{mutation, name_schema};
-use super::scope::{Role, Scope};
+use super::scope::{Caller, Role, Scope};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 use crate::supervise::Supervisor;
 
@@ -166,6 +166,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
         let mut parameters = Parameters::from_request_parts(parts, state).await?;
         let (namespace, shared) = (parameters.take::<Namespace>("namespace")?, parameters.take("shared")?);
         parameters.finish()?;
+        if shared == Some(true) {
+            Caller::from_request_parts(parts, state).await?.require_host("access shared credentials")?;
+        }
         if namespace.is_some() == shared.unwrap_or(false) {
             return Err(ApiError::Invalid("pass either `namespace=NAME` or `shared=true`".to_owned()));
         }
@@ -191,7 +194,11 @@ fn invalid(error: impl Display) -> ApiError {
 }
 
 /// Cuts one page out of `items` in the order of `cursor`, and returns the cursor of the next page.
-fn paginate<T>(items: &mut Vec<T>, page: &PageRequest<String>, cursor: impl Fn(&T) -> String) -> Option<String> {
+pub(super) fn paginate<T>(
+    items: &mut Vec<T>,
+    page: &PageRequest<String>,
+    cursor: impl Fn(&T) -> String,
+) -> Option<String> {
     items.retain(|item| Some(cursor(item)) > page.after);
     items.sort_by_cached_key(&cursor);
     let has_more = items.len() > page.limit as usize;

@@ -4,6 +4,7 @@
 //! text or base64. List responses put their results in `items`. Doc comments on these types become the descriptions in
 //! `docs/reference/openapi.json`.
 
+mod access;
 mod batch;
 mod body;
 mod compat;
@@ -25,6 +26,7 @@ mod tenants;
 mod verification;
 mod work_items;
 
+pub use access::*;
 pub use batch::*;
 pub use body::{BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
 pub use compat::*;

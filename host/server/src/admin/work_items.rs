@@ -6,11 +6,13 @@ use axum::extract::rejection::BytesRejection;
 use bytes::Bytes;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_store::{Replay, ReplayOutcome, WorkItemDetail};
+use forebay_store::{Replay, ReplayOutcome, RowId, WorkItemDetail};
 
+use super::batch::Batch;
 use super::error::ApiError;
 use super::parameters::{Parameters, PathId};
-use super::{AdminDeps, Stage, batch, wire};
+use super::scope::Caller;
+use super::{AdminDeps, Stage, wire};
 
 pub(super) async fn show(
     State(deps): State<AdminDeps>,
@@ -37,41 +39,45 @@ pub(super) async fn skip(
     if !skipped {
         return Err(ApiError::NotSkippable(item.state));
     }
-    tracing::info!(work_item = %id, "dead work item skipped by operator");
     Ok(Json(item.into()))
 }
 
 /// Replays a finished WorkItem as a new one. Repeating the request returns the same replay.
 pub(super) async fn replay(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<WorkItemId>,
     parameters: Parameters,
 ) -> Result<Json<wire::Replay>, ApiError> {
-    let (generation, from_start) = parse_replay_options(parameters)?;
+    let (generation, from_start) = parse_replay_options(&caller, parameters)?;
     let outcome = submit_replays(&deps, &[id], generation, from_start).await?.pop().unwrap_or(ReplayOutcome::NotFound);
     let child = check_replay(&deps, id, generation, outcome)?;
     let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(child);
-    if !already_replayed {
-        tracing::info!(work_item = %id, %child, "work item replayed by operator");
-    }
     Ok(Json(wire::Replay { already_replayed, work_item: find(&deps, child).await?.into() }))
 }
 
 pub(super) async fn replay_batch(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     parameters: Parameters,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::BatchResult>, ApiError> {
-    let (generation, from_start) = parse_replay_options(parameters)?;
-    let ids = batch::parse_ids(body)?;
-    let outcomes = submit_replays(&deps, &ids, generation, from_start).await?;
-    Ok(Json(batch::summarize("replay", &ids, outcomes, |id, outcome| check_replay(&deps, id, generation, outcome))))
+    let (generation, from_start) = parse_replay_options(&caller, parameters)?;
+    let batch = Batch::parse(&deps, &caller, body, RowId::WorkItem).await?;
+    let outcomes = submit_replays(&deps, &batch.ids, generation, from_start).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_replay(&deps, id, generation, outcome))))
 }
 
-fn parse_replay_options(mut parameters: Parameters) -> Result<(Option<GenerationNumber>, bool), ApiError> {
+fn parse_replay_options(
+    caller: &Caller,
+    mut parameters: Parameters,
+) -> Result<(Option<GenerationNumber>, bool), ApiError> {
     let generation = parameters.take("generation")?.map(GenerationNumber);
     let from_start = parameters.take("from_start")?.unwrap_or(false);
     parameters.finish()?;
+    if generation.is_some() {
+        caller.require_host("choose the generation")?;
+    }
     Ok((generation, from_start))
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Shared by startup, `forebay config --check` and `forebay doctor`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use forebay_platform::listener::Certificate;
 use forebay_platform::outbound;
 
 use super::{directories, options, token};
@@ -12,8 +13,13 @@ use crate::telemetry::{self, TelemetryError};
 
 /// Validates the database URL and the paths that the configuration refers to, reporting all problems at once.
 pub fn check(config: &Config) -> Result<(), ConfigError> {
-    let results =
-        [check_database_url(config), check_admin_token(config), check_ca_files(config), check_checkpoint_dir(config)];
+    let results = [
+        check_database_url(config),
+        check_admin_token(config),
+        check_ca_files(config),
+        check_certificates(config),
+        check_checkpoint_dir(config),
+    ];
     let rejections: Vec<RejectedSetting> = results.into_iter().flatten().collect();
     if rejections.is_empty() { Ok(()) } else { Err(config.rejection_error(&rejections)) }
 }
@@ -40,6 +46,28 @@ fn check_admin_token(config: &Config) -> Vec<RejectedSetting> {
         Ok(_) => Vec::new(),
         Err(reason) => reject("admin.token_file", format!("is invalid: {reason}")),
     }
+}
+
+/// Checks that the listeners' certificates can be loaded.
+pub(super) fn check_certificates(config: &Config) -> Vec<RejectedSetting> {
+    load_certificates(config).into_iter().filter_map(Result::err).collect()
+}
+
+/// Loads the certificates of the intake and the admin listener.
+pub(super) fn load_certificates(config: &Config) -> [Result<Option<Certificate>, RejectedSetting>; 2] {
+    let load = |listener, key, chain: &Option<PathBuf>, private_key: &Option<PathBuf>| {
+        let certificate = match (chain, private_key) {
+            (None, None) => return Ok(None),
+            (Some(chain), Some(private_key)) => Certificate::load(listener, chain, private_key).map(Some),
+            _ => Err("set both or neither".to_owned()),
+        };
+        let reason = |error| format!("and `{listener}.tls_key_file` are invalid: {error}");
+        certificate.map_err(|error| RejectedSetting { key, reason: reason(error) })
+    };
+    [
+        load("intake", "intake.tls_cert_file", &config.intake.tls_cert_file, &config.intake.tls_key_file),
+        load("admin", "admin.tls_cert_file", &config.admin.tls_cert_file, &config.admin.tls_key_file),
+    ]
 }
 
 /// Checks that the configured CA files can be loaded.

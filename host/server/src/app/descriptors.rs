@@ -93,6 +93,11 @@ impl DescriptorBudget {
     }
 }
 
+/// Returns the admin listener's limit for authenticated connections, and again for anonymous ones.
+pub(super) fn admin_connections() -> usize {
+    (getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16).clamp(64, 1_024) as usize
+}
+
 /// Returns intake's connection limit under the current descriptor limit.
 pub(super) fn intake_connections(config: &Config) -> usize {
     connections_within(config, getrlimit(Resource::Nofile).current)

@@ -41,6 +41,7 @@ use forebay_inbound::claim;
 use forebay_inbound::execute::{self, DestinationTransport, HttpReadTransport};
 use forebay_inbound::intake::{self, RouteTable};
 use forebay_platform::env::Env;
+use forebay_platform::listener::{self, Certificate, Listener};
 use forebay_platform::outbound::{Client, ClientError};
 use forebay_platform::secrets::{SecretError, Secrets};
 use forebay_store::{self as store, Store, StoreError};
@@ -49,7 +50,7 @@ use forebay_wasm::{GuestHost, LoadError};
 pub use running::{RunningApp, ShutdownError};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::admin;
+use crate::admin::{self, AdminOptions};
 pub use crate::config::{Config, ConfigError, FlagOverride, Sources, reference};
 use crate::supervise::{self, RetentionTask, SuperviseError};
 use crate::telemetry::{self, TelemetryError};
@@ -104,6 +105,9 @@ pub enum StartError {
     /// The admin token could not be loaded.
     #[error("failed to load admin token: {0}")]
     Token(String),
+    /// A listener's certificate could not be loaded.
+    #[error(transparent)]
+    Certificate(ConfigError),
     /// A listener failed to bind.
     #[error("{listener} cannot listen on {address}: {error}")]
     Listen {
@@ -167,13 +171,15 @@ impl App {
             directories::check_store(&launch.data)?;
         }
         let directories = directories::prepare(&launch)?;
-        let intake = listen("intake", config.intake.listen)?;
-        let admin = listen("admin", config.admin.listen)?;
+        let [intake_tls, admin_tls] = check::load_certificates(&config)
+            .map(|result| result.map_err(|rejected| StartError::Certificate(config.rejection_error(&[rejected]))));
+        let intake = listen("intake", config.intake.listen, intake_tls?)?;
+        let admin = listen("admin", config.admin.listen, admin_tls?)?;
         let store = Store::open(options::store(&config, &directories)?, env.clone()).await?;
         let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
         let shards = store.shard_count();
         let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
-        running.serve_admin(admin.listener, token);
+        running.serve_admin(admin.listener, AdminOptions { token, connections_max: descriptors::admin_connections() });
         match start_services(&mut running, &config, &directories, packs, intake.listener).await {
             Ok(()) => {
                 options::log_startup(&config, &running, shards);
@@ -195,6 +201,7 @@ fn describe_metrics() {
     claim::describe();
     execute::describe();
     intake::describe();
+    listener::describe();
     publish::describe();
     store::describe_metrics();
     supervise::describe();
@@ -209,7 +216,7 @@ async fn start_services(
     config: &Config,
     directories: &directories::Directories,
     packs: Vec<forebay_wasm::PackFile>,
-    intake: TcpListener,
+    intake: Listener,
 ) -> Result<(), StartError> {
     let env = running.env().clone();
     let node_id = NodeId::new(env.now(), env.id_entropy());
@@ -237,15 +244,19 @@ async fn start_services(
 
 /// A listener and its actual address, which differs from the configured one for port 0.
 struct BoundListener {
-    listener: TcpListener,
+    listener: Listener,
     addr: SocketAddr,
 }
 
-fn listen(name: &'static str, address: SocketAddr) -> Result<BoundListener, StartError> {
+fn listen(
+    name: &'static str,
+    address: SocketAddr,
+    certificate: Option<Certificate>,
+) -> Result<BoundListener, StartError> {
     let listen_error = |error| StartError::Listen { listener: name, address, error };
     let listener = bind(address).map_err(listen_error)?;
     let addr = listener.local_addr().map_err(listen_error)?;
-    Ok(BoundListener { listener, addr })
+    Ok(BoundListener { listener: Listener::new(listener, certificate), addr })
 }
 
 fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::lanes::Profile;
-use forebay_core::model::retention::RetentionPeriods;
+use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_delivery::destinations::DestinationDeps;
 use forebay_delivery::publish::PublishOptions;
@@ -204,9 +204,9 @@ pub(super) fn supervise(config: &Config, directories: &Directories, guests: &Gue
 }
 
 pub(super) fn retention(config: &Config) -> RetentionOptions {
-    let RetentionConfig { events_days, messages_days, failed_days, start_after } = config.retention;
+    let RetentionConfig { events_days, messages_days, failed_days, audit_days, start_after } = config.retention;
     let policy = RetentionPeriods::from_days(events_days, messages_days, (failed_days > 0).then_some(failed_days));
-    RetentionOptions { policy, start_after }
+    RetentionOptions { policy, audit: DAY * audit_days, start_after }
 }
 
 fn profile(profile: QueueProfile) -> Profile {
@@ -224,12 +224,13 @@ fn drain_timeout(timeout: Duration) -> Duration {
 pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
     let workers_per_pack = config.inbound.workers_per_pack;
     let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
+    let admin_scheme = if config.admin.tls_cert_file.is_some() { "https" } else { "http" };
     // OBS-2
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         intake = %running.intake_addr(),
         admin = %running.admin_addr(),
-        console = %running.console_url(),
+        console = %crate::admin::console_url(admin_scheme, running.admin_addr()),
         workers_per_pack,
         max_processing_rows,
         store_readers = config.store.readers,

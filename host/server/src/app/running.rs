@@ -10,11 +10,11 @@ use forebay_delivery::timeline::{Timeline, TimelineOptions};
 use forebay_inbound::execute::ReadTransport;
 use forebay_inbound::intake::{self, IntakeDeps, IntakeOptions, RejectionLog, RouteTable};
 use forebay_platform::env::{self, Env};
-use forebay_platform::secrets::{Secret, Secrets};
+use forebay_platform::listener::Listener;
+use forebay_platform::secrets::Secrets;
 use forebay_store::Store;
 use forebay_wasm::{GuestHost, PackFile};
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -152,11 +152,6 @@ impl RunningApp {
         &self.store
     }
 
-    /// Returns the URL of the web console.
-    pub fn console_url(&self) -> String {
-        admin::console_url(self.admin_addr)
-    }
-
     pub(super) fn env(&self) -> &Env {
         &self.env
     }
@@ -166,7 +161,7 @@ impl RunningApp {
         [self.intake_addr, self.admin_addr]
     }
 
-    pub(super) fn serve_admin(&mut self, listener: TcpListener, token: Option<Secret>) {
+    pub(super) fn serve_admin(&mut self, listener: Listener, options: AdminOptions) {
         let deps = AdminDeps {
             store: self.store.clone(),
             metrics: self.metrics.clone(),
@@ -176,7 +171,7 @@ impl RunningApp {
             retention: self.retention.clone(),
         };
         let stop = CancellationToken::new();
-        let task = env::spawn("admin", admin::serve(listener, AdminOptions { token }, deps, stop.clone()));
+        let task = env::spawn("admin", admin::serve(listener, options, deps, stop.clone()));
         self.admin = Some(Service { task, stop });
     }
 
@@ -243,7 +238,7 @@ impl RunningApp {
 
     pub(super) fn serve_intake(
         &mut self,
-        listener: TcpListener,
+        listener: Listener,
         options: IntakeOptions,
         routes: RouteTable,
         secrets: Secrets,

@@ -16,13 +16,19 @@ section! {
         /// Listen address for health checks, metrics and the admin API.
         #[schemars(extend("format" = SOCKET_ADDRESS))]
         pub(super) listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 8081)),
-        /// Bearer token for the admin listener, at least 16 characters. Either this or `admin.token_file` is required
+        /// Bearer token with all permissions, at least 16 characters. Either this or `admin.token_file` is required
         /// unless the listener is bound to loopback.
         #[schemars(length(min = 1))]
         token: Option<String> = None,
         /// File with the token on its first line. Alternative to `admin.token`.
         #[schemars(length(min = 1))]
         token_file: Option<String> = None,
+        /// PEM file with the certificate chain, leaf first. Makes the listener serve only HTTPS. Reloaded on change.
+        #[schemars(length(min = 1))]
+        tls_cert_file: Option<PathBuf> = None,
+        /// PEM file with the certificate's unencrypted private key.
+        #[schemars(length(min = 1))]
+        tls_key_file: Option<PathBuf> = None,
     }
 }
 
@@ -33,6 +39,10 @@ pub struct AdminConfig {
     pub listen: SocketAddr,
     /// Bearer token source. Always `Some` if the listener is not bound to loopback.
     pub token: Option<TokenSource>,
+    /// Certificate chain for TLS.
+    pub tls_cert_file: Option<PathBuf>,
+    /// Private key for TLS.
+    pub tls_key_file: Option<PathBuf>,
 }
 
 /// Source of the admin bearer token.
@@ -64,5 +74,5 @@ pub(super) fn check_admin(admin: RawAdmin, report: &mut Report) -> AdminConfig {
         let reason = "is not a loopback address: set `admin.token` or `admin.token_file`, or listen on 127.0.0.1";
         report.reject("admin.listen", reason);
     }
-    AdminConfig { listen: admin.listen, token }
+    AdminConfig { listen: admin.listen, token, tls_cert_file: admin.tls_cert_file, tls_key_file: admin.tls_key_file }
 }

@@ -46,6 +46,12 @@ section! {
         /// is not trusted.
         #[schemars(length(min = 1))]
         pub public_url: Option<String> = None,
+        /// PEM file with the certificate chain, leaf first. Makes the listener serve only HTTPS. Reloaded on change.
+        #[schemars(length(min = 1))]
+        pub tls_cert_file: Option<PathBuf> = None,
+        /// PEM file with the certificate's unencrypted private key.
+        #[schemars(length(min = 1))]
+        pub tls_key_file: Option<PathBuf> = None,
     }
 }
 
@@ -217,6 +223,9 @@ section! {
         /// an operator resolves them.
         #[schemars(range(min = 0, max = 36_525))]
         pub failed_days: u32 = 0,
+        /// Days to retain entries of the audit log.
+        #[schemars(range(min = 1, max = 36_525))]
+        pub audit_days: u32 = 365,
         /// Time for which the clock must be stable, after startup or a clock step, before retention deletes anything.
         // Ten minutes gives NTP time to correct a clock that was wrong at boot.
         #[serde(rename = "start_after_seconds", with = "Seconds")]

@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 const ENV_PREFIX: &str = "FOREBAY_";
 
 /// Names and descriptions of the environment variables that do not map to a key.
-pub(super) const OTHER_ENV_VARS: [(&str, &str); 4] = [
+pub(super) const OTHER_ENV_VARS: [(&str, &str); 5] = [
     ("FOREBAY_CONFIG", "Path of the configuration file, if `--config` is not given."),
     ("FOREBAY_LOG", "Per-module log filter (`forebay=info,forebay_delivery::timeline=debug`). Overrides `log.level`."),
     ("FOREBAY_ADMIN_URL", "Admin API URL used by CLI commands, if `--admin` is not given."),
+    ("FOREBAY_CA_FILE", "CA certificates that CLI commands trust, if `--ca-file` is not given."),
     ("FOREBAY_GUEST_TARGET_DIR", "Target directory for `forebay pack build`, if `--target-directory` is not given."),
 ];
 

@@ -59,6 +59,8 @@ pub(super) fn describe() {
 pub struct RetentionOptions {
     /// Retention periods.
     pub policy: RetentionPeriods,
+    /// Retention period of the audit log.
+    pub audit: Duration,
     /// How long the wall clock must be stable before deletion starts.
     pub start_after: Duration,
 }
@@ -190,13 +192,15 @@ impl RetentionTask {
         }
     }
 
-    /// Deletes one page. A pass begins with expired source state, and this returns `None` while more of that remains.
+    /// Deletes one page. A pass begins with source state and the audit log, and this returns `None` until both are done.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
         let (store, now) = (&self.shared.store, self.shared.env.now());
         if (category, cursor) == (0, None) {
             let states = store.purge_states(now).await?;
             counter!(REMOVED, "kind" => "states").increment(states as u64);
-            if states == PURGE_PAGE_MAX as usize {
+            let entries = store.purge_audit(self.shared.options.audit, now).await?;
+            counter!(REMOVED, "kind" => "audit_entries").increment(entries as u64);
+            if states.max(entries) == PURGE_PAGE_MAX as usize {
                 return Ok(None);
             }
         }

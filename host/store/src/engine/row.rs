@@ -9,7 +9,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{AuditId, EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
@@ -252,6 +252,7 @@ columns! {
     MessageId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     LeaseToken as &'r [u8]: |stored| bytes(stored, "lease token").map(Self::from_bytes);
     NodeId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
+    AuditId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     [u8; 16] as &'r [u8]: |stored| bytes(stored, "id");
     [u8; 32] as &'r [u8]: |stored| bytes(stored, "digest");
     Namespace as &'r str: |stored| name(stored);

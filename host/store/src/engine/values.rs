@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{AuditId, EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
@@ -92,6 +92,7 @@ impl_into_value! {
     MessageId as Blob: |id| id.as_bytes().to_vec();
     LeaseToken as Blob: |token| token.as_bytes().to_vec();
     NodeId as Blob: |id| id.as_bytes().to_vec();
+    AuditId as Blob: |id| id.as_bytes().to_vec();
     &[Header] as Blob: |list| headers::encode(list);
 }
 

@@ -4,6 +4,7 @@ pub(super) mod filter;
 pub(super) mod inspect;
 pub(super) mod listing;
 pub(super) mod live;
+pub(super) mod owners;
 pub(super) mod peek;
 pub(super) mod queue_mark;
 pub(super) mod scan;

@@ -12,21 +12,21 @@ use crate::engine::values::{Value, Values, values};
 pub const SCAN_ROWS_MAX: i64 = 20_000;
 
 /// An index that can drive a listing.
-pub(super) struct Index {
+pub(crate) struct Index {
     /// The table being listed, which the key refers to.
-    pub(super) listed: &'static str,
+    pub(crate) listed: &'static str,
     /// The indexed table and its index hint, for SQLite.
-    pub(super) sqlite: &'static str,
+    pub(crate) sqlite: &'static str,
     /// The same for the MySQL family.
-    pub(super) mysql: &'static str,
+    pub(crate) mysql: &'static str,
     /// The column that orders the scan.
-    pub(super) key: &'static str,
-    pub(super) kind: KeyKind,
+    pub(crate) key: &'static str,
+    pub(crate) kind: KeyKind,
 }
 
 /// The key layout of an [`Index`].
 #[derive(Clone, Copy)]
-pub(super) enum KeyKind {
+pub(crate) enum KeyKind {
     /// The ordinal of every row, so a window can be computed without reading it.
     AllOrdinals,
     /// The ordinals of some rows.
@@ -37,14 +37,14 @@ pub(super) enum KeyKind {
 
 /// A conjunction of SQL conditions and their parameters.
 #[derive(Default)]
-pub(super) struct Conditions {
+pub(crate) struct Conditions {
     sql: String,
     values: Vec<Value>,
 }
 
 impl Conditions {
     /// Adds `condition` if there is a value, which is bound to each of its placeholders.
-    pub(super) fn and(mut self, condition: &str, value: Option<impl Into<Value>>) -> Self {
+    pub(crate) fn and(mut self, condition: &str, value: Option<impl Into<Value>>) -> Self {
         if let Some(value) = value {
             self.sql.extend([" AND ", condition]);
             self.values.extend(std::iter::repeat_n(value.into(), condition.matches('?').count()));
@@ -54,7 +54,7 @@ impl Conditions {
 }
 
 /// A key range of an index.
-pub(super) struct Scan {
+pub(crate) struct Scan {
     index: &'static Index,
     /// Conditions on the index columns that precede the key.
     prefix: Conditions,
@@ -66,22 +66,22 @@ pub(super) struct Scan {
 
 impl Scan {
     /// Scans all ordinals.
-    pub(super) fn new(index: &'static Index) -> Self {
+    pub(crate) fn new(index: &'static Index) -> Self {
         Self::between(index, 0_i64, i64::MAX)
     }
 
     /// Scans the keys `lower..upper`.
-    pub(super) fn between<K: Into<Value>>(index: &'static Index, lower: K, upper: K) -> Self {
+    pub(crate) fn between<K: Into<Value>>(index: &'static Index, lower: K, upper: K) -> Self {
         Self { index, prefix: Conditions::default(), lower: lower.into(), upper: upper.into() }
     }
 
     /// Fixes an index column that precedes the key.
-    pub(super) fn with_prefix(self, condition: &str, value: impl Into<Value>) -> Self {
+    pub(crate) fn with_prefix(self, condition: &str, value: impl Into<Value>) -> Self {
         Self { prefix: self.prefix.and(condition, Some(value)), ..self }
     }
 
     /// Narrows the scan to the window that follows the row `after`. Returns the cursor of the next window, if any.
-    pub(super) async fn narrow<Id: FromColumns + Into<Value> + Copy>(
+    pub(crate) async fn narrow<Id: FromColumns + Into<Value> + Copy>(
         &mut self,
         connection: &mut Connection<'_>,
         after: Option<Id>,
@@ -116,7 +116,7 @@ impl Scan {
     }
 
     /// Returns the ordinal of a listed row. A missing row is an error, because ending the listing would hide matches.
-    pub(super) async fn ordinal(&self, connection: &mut Connection<'_>, id: Value) -> Result<i64, StoreError> {
+    pub(crate) async fn ordinal(&self, connection: &mut Connection<'_>, id: Value) -> Result<i64, StoreError> {
         let listed = self.index.listed;
         let sql = format!("SELECT ordinal FROM {listed} WHERE id = ?");
         connection.read_optional(&sql, values![id]).await?.ok_or_else(|| {
@@ -125,7 +125,7 @@ impl Scan {
     }
 
     /// Returns the first `limit` rows that match `conditions`.
-    pub(super) async fn fetch<T: FromColumns>(
+    pub(crate) async fn fetch<T: FromColumns>(
         &self,
         connection: &mut Connection<'_>,
         columns: &str,

@@ -159,7 +159,8 @@ impl Harness {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let server_task = env::spawn("intake", server::run(listener, intake.clone(), setup.limits, stop.clone()));
+        let server_task =
+            env::spawn("intake", server::run(listener.into(), intake.clone(), setup.limits, stop.clone()));
         Self { address, store, stop, intake, server_task, metrics, fixture }
     }
 

@@ -31,6 +31,7 @@ use super::{AdminDeps, AdminOptions, Stage, serve};
 use crate::supervise::{RetentionOptions, RetentionTask};
 use crate::telemetry;
 
+const CONNECTIONS_MAX: usize = 64;
 /// 2030-01-01T00:00:00Z.
 const NOW: Timestamp = Timestamp::from_millis(1_893_456_000_000);
 
@@ -52,8 +53,11 @@ impl TestServer {
         let address = listener.local_addr().unwrap();
         let stage = watch::Sender::new(Stage::Starting);
         let policy = RetentionPeriods::from_days(30, 20, None);
-        let retention =
-            RetentionTask::new(RetentionOptions { policy, start_after: Duration::ZERO }, store.clone(), env.clone());
+        let retention = RetentionTask::new(
+            RetentionOptions { policy, audit: policy.events, start_after: Duration::ZERO },
+            store.clone(),
+            env.clone(),
+        );
         let (metrics, stage_rx) = (telemetry::metrics().unwrap(), stage.subscribe());
         let deps = AdminDeps {
             store: store.clone(),
@@ -64,8 +68,9 @@ impl TestServer {
             retention: retention.clone(),
         };
         let stop = CancellationToken::new();
-        let options = AdminOptions { token: token.map(|token| Secret::new(token.as_bytes())) };
-        env::spawn("admin", serve(listener, options, deps, stop.clone()));
+        let options =
+            AdminOptions { connections_max: CONNECTIONS_MAX, token: token.map(|token| Secret::new(token.as_bytes())) };
+        env::spawn("admin", serve(listener.into(), options, deps, stop.clone()));
         Self { fixture, store, address, stage, retention, _stop: stop.drop_guard() }
     }
 

@@ -10,10 +10,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::super::access::REQUESTS_MAX;
-use super::super::connections::ANONYMOUS_MAX;
+use super::super::endpoint::REQUESTS_MAX;
 use super::super::{Stage, listener};
-use super::{TestServer, format_response};
+use super::{CONNECTIONS_MAX, TestServer, format_response};
 
 const TOKEN: &str = "a-token-of-20-letters";
 /// Longer than a probe takes, but shorter than any server timeout that could unblock a stuck probe.
@@ -50,7 +49,7 @@ async fn probes_bypass_request_limit() {
 async fn idle_connections_do_not_block_probes() {
     let server = TestServer::start(Some(TOKEN)).await;
     let mut idle = Vec::new();
-    for _ in 0..2 * ANONYMOUS_MAX {
+    for _ in 0..2 * CONNECTIONS_MAX {
         idle.push(connect(server.address, "GET /healthz HT").await);
     }
     assert_probes_respond(&server).await;
@@ -82,7 +81,10 @@ async fn anonymous_connection_times_out_and_gets_one_response() {
     let address = socket.local_addr().unwrap();
     let stop = CancellationToken::new();
     let router = Router::new().fallback(async || "");
-    let server_task = env::spawn("admin", listener::serve(socket, router, Duration::from_millis(500), stop.clone()));
+    let server_task = env::spawn(
+        "admin",
+        listener::serve(socket.into(), router, CONNECTIONS_MAX, Duration::from_millis(500), stop.clone()),
+    );
     let mut slow = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\n").await;
     let bytes_read = tokio::time::timeout(RESPONSE_TIMEOUT, slow.read(&mut [0; 1]))
         .await
@@ -103,9 +105,12 @@ async fn anonymous_client_that_never_reads_is_evicted() {
     let stop = CancellationToken::new();
     // The response must exceed the socket's send buffer.
     let router = Router::new().route("/large", get(async || vec![b'x'; 64 << 20])).fallback(async || "");
-    let server_task = env::spawn("admin", listener::serve(socket, router, Duration::from_millis(500), stop.clone()));
+    let server_task = env::spawn(
+        "admin",
+        listener::serve(socket.into(), router, CONNECTIONS_MAX, Duration::from_millis(500), stop.clone()),
+    );
     let mut idle = Vec::new();
-    for _ in 0..ANONYMOUS_MAX {
+    for _ in 0..CONNECTIONS_MAX {
         idle.push(connect(address, "GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n").await);
     }
     let mut client = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;

@@ -33,7 +33,8 @@ pub(super) fn check_settings(config: &Config) -> Vec<Finding> {
     };
     let ca_files = to_findings("certificate authorities", check::check_ca_files(config));
     let checkpoints = to_findings("checkpoints", check::check_checkpoint_dir(config));
-    ca_files.chain(checkpoints).chain([retention_summary(config)]).collect()
+    let certificates = to_findings("TLS", check::check_certificates(config));
+    ca_files.chain(certificates).chain(checkpoints).chain([retention_summary(config)]).collect()
 }
 
 fn retention_summary(config: &Config) -> Finding {

@@ -12,7 +12,7 @@ const POLICY: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 const START_AFTER: Duration = Duration::from_secs(600);
 
 fn retention_task(fixture: &Fixture) -> RetentionTask {
-    let options = RetentionOptions { policy: POLICY, start_after: START_AFTER };
+    let options = RetentionOptions { policy: POLICY, audit: POLICY.events, start_after: START_AFTER };
     RetentionTask::new(options, fixture.store.clone(), fixture.env.clone())
 }
 

@@ -4,6 +4,7 @@
 
 use super::*;
 
+mod access;
 mod actions;
 mod bodies;
 mod checkpoints;

@@ -1,0 +1,77 @@
+//! `forebay audit`: lists the audit log.
+
+use clap::Args;
+use forebay_core::model::ids::AuditId;
+use forebay_core::model::names::Namespace;
+use forebay_server::admin::wire::AuditEntry;
+use jiff::Timestamp;
+
+use super::client::{HostArguments, Query};
+use super::exit::CliError;
+use super::output::{NONE, Table};
+use super::search;
+use super::time::parse_time_or_age;
+
+const HELP: &str = "\
+A request without a status is running or was interrupted, and may have taken effect. --json shows entries in full.
+
+Examples:
+  forebay audit --since 2h
+  forebay audit --actor acme/ci --operation create_token --json";
+
+/// Arguments for `forebay audit`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
+    /// Filter by namespace
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
+    /// Filter by caller: NAME or NAMESPACE/NAME of a token, or admin.token
+    #[arg(long, value_name = "NAME")]
+    actor: Option<String>,
+    /// Filter by API operation
+    #[arg(long, value_name = "ID")]
+    operation: Option<String>,
+    /// Filter by time: at or after this RFC 3339 time or age, such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    since: Option<Timestamp>,
+    /// Filter by time: before this time or age
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    until: Option<Timestamp>,
+    /// Pagination cursor: list entries older than this one
+    #[arg(long, value_name = "ID")]
+    after: Option<AuditId>,
+    /// Maximum number of entries
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: u32,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/audit")
+        .param("namespace", args.namespace)
+        .param("actor", args.actor)
+        .param("operation", args.operation)
+        .param("since", args.since)
+        .param("until", args.until);
+    search::list(&args.host, query, args.after, args.limit, table).await
+}
+
+fn table(entries: &[AuditEntry]) -> String {
+    let mut table = Table::new(["TIME", "ACTOR", "OPERATION", "STATUS", "NAMESPACE", "TARGET", "DETAILS"]);
+    for entry in entries {
+        let details = entry.details.iter().filter(|(_, value)| !value.is_null());
+        let details: Vec<_> = details.map(|(name, value)| format!("{name}={value}").replace('"', "")).collect();
+        table.row([
+            &entry.at,
+            &entry.actor,
+            &entry.operation,
+            &entry.status.map_or(NONE.to_owned(), |status| status.to_string()),
+            entry.namespace.as_deref().unwrap_or(NONE),
+            entry.path.trim_start_matches("/api/v1/"),
+            &details.join(" "),
+        ]);
+    }
+    table.render()
+}

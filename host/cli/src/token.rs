@@ -1,0 +1,125 @@
+//! `forebay token`: manages API tokens.
+
+use std::time::Duration;
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use forebay_core::model::names::{Namespace, TokenName};
+use forebay_core::model::role::Role;
+use forebay_platform::env::Env;
+use forebay_server::admin::wire;
+
+use super::client::{Client, HostArguments, Query};
+use super::exit::CliError;
+use super::output::{Table, format_fields, print, print_json, sanitize};
+use super::time::parse_delay_ms;
+
+pub(super) const HELP: &str = "\
+Examples:
+  forebay token create billing --role send --namespace acme --expires-in 90d
+  forebay token revoke billing --namespace acme";
+
+const CREATE_HELP: &str = "\
+Prints only the token. It cannot be shown again, because the host stores just its hash.
+
+Roles:
+  read     inspect data and status, including payloads
+  send     send, cancel and reschedule messages
+  operate  read, send, replay, redrive and pause
+  admin    operate, and change the configuration
+
+Examples:
+  forebay token create prometheus --role read
+  forebay token create billing --role read,send --namespace acme --expires-in 90d";
+
+/// Subcommands of `forebay token`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create a token and print it
+    #[command(after_help = CREATE_HELP)]
+    Create {
+        #[command(flatten)]
+        target: Target,
+        /// Roles to grant, separated by commas
+        #[arg(long = "role", value_name = "ROLE", required = true, value_delimiter = ',')]
+        #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)))]
+        roles: Vec<String>,
+        /// Lifetime, such as 12h or 90d; by default, the token lasts as long as yours
+        #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms)]
+        expires_in: Option<u64>,
+    },
+    /// List tokens, without their secrets
+    #[command(after_help = "Example:\n  forebay token list --namespace acme")]
+    List {
+        /// Filter by namespace
+        #[arg(long, value_name = "NAME")]
+        namespace: Option<Namespace>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
+    /// Revoke a token on all hosts
+    #[command(after_help = "Example:\n  forebay token revoke billing --namespace acme")]
+    Revoke(Target),
+    /// Describe the token in FOREBAY_ADMIN_TOKEN
+    #[command(after_help = "Example:\n  forebay token whoami")]
+    Whoami(HostArguments),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Token name
+    #[arg(value_name = "NAME")]
+    name: TokenName,
+    /// Namespace that the token is limited to; defaults to that of your own token, if any
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    let tokens = Query::new("/api/v1/tokens");
+    match command {
+        Command::Create { target: Target { name, namespace, host }, roles, expires_in } => {
+            let expires_at =
+                expires_in.map(|millis| wire::rfc3339(Env::system().now() + Duration::from_millis(millis)));
+            let request = wire::NewToken { name: name.to_string(), roles, expires_at };
+            let response =
+                Client::new(&host)?.post_json(tokens.param("namespace", namespace).as_str(), &request).await?;
+            response.print(&host, |created: wire::Token| sanitize(&created.token.unwrap_or_default()) + "\n")
+        }
+        Command::List { namespace, host } => {
+            let list = Client::new(&host)?.get_all::<wire::Token>(tokens.param("namespace", namespace)).await?;
+            Ok(if host.json { print_json(&list) } else { print(&table(&list.items)) }?)
+        }
+        Command::Revoke(Target { name, namespace, host }) => {
+            let query = Query::new(format!("/api/v1/tokens/{name}")).param("namespace", namespace);
+            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: wire::Token| format!("revoked {name}\n"))
+        }
+        Command::Whoami(host) => Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity),
+    }
+}
+
+fn table(tokens: &[wire::Token]) -> String {
+    let mut table = Table::new(["NAMESPACE", "NAME", "ROLES", "EXPIRES", "CREATED", "CREATED BY"]);
+    for token in tokens {
+        table.row([
+            token.namespace.as_deref().unwrap_or("(all)"),
+            &token.name,
+            &token.roles.join(","),
+            token.expires_at.as_deref().unwrap_or("never"),
+            &token.created_at,
+            &token.created_by,
+        ]);
+    }
+    table.render()
+}
+
+fn format_identity(identity: wire::Identity) -> String {
+    format_fields(&[
+        ("name", Some(&identity.name)),
+        ("roles", Some(&identity.roles.join(","))),
+        ("namespace", Some(identity.namespace.as_deref().unwrap_or("(all)"))),
+        ("expires", Some(identity.expires_at.as_deref().unwrap_or("never"))),
+    ])
+}

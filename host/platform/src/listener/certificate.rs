@@ -1,0 +1,115 @@
+//! Loads and reloads a listener's certificate.
+//!
+//! The files are polled and compared by content, which works however they are replaced: in place, by renaming, or by
+//! swapping a symbolic link as Kubernetes does.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::gauge;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+
+use super::RELOAD_FAILING;
+use crate::env;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FILE_BYTES_MAX: u64 = 1_024 * 1_024;
+
+/// A certificate chain and its private key.
+pub struct Certificate {
+    listener: &'static str,
+    files: Files,
+    pem: Pem,
+    acceptor: TlsAcceptor,
+}
+
+#[derive(Clone)]
+struct Files {
+    chain: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(PartialEq)]
+struct Pem {
+    chain: Vec<u8>,
+    key: Vec<u8>,
+}
+
+impl Certificate {
+    /// Loads two PEM files, which may be the same. `listener` labels logs and metrics.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unusable or the key does not match. The message quotes neither contents nor paths, because a
+    /// key may have been pasted in place of its path.
+    pub fn load(listener: &'static str, chain: &Path, key: &Path) -> Result<Self, String> {
+        let files = Files { chain: chain.to_owned(), key: key.to_owned() };
+        let pem = files.read()?;
+        Ok(Self { listener, files, acceptor: pem.acceptor()?, pem })
+    }
+
+    /// Follows the files until the receiver is dropped. While they are unusable, the last good pair stays in use.
+    pub(super) fn watch(self) -> watch::Receiver<TlsAcceptor> {
+        let Self { listener, files, pem, acceptor } = self;
+        let (sender, receiver) = watch::channel(acceptor);
+        let (failing, mut last) = (gauge!(RELOAD_FAILING, "listener" => listener), Ok(pem));
+        env::spawn("certificate reload", async move {
+            while !sender.is_closed() {
+                env::sleep(POLL_INTERVAL).await;
+                let files = files.clone();
+                let Ok(current) = tokio::task::spawn_blocking(move || files.read()).await else { return };
+                if current == last {
+                    continue;
+                }
+                match current.as_ref().map_err(String::clone).and_then(Pem::acceptor) {
+                    Ok(acceptor) => {
+                        sender.send_replace(acceptor);
+                        failing.set(0.0);
+                        tracing::info!(listener, "TLS certificate reloaded");
+                    }
+                    Err(error) => {
+                        failing.set(1.0);
+                        tracing::warn!(listener, %error, "failed to reload TLS certificate; keeping the previous one");
+                    }
+                }
+                last = current;
+            }
+        });
+        receiver
+    }
+}
+
+impl Files {
+    fn read(&self) -> Result<Pem, String> {
+        let read = |kind: &str, path: &Path| {
+            let unreadable = |error| format!("the {kind} file cannot be read: {error}");
+            let metadata = std::fs::metadata(path).map_err(unreadable)?;
+            if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+                return Err(format!("the {kind} file must be a regular file of at most {FILE_BYTES_MAX} bytes"));
+            }
+            std::fs::read(path).map_err(unreadable)
+        };
+        Ok(Pem { chain: read("certificate", &self.chain)?, key: read("key", &self.key)? })
+    }
+}
+
+impl Pem {
+    fn acceptor(&self) -> Result<TlsAcceptor, String> {
+        let chain = CertificateDer::pem_slice_iter(&self.chain).collect::<Result<Vec<_>, _>>().ok();
+        let chain =
+            chain.filter(|chain| !chain.is_empty()).ok_or("the certificate file is not a PEM certificate chain")?;
+        let key =
+            PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| "the key file has no unencrypted PEM private key")?;
+        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+        let config = config.map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => "the key does not match the first certificate".to_owned(),
+            error => format!("the certificate or key is not supported: {error}"),
+        })?;
+        Ok(Arc::new(config).into())
+    }
+}

@@ -1,0 +1,80 @@
+//! Applies what an [`Operation`] declares, before its handler runs: limits, authorization and auditing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::MethodRouter;
+
+use super::AdminDeps;
+use super::access::denied;
+use super::audit::Audit;
+use super::error::ApiError;
+use super::operations::Operation;
+use super::quota::Quota;
+use super::scope::{self, Caller, Role};
+
+/// Maximum number of concurrent requests, excluding public paths. Excess requests receive `503`.
+pub(super) const REQUESTS_MAX: usize = 32;
+/// A separate limit for the operations of the `send` role, which mostly wait for a group commit.
+const SEND_REQUESTS_MAX: usize = 128;
+/// Default request timeout.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for requests that upload, compile, run or drain packs.
+const PACK_TIMEOUT: Duration = Duration::from_secs(300);
+
+struct Endpoint {
+    operation: Operation,
+    quota: Arc<Quota>,
+    deps: AdminDeps,
+}
+
+/// Returns the path and the guarded handler of every operation.
+pub(super) fn routes(deps: &AdminDeps) -> impl Iterator<Item = (&'static str, MethodRouter<AdminDeps>)> {
+    let (requests, sends) = (Quota::new(REQUESTS_MAX), Quota::new(SEND_REQUESTS_MAX));
+    super::routes::operations().into_iter().map(move |operation| {
+        let (path, handler) = (operation.path, operation.handler.clone());
+        if operation.is_public {
+            return (path, handler);
+        }
+        let quota = Arc::clone(if operation.role == Some(Role::Send) { &sends } else { &requests });
+        let endpoint = Arc::new(Endpoint { operation, quota, deps: deps.clone() });
+        (path, handler.route_layer(middleware::from_fn_with_state(endpoint, limit)))
+    })
+}
+
+async fn limit(
+    State(endpoint): State<Arc<Endpoint>>,
+    caller: Caller,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let _permit = endpoint.quota.try_acquire(caller.namespace.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
+    let path = endpoint.operation.path;
+    let timeout = if path.starts_with("/api/v1/packs") || path.ends_with("/verify") { PACK_TIMEOUT } else { TIMEOUT };
+    tokio::time::timeout(timeout, endpoint.call(&caller, request, next)).await.map_err(|_| ApiError::Timeout)?
+}
+
+impl Endpoint {
+    async fn call(&self, caller: &Caller, request: Request, next: Next) -> Result<Response, ApiError> {
+        let Self { operation, deps, .. } = self;
+        let (mut parts, body) = request.into_parts();
+        let authorized = scope::authorize(deps, operation, caller, &mut parts).await.map_err(denied);
+        match (authorized, Audit::new(deps, operation, caller, &parts)) {
+            (Ok(_), None) => Ok(next.run(Request::from_parts(parts, body)).await),
+            (Ok(namespace), Some(mut audit)) => {
+                let body = audit.begin(namespace, body).await?;
+                let response = next.run(Request::from_parts(parts, body)).await;
+                audit.finish(response.status()).await;
+                Ok(response)
+            }
+            (Err(error), Some(audit)) if error.code().status_code().is_client_error() => {
+                audit.finish(error.code().status_code()).await;
+                Err(error)
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! API tokens (ACC-1).
+//!
+//! A token has the form `fbt.[NAMESPACE.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
+//! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
+
+use data_encoding::HEXLOWER;
+use forebay_core::model::names::{Namespace, TokenName};
+use forebay_core::model::role::Role;
+use forebay_core::model::time::Timestamp;
+use forebay_store::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use crate::mirror::{Entry, Mirror};
+use crate::{TenantError, random_token};
+
+const KIND: &str = "token";
+const PREFIX: &str = "fbt.";
+/// Maximum number of tokens per namespace, and of tokens for all namespaces.
+const TOKENS_MAX: usize = 100;
+
+/// An API token, without its secret.
+#[derive(Debug, Clone)]
+pub struct Token {
+    /// The only namespace that the token may access, or `None` for all.
+    pub namespace: Option<Namespace>,
+    /// Name within the namespace.
+    pub name: TokenName,
+    /// Granted roles.
+    pub roles: Vec<Role>,
+    /// Time of creation.
+    pub created_at: Timestamp,
+    /// Name of the creator.
+    pub created_by: String,
+    /// Time from which the token is invalid.
+    pub expires_at: Option<Timestamp>,
+}
+
+/// A well-formed token that a client has sent.
+pub struct PresentedToken {
+    key: ResourceKey,
+    sha256: String,
+}
+
+/// An unknown field could be a restriction from a newer host, so it invalidates the token.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    sha256: String,
+    roles: Vec<String>,
+    created_by: String,
+    expires_at: Option<i64>,
+}
+
+impl PresentedToken {
+    /// Returns `None` if `bearer` does not have the form of an API token.
+    pub fn parse(bearer: &[u8]) -> Option<Self> {
+        let (id, _secret) = std::str::from_utf8(bearer).ok()?.strip_prefix(PREFIX)?.rsplit_once('.')?;
+        let key = match id.split_once('.') {
+            Some((namespace, name)) => ResourceKey::new(KIND, Some(&namespace.parse().ok()?), name),
+            None => ResourceKey::new(KIND, None, id),
+        };
+        Some(Self { key, sha256: hash(bearer) })
+    }
+}
+
+impl Mirror {
+    /// Returns the stored token that matches, even if it has expired.
+    pub fn verify_token(&self, presented: &PresentedToken) -> Option<Token> {
+        let (token, sha256) = load(&*self.get(&presented.key)?)?;
+        // Comparing digests reveals nothing useful through timing.
+        (sha256 == presented.sha256).then_some(token)
+    }
+
+    /// Returns the tokens of one namespace, or all tokens.
+    pub fn tokens(&self, namespace: Option<&Namespace>) -> Vec<Token> {
+        let mut entries = self.list(KIND);
+        entries.retain(|entry| namespace.is_none() || entry.resource.key.namespace.as_ref() == namespace);
+        entries.iter().filter_map(|entry| Some(load(entry)?.0)).collect()
+    }
+
+    /// Stores a new token, and returns the text that clients send.
+    pub async fn create_token(&self, token: &Token) -> Result<String, TenantError> {
+        let Token { namespace, name, .. } = token;
+        let qualifier = namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
+        let bearer = format!("{PREFIX}{qualifier}{name}.{}", random_token(&self.env));
+        let document = Document {
+            sha256: hash(bearer.as_bytes()),
+            roles: token.roles.iter().map(Role::to_string).collect(),
+            created_by: token.created_by.clone(),
+            expires_at: token.expires_at.map(Timestamp::as_millis),
+        };
+        let change = ResourceChange {
+            key: ResourceKey::new(KIND, namespace.as_ref(), name.as_str()),
+            op: ResourceOp::Set(serde_json::json!(document).to_string()),
+            expected: Some(0),
+            count_max: Some(TOKENS_MAX),
+            now: token.created_at,
+        };
+        let conflict = match self.store.change_resource(change).await? {
+            ResourceOutcome::Applied(_) => return Ok(bearer),
+            ResourceOutcome::NotFound => return Err(TenantError::NotFound("namespace".to_owned())),
+            ResourceOutcome::Stale(_) => format!("token `{name}` already exists: revoke it, or choose another name"),
+            ResourceOutcome::TooMany => format!("the limit of {TOKENS_MAX} tokens has been reached: revoke one first"),
+        };
+        Err(TenantError::Conflict(conflict))
+    }
+
+    /// Deletes a token and returns it.
+    pub async fn revoke_token(&self, namespace: Option<&Namespace>, name: &TokenName) -> Result<Token, TenantError> {
+        let (key, mut revoked) = (ResourceKey::new(KIND, namespace, name.as_str()), None);
+        let purge = |entry: Option<&Entry>| {
+            revoked = entry.and_then(load);
+            Ok(entry.map(|_| ResourceOp::Purge))
+        };
+        self.update(&key, purge).await?;
+        let scope = namespace.map_or("all namespaces".to_owned(), |namespace| format!("namespace `{namespace}`"));
+        Ok(revoked.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?.0)
+    }
+}
+
+/// Returns a token and its hash, or `None` if this host cannot parse the document.
+fn load(entry: &Entry) -> Option<(Token, String)> {
+    let Document { sha256, roles, created_by, expires_at } = entry.parse().ok()?;
+    let token = Token {
+        namespace: entry.resource.key.namespace.clone(),
+        name: entry.resource.key.name.parse().ok()?,
+        roles: roles.iter().filter_map(|role| role.parse().ok()).collect(),
+        created_at: entry.resource.changed_at,
+        created_by,
+        expires_at: expires_at.map(Timestamp::from_millis),
+    };
+    Some((token, sha256))
+}
+
+fn hash(bearer: &[u8]) -> String {
+    HEXLOWER.encode(digest(&SHA256, bearer).as_ref())
+}

@@ -1,0 +1,209 @@
+//! API tokens and the audit log.
+
+mod matrix;
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use forebay_testkit::database::Backend;
+use forebay_testkit::http::Connection;
+use forebay_testkit::{apply, local_servers};
+use forebay_tests::harness::Harness;
+use forebay_tests::{paths, wait};
+use http::Request;
+use serde_json::{Value, json};
+use sqlx::{Connection as _, SqliteConnection};
+
+const ADMIN_TOKEN: &str = "a-token-of-20-letters";
+
+/// An API client with a token.
+#[derive(Clone)]
+struct Client {
+    address: SocketAddr,
+    token: String,
+}
+
+impl Client {
+    /// Sends a request such as `GET stats`. Paths are relative to `/api/v1/`.
+    async fn call(&self, line: &str, body: Value) -> (u16, Value) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let path = if path.starts_with('/') { path.to_owned() } else { format!("/api/v1/{path}") };
+        let mut request = Request::builder().method(method).uri(path).header("host", "localhost");
+        if !self.token.is_empty() {
+            request = request.header("authorization", format!("Bearer {}", self.token));
+        }
+        let request = request.body(if body.is_null() { String::new() } else { body.to_string() }.into()).unwrap();
+        let response = Connection::open(self.address).await.unwrap().send(request).await.unwrap();
+        (response.status.as_u16(), response.json().unwrap_or_default())
+    }
+
+    async fn expect(&self, expected: u16, line: &str, body: Value) -> Value {
+        let (status, response) = self.call(line, body.clone()).await;
+        assert_eq!(status, expected, "{line} {body} as {}: {response}", self.token);
+        response
+    }
+
+    async fn get(&self, path: &str) -> Value {
+        self.expect(200, &format!("GET {path}"), Value::Null).await
+    }
+
+    /// Runs a CLI command, and returns its exit code and all output.
+    fn cli(&self, line: &str) -> (i32, String) {
+        let mut command = Command::new(paths::binary());
+        command.env("FOREBAY_ADMIN_URL", format!("http://{}", self.address)).env("FOREBAY_ADMIN_TOKEN", &self.token);
+        let output = command.args(line.split_whitespace()).output().unwrap();
+        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+
+    fn create_token(&self, arguments: &str) -> Self {
+        let (code, token) = self.cli(&format!("token create {arguments}"));
+        assert_eq!(code, 0, "{token}");
+        self.with_token(token.trim())
+    }
+
+    fn with_token(&self, token: &str) -> Self {
+        Self { address: self.address, token: token.to_owned() }
+    }
+
+    async fn wait_until_rejected(&self) -> anyhow::Result<Value> {
+        let whoami = async || Ok(self.call("GET whoami", Value::Null).await);
+        Ok(wait::until("the token is rejected", whoami, |(status, _)| *status == 401).await?.1)
+    }
+}
+
+async fn start(packs: &[&str], settings: &str) -> anyhow::Result<(Harness, Client)> {
+    let harness = Harness::start_with(packs, &format!("[admin]\ntoken = '{ADMIN_TOKEN}'\n{settings}")).await?;
+    let root = Client { address: harness.deployment.host.admin, token: ADMIN_TOKEN.to_owned() };
+    Ok((harness, root))
+}
+
+/// Returns `true` if the log or the database contains `text`.
+fn is_on_disk(harness: &Harness, text: &str) -> bool {
+    let host = &harness.deployment.host;
+    let files = [host.log.clone(), host.data.join("forebay.sqlite"), host.data.join("forebay.sqlite-wal")];
+    files.iter().any(|file| String::from_utf8_lossy(&std::fs::read(file).unwrap()).contains(text))
+}
+
+// ACC-1
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&[], "").await?;
+    let lasting = root.create_token("billing --role read,send --namespace demo");
+    let brief = root.create_token("brief --role admin --expires-in 3s");
+    assert_eq!(root.cli("token create billing --role read --namespace demo").0, 4);
+    harness.kill().await?;
+    harness.restart().await?;
+    assert!(lasting.cli("token whoami").1.contains("demo/billing"));
+    assert!(root.cli("token list").1.contains("read,send"));
+    let secret = lasting.token.rsplit('.').next().unwrap();
+    assert!(is_on_disk(&harness, "billing") && !is_on_disk(&harness, secret));
+    assert!(!root.cli("token list --json").1.contains(secret));
+    assert!(brief.wait_until_rejected().await?.to_string().contains("expired"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_host_refuses_to_create_tokens() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let response = harness.admin().post("/api/v1/tokens", json!({"name": "ci", "roles": ["read"]})).await?;
+    assert_eq!(response.status, 409);
+    Ok(())
+}
+
+// ACC-1, ACC-5
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
+    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1", Backend::current().create_database());
+    let ((_first_host, first), (_second_host, second)) = (start(&[], &settings).await?, start(&[], &settings).await?);
+    let client = second.with_token(&first.create_token("ci --role operate --namespace demo").token);
+    client.expect(404, &format!("POST messages/msg_{:032}/redrive", 0), Value::Null).await;
+    assert_eq!(first.get("audit?actor=demo/ci").await["items"][0]["status"], 404);
+    assert_eq!(second.get("audit?operation=create_token").await["items"][0]["status"], 200);
+    assert_eq!(first.cli("token revoke ci --namespace demo").0, 0);
+    client.wait_until_rejected().await?;
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let host_wide = root.create_token("ci --role admin");
+    let tenant = root.create_token("owner --role admin --namespace demo --expires-in 1h");
+    let child = tenant.create_token("ci --role admin");
+    let (parent, identity) = (tenant.get("whoami").await, child.get("whoami").await);
+    assert_eq!((&identity["namespace"], &identity["expires_at"]), (&parent["namespace"], &parent["expires_at"]));
+    child.with_token(&child.token.replace(".demo.", ".")).expect(401, "GET whoami", Value::Null).await;
+    tenant.expect(200, "DELETE tokens/ci", Value::Null).await;
+    host_wide.get("whoami").await;
+
+    let bearer = json!({"type": "bearer", "token": "secret"});
+    for (status, line, body) in [
+        (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
+        (400, "POST tokens?namespace=", json!({"name": "wider", "roles": ["read"]})),
+        (400, "GET events?namespace=demo&namespace=other", Value::Null),
+        (403, "GET events?n%61mespace=other", Value::Null),
+        (403, "HEAD stats", Value::Null),
+        (200, "PUT credentials/crm", bearer.clone()),
+        (403, "PUT credentials/crm?shared=true", bearer),
+        (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
+        (403, "POST work-items/replay?generation=1", json!({})),
+    ] {
+        tenant.expect(status, line, body).await;
+    }
+    tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
+    assert_eq!(root.get("lanes").await["gates"][0]["namespace"], "demo");
+    Ok(())
+}
+
+// ACC-5, OBS-3
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_log_records_changes_and_denials_without_secrets() -> anyhow::Result<()> {
+    const SECRET: &str = "sk_4eC39HqLyjWDarjtT1zd";
+    let (harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --namespace demo");
+    tenant.expect(200, "PUT credentials/crm", json!({"type": "bearer", "token": SECRET})).await;
+    root.expect(400, &format!("PUT credentials/{SECRET}?{SECRET}=1"), json!({"type": SECRET, SECRET: 1})).await;
+    root.expect(400, "POST tokens", json!(["unrecorded", ["admin"], null])).await;
+    tenant.expect(403, "POST rekey", Value::Null).await;
+    tenant.get("events").await;
+
+    let log: Value = serde_json::from_str(&root.cli("audit --namespace demo --since 1h --json").1)?;
+    let fields = |entry: &Value| json!(["operation", "actor", "status", "details"].map(|field| &entry[field]));
+    let mut entries: Vec<_> = log["items"].as_array().unwrap().iter().map(fields).collect();
+    entries.sort_by_key(Value::to_string);
+    let expected = [
+        json!(["create_token", "admin.token", 200, {"name": "owner", "roles": ["admin"], "expires_at": null}]),
+        json!(["rekey", "demo/owner", 403, {}]),
+        json!(["set_credential", "demo/owner", 200, {"type": "bearer", "token": "…"}]),
+    ];
+    assert_eq!(entries, expected);
+    assert_eq!(log["items"][0]["address"], "127.0.0.1");
+    assert!(root.cli("audit --actor demo/owner").1.contains("credentials/crm"));
+    assert!(!is_on_disk(&harness, SECRET));
+    Ok(())
+}
+
+// ACC-5
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_entries_expire_and_precede_every_change() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&[], "[retention]\nstart_after_seconds = 0").await?;
+    root.create_token("old --role read");
+    root.expect(200, "DELETE tokens/old", Value::Null).await;
+    harness.stop().await?;
+    let path = harness.deployment.host.data.join("forebay.sqlite");
+    let mut database = SqliteConnection::connect(&format!("sqlite://{}", path.display())).await?;
+    let sql = "UPDATE audit_entry SET id = zeroblob(16) WHERE operation = 'create_token'; \
+               CREATE TRIGGER broken BEFORE INSERT ON audit_entry BEGIN SELECT RAISE(ABORT, 'broken'); END";
+    sqlx::raw_sql(sql).execute(&mut database).await?;
+    database.close().await?;
+    harness.restart().await?;
+
+    let log =
+        wait::until("the old entry is deleted", async || Ok(root.get("audit").await), |log| log["items"][1].is_null());
+    assert_eq!(log.await?["items"][0]["operation"], "revoke_token");
+    root.expect(503, "POST tokens", json!({"name": "unaudited", "roles": ["admin"]})).await;
+    assert_eq!(root.get("tokens").await["items"], json!([]));
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Tries every operation of the API with every kind of wrong token.
+//!
+//! The operations come from the OpenAPI document, which is generated from the router's table. A new operation is
+//! therefore tested at once, and must be limited to admins of all namespaces until it is added to [`POLICY`].
+
+use forebay_testkit::deployment::NAMESPACE as VICTIM;
+use forebay_testkit::github::{Delivery, push_body};
+use forebay_tests::harness::{Harness, signed};
+use forebay_tests::wait;
+use serde_json::{Value, json};
+
+use super::{Client, start};
+
+/// Each role, and the requirements that it meets.
+const ROLES: [(&str, &str); 4] = [
+    ("read", "any read"),
+    ("send", "any send"),
+    ("operate", "any read send operate"),
+    ("admin", "any read send operate admin"),
+];
+
+/// The required role, whether a namespace's token is admitted, and the operations.
+const POLICY: &[(&str, bool, &str)] = &[
+    ("public", true, "health readiness"),
+    ("any", true, "whoami openapi"),
+    ("read", false, "metrics stats retention list_service_gaps list_shards list_packs peek_queue list_bindings"),
+    ("read", false, "history show_cutover list_legacy_events list_destinations show_destination"),
+    ("read", true, "list_rejections list_events show_event export_fixture show_work_item show_journal list_states"),
+    ("read", true, "show_state list_messages show_message why_message list_lanes list_credentials show_credential"),
+    ("read", true, "show_settings"),
+    ("send", true, "cancel_message cancel_messages reschedule_message"),
+    ("operate", false, "verify_events verify_event run_event checkpoint_shard preview_pack"),
+    ("operate", false, "claim_legacy_event update_legacy_event"),
+    ("operate", true, "skip_work_item replay_work_item replay_work_items delete_state set_gate"),
+    ("operate", true, "redrive_message redrive_messages resolve_message"),
+    ("admin", true, "set_credential remove_credential begin_authorization finish_authorization patch_settings"),
+    ("admin", true, "list_tokens create_token revoke_token"),
+];
+
+/// A request for one operation that aims at the victim's data.
+struct Attack {
+    id: String,
+    spec: Value,
+    /// Method, path and query, without the `namespace` query parameter.
+    line: String,
+    /// That parameter, if the operation has it.
+    namespace: String,
+    body: Value,
+}
+
+impl Attack {
+    fn new(method: &str, template: &str, spec: &Value, message: &Value) -> Self {
+        let id = spec["operationId"].as_str().unwrap().to_owned();
+        let row = match template.split('/').nth(3) {
+            Some("events") => &message["event_id"],
+            Some("work-items") => &message["work_item_id"],
+            _ => &message["id"],
+        };
+        let (mut line, mut namespace) = (format!("{} {template}?", method.to_uppercase()), String::new());
+        for parameter in spec["parameters"].as_array().into_iter().flatten() {
+            let name = parameter["name"].as_str().unwrap();
+            let value = match name {
+                "id" => row.as_str().unwrap(),
+                "namespace" => VICTIM,
+                "pack" => "github",
+                "shard" => "0",
+                _ => "crm",
+            };
+            if parameter["in"] == "path" {
+                line = line.replace(&format!("{{{name}}}"), value);
+            } else if name == "namespace" {
+                namespace = format!("&namespace={VICTIM}");
+            } else if parameter["required"] == true {
+                line += &format!("&{name}={value}");
+            }
+        }
+        let body = match spec["requestBody"]["content"]["application/json"]["schema"]["$ref"].as_str() {
+            Some("#/components/schemas/Batch") => json!({"ids": [row]}),
+            Some(_) if id == "set_gate" => json!({"namespace": VICTIM, "destination": "sink", "gate": "closed"}),
+            Some(_) => json!({}),
+            None => Value::Null,
+        };
+        Self { id, spec: spec.clone(), line, namespace, body }
+    }
+
+    fn policy(&self) -> (&'static str, bool) {
+        let entry = POLICY.iter().find(|(_, _, ids)| ids.split(' ').any(|id| id == self.id));
+        entry.map_or(("admin", false), |&(role, admits_tenants, _)| (role, admits_tenants))
+    }
+
+    /// Returns the error code with which the request, or its only batch item, is refused.
+    async fn refusal(&self, client: &Client) -> String {
+        let (_, response) = client.call(&format!("{}{}", self.line, self.namespace), self.body.clone()).await;
+        let code = response["error"]["code"].as_str().or(response["skipped"][0]["error"]["code"].as_str());
+        code.unwrap_or_default().to_owned()
+    }
+
+    fn names_row(&self) -> bool {
+        ["evt_", "wi_", "msg_"].iter().any(|prefix| self.line.contains(prefix)) || self.body["ids"].is_array()
+    }
+}
+
+/// Gives the victim something to lose, and returns its pending message.
+async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
+    let gate = json!({"namespace": VICTIM, "destination": "notifications", "gate": "paused"});
+    root.expect(200, "POST lanes/gate", gate).await;
+    root.expect(200, "PUT credentials/crm?namespace=demo", json!({"type": "bearer", "token": "secret"})).await;
+    root.create_token("crm --role read --namespace demo");
+    harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
+    harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
+    let first = async || Ok(root.get("messages").await["items"][0].take());
+    wait::until("a message is emitted", first, Value::is_object).await
+}
+
+async fn snapshot(root: &Client) -> Vec<Value> {
+    let mut snapshot = vec![root.get("lanes").await["gates"].take()];
+    for list in ["events", "messages", "credentials", "tokens"] {
+        snapshot.push(root.get(&format!("{list}?namespace={VICTIM}")).await);
+    }
+    snapshot
+}
+
+// ACC-1, ACC-2
+#[tokio::test(flavor = "multi_thread")]
+async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
+    let (harness, root) = start(&["github"], "").await?;
+    let mut callers = Vec::new();
+    for (role, meets) in ROLES {
+        for namespace in [None, Some(VICTIM), Some("intruder")] {
+            let flag = namespace.map(|name| format!("--namespace {name}")).unwrap_or_default();
+            let client = root.create_token(&format!("{role} --role {role} {flag}"));
+            callers.push((client.get("whoami").await["operations"].take(), client, meets, namespace));
+        }
+    }
+    let revoked = root.create_token("revoked --role admin");
+    revoked.get("whoami").await;
+    assert_eq!(root.cli("token revoke revoked").0, 0);
+    let invalid = [root.with_token(""), root.with_token("fbt.admin.guessed"), revoked];
+    let message = populate(&harness, &root).await?;
+    let (before, document) = (snapshot(&root).await, root.get("openapi.json").await);
+    let mut attacks = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        attacks.extend(
+            methods.as_object().unwrap().iter().map(|(method, spec)| Attack::new(method, path, spec, &message)),
+        );
+    }
+    attacks.retain(|attack| attack.policy().0 != "public");
+    assert!(attacks.len() > 60);
+
+    let mut permitted = Vec::new();
+    for attack in &attacks {
+        let (role, admits_tenants) = attack.policy();
+        assert_eq!(attack.spec["security"][0]["token"][0].as_str().unwrap_or("any"), role, "{}", attack.id);
+        for client in &invalid {
+            assert_eq!(attack.refusal(client).await, "unauthorized", "{} as {}", attack.id, client.token);
+        }
+        for (advertised, client, meets, namespace) in &callers {
+            let context = format!("{} as {}", attack.id, client.token);
+            let may_call = meets.contains(role) && (admits_tenants || namespace.is_none());
+            assert_eq!(advertised.as_array().unwrap().contains(&json!(attack.id)), may_call, "{context}");
+            if !may_call {
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else if *namespace == Some("intruder") && role != "any" {
+                let expected = if attack.names_row() { "not_found" } else { "forbidden" };
+                assert_eq!(attack.refusal(client).await, expected, "{context}");
+                // Leaving the namespace out must not select all of them.
+                let (_, response) = client.call(&attack.line, attack.body.clone()).await;
+                assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
+            } else {
+                permitted.push((attack, client, context));
+            }
+        }
+    }
+    assert_eq!(snapshot(&root).await, before);
+
+    // The same requests get through with the right token, so the refusals were not due to malformed requests.
+    for (attack, client, context) in permitted {
+        let code = attack.refusal(client).await;
+        assert!(code != "forbidden" && code != "unauthorized", "{context}");
+        assert!(code != "not_found" || !attack.names_row(), "{context}");
+    }
+    Ok(())
+}
