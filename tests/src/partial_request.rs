@@ -1,5 +1,7 @@
 //! Incomplete requests that stall until the test finishes them.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use forebay_testkit::deployment::NAMESPACE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,7 +22,6 @@ impl PartialRequest {
     /// Sends a signed `push` delivery, except for its last byte.
     pub async fn start(harness: &Harness, id: &str, body: &str) -> anyhow::Result<Self> {
         let delivery = signed(id, "push", body.to_owned());
-        let mut stream = TcpStream::connect(harness.deployment.host.intake).await?;
         let head = format!(
             "POST /in/{NAMESPACE}/github HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
              content-length: {}\r\nx-github-event: push\r\nx-github-delivery: {id}\r\nx-hub-signature-256: {}\r\n\
@@ -28,9 +29,15 @@ impl PartialRequest {
             delivery.body.len(),
             delivery.signature,
         );
+        Self::send(harness.deployment.host.intake, &head, delivery.body).await
+    }
+
+    /// Sends any request, except for the last byte of its body.
+    pub async fn send(address: SocketAddr, head: &str, mut body: Bytes) -> anyhow::Result<Self> {
+        let mut stream = TcpStream::connect(address).await?;
         stream.write_all(head.as_bytes()).await?;
-        let last_byte = delivery.body.slice(delivery.body.len() - 1..);
-        stream.write_all(&delivery.body[..delivery.body.len() - 1]).await?;
+        let last_byte = body.split_off(body.len() - 1);
+        stream.write_all(&body).await?;
         Ok(Self { stream, last_byte })
     }
 

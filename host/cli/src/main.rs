@@ -17,6 +17,7 @@ mod doctor;
 mod event;
 mod exit;
 mod fixture;
+mod forward;
 mod lane;
 mod message;
 mod migrate;
@@ -68,6 +69,8 @@ struct Cli {
 enum Command {
     /// Run a host
     Serve(serve::Arguments),
+    /// Run a host that verifies a provider's webhooks and forwards them to URLs
+    Forward(forward::Arguments),
     /// Develop a connector: rebuild it and send a fixture on every save
     Dev(dev::Arguments),
     /// Create, build, test and roll out packs
@@ -87,7 +90,7 @@ enum Command {
     /// Inspect a pack's queue
     #[command(subcommand, after_help = queue::HELP)]
     Queue(queue::Command),
-    /// Inspect, cancel, reschedule and redrive outgoing messages
+    /// Send, inspect, cancel, reschedule and redrive outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
     /// Manage destinations at runtime
@@ -152,6 +155,7 @@ fn main() -> ExitCode {
 async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Serve(args) => serve::run(args).await,
+        Command::Forward(args) => forward::run(args).await,
         Command::Dev(args) => dev::run(args).await,
         Command::Pack(command) => pack::run(command).await,
         Command::Event(command) => event::run(command).await,

@@ -1,4 +1,6 @@
-//! `forebay message`: inspects, cancels, reschedules, redrives and resolves messages.
+//! `forebay message`: sends, inspects, cancels, reschedules, redrives and resolves messages.
+
+mod send;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
@@ -24,6 +26,8 @@ Examples:
 /// Subcommands of `forebay message`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// Send or schedule a message, or a batch
+    Send(Box<send::Arguments>),
     /// List messages, newest first
     #[command(after_help = LIST_HELP)]
     List(ListArguments),
@@ -169,6 +173,7 @@ struct DueTime {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
+        Command::Send(args) => send::run(*args).await,
         Command::List(ListArguments { filter, after, limit, host }) => {
             search::list(&host, filter.into_query(), after, limit, message_table).await
         }

@@ -1,10 +1,10 @@
 //! `forebay serve`: runs a host until a signal stops it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forebay_platform::env::Env;
-use forebay_server::app::{self, App, Config, FlagOverride, LaunchOptions, Sources};
+use forebay_server::app::{self, App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use forebay_server::telemetry;
 use forebay_server::telemetry::traces::TraceExport;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -29,15 +29,8 @@ pub(super) struct Arguments {
     /// Configuration file; if omitted, defaults and environment variables apply
     #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]
     config: Option<PathBuf>,
-    /// Data directory
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
-    data: PathBuf,
-    /// Listen address for webhooks; overrides `intake.listen`
-    #[arg(long, value_name = "ADDRESS")]
-    intake: Option<String>,
-    /// Listen address for the admin API; overrides `admin.listen`
-    #[arg(long, value_name = "ADDRESS")]
-    admin: Option<String>,
+    #[command(flatten)]
+    host: LocationArguments,
     /// Pack file to serve; can be repeated
     #[arg(long = "pack", value_name = "FILE")]
     packs: Vec<PathBuf>,
@@ -46,19 +39,42 @@ pub(super) struct Arguments {
     secrets: Option<PathBuf>,
 }
 
+/// Where a host keeps its data and listens.
+#[derive(Debug, Args)]
+pub(super) struct LocationArguments {
+    /// Data directory
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    pub(super) data: PathBuf,
+    /// Listen address for webhooks; overrides `intake.listen`
+    #[arg(long, value_name = "ADDRESS")]
+    intake: Option<String>,
+    /// Listen address for the admin API; overrides `admin.listen`
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<String>,
+}
+
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let config = load_config(&args)?;
+    let config = load_config(args.config.as_deref(), &args.host)?;
+    serve(config, LaunchOptions { data: args.host.data, secrets: args.secrets, packs: args.packs }, |_| {}).await
+}
+
+/// Runs a host until a signal stops it. Calls `started` once it accepts webhooks.
+pub(super) async fn serve(
+    config: Config,
+    launch: LaunchOptions,
+    started: impl FnOnce(&RunningApp),
+) -> Result<(), CliError> {
     telemetry::init_logging(&config.log).map_err(|error| CliError::Usage(error.to_string()))?;
     app::check(&config).map_err(|error| CliError::Usage(error.to_string()))?;
     let timeout = config.shutdown.timeout;
     let traces = TraceExport::start();
     let mut signals = ShutdownSignals::listen()?;
-    let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let running = tokio::select! {
         result = App::start(config, launch) => result.map_err(|error| CliError::Failed(error.to_string()))?,
         // Aborting startup is safe: nothing has been admitted, and startup tolerates a crash at any point.
         () = signals.next() => return Ok(()),
     };
+    started(&running);
     signals.next().await;
     tracing::info!("shutting down; send a second signal to exit immediately");
     let shutdown = async {
@@ -78,12 +94,11 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     }
 }
 
-fn load_config(args: &Arguments) -> Result<Config, CliError> {
+pub(super) fn load_config(file: Option<&Path>, args: &LocationArguments) -> Result<Config, CliError> {
     let flags = [("--intake", "intake.listen", &args.intake), ("--admin", "admin.listen", &args.admin)];
     let flags =
         flags.into_iter().filter_map(|(flag, key, value)| value.clone().map(|value| FlagOverride { flag, key, value }));
-    let sources =
-        Sources { file: args.config.as_deref(), environment: std::env::vars_os().collect(), flags: flags.collect() };
+    let sources = Sources { file, environment: std::env::vars_os().collect(), flags: flags.collect() };
     Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))
 }
 

@@ -25,7 +25,7 @@ use super::output::{validate_output, validate_reads};
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{GuestOptions, Invocation, LimitCeilings, LoadError, RunOutcome, check, engine};
+use super::{GuestOptions, Invocation, LimitCeilings, LoadError, RunOutcome, check, engine, forward};
 use http::header;
 use tokio::time::Instant;
 
@@ -109,6 +109,9 @@ impl GuestHost {
         manifest: Arc<Manifest>,
         component: Bytes,
     ) -> Result<Arc<LoadedGeneration>, LoadError> {
+        if manifest.forward.is_some() {
+            return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None));
+        }
         self.shared.check_limits(&manifest)?;
         let shutdown_error = |_| LoadError("the host is shutting down".to_owned());
         let permit = Arc::clone(&self.shared.compilations).acquire_owned().await.map_err(shutdown_error)?;
@@ -121,9 +124,7 @@ impl GuestHost {
             let version = check::check(&component, &manifest.imports)?.contract;
             let compiled = shared.cache.get_or_compile(&shared.pool.engine, &component, &task_abandoned)?;
             let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled, version)?;
-            shared.loaded_generations.fetch_add(1, Ordering::Relaxed);
-            let call_permits = Arc::new(Semaphore::new(manifest.limits.concurrency as usize));
-            Ok(Arc::new(LoadedGeneration { manifest, number, linked, call_permits, engine: shared }))
+            Ok(LoadedGeneration::new(shared, number, manifest, Some(linked)))
         });
         match tokio::time::timeout(self.shared.compilation_timeout, task).await {
             Ok(loaded) => loaded.unwrap_or_else(|error| Err(LoadError(format!("compilation task failed: {error}")))),
@@ -216,7 +217,8 @@ fn instantiation_error(
 
 /// A generation that is ready to be called.
 pub struct LoadedGeneration {
-    linked: LinkedComponent,
+    /// `None` for the built-in forwarding flow, which makes no guest calls.
+    linked: Option<LinkedComponent>,
     engine: Arc<SharedEngine>,
     /// Permits that enforce the pack's `limits.concurrency`.
     call_permits: Arc<Semaphore>,
@@ -225,6 +227,17 @@ pub struct LoadedGeneration {
 }
 
 impl LoadedGeneration {
+    fn new(
+        engine: Arc<SharedEngine>,
+        number: GenerationNumber,
+        manifest: Arc<Manifest>,
+        linked: Option<LinkedComponent>,
+    ) -> Arc<Self> {
+        engine.loaded_generations.fetch_add(1, Ordering::Relaxed);
+        let call_permits = Arc::new(Semaphore::new(manifest.limits.concurrency as usize));
+        Arc::new(Self { linked, engine, call_permits, manifest, number })
+    }
+
     /// Returns the pack's manifest.
     pub fn manifest(&self) -> &Arc<Manifest> {
         &self.manifest
@@ -274,6 +287,9 @@ impl LoadedGeneration {
         deadline: Instant,
         meter: &mut FuelMeter,
     ) -> Result<RunOutcome, Failure> {
+        if let Some(settings) = &self.manifest.forward {
+            return forward::run(settings, &self.manifest, invocation.event);
+        }
         let mut call =
             self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Run), deadline).await?;
         call.configure_logging(meter);
@@ -356,7 +372,8 @@ impl LoadedGeneration {
     }
 
     async fn start_call(&self, state: CallState, deadline: Instant) -> Result<Call, Failure> {
-        Call::start(&self.engine.pool, &self.linked, &self.call_permits, &self.manifest.limits, state, deadline).await
+        let linked = self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively");
+        Call::start(&self.engine.pool, linked, &self.call_permits, &self.manifest.limits, state, deadline).await
     }
 }
 

@@ -16,6 +16,7 @@ mod contract;
 mod dry_run;
 mod engine;
 mod failure;
+mod forward;
 mod generation;
 mod imports;
 mod journal;
@@ -53,9 +54,10 @@ pub use self::build::{
 pub use self::check::ComponentInterfaces;
 pub use self::contract::{ContractVersion, ReadResponse};
 pub use self::dry_run::{DryRunResult, DryRunStep, Outcome, PendingDryRun, ignored_digest};
+pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::long_calls::long_calls_max;
-pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest};
+pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
 pub use self::package::PACK_BYTES_MAX;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
@@ -252,7 +254,7 @@ pub struct PackFile {
     pub manifest: Manifest,
     /// Original contents of `pack.toml`.
     pub manifest_text: String,
-    /// WebAssembly component binary.
+    /// WebAssembly component binary. Empty if the manifest has `[forward]`.
     pub component: Bytes,
     /// SHA-256 of the file.
     pub digest: [u8; 32],

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::{CONTENT_TYPE_BYTES_MAX, Header};
+use forebay_core::model::event::Header;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::message::is_reserved_header;
+use forebay_core::model::message::limits::{
+    HEADERS_MAX, check_content_type, check_header, check_idempotency_key, check_ordering_key,
+};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::check_path;
-use http::{HeaderName, HeaderValue, Method};
+use http::Method;
 
 use super::contract::raw::{self, GuestResult};
 use super::journal::JournalCursor;
@@ -23,18 +25,12 @@ use forebay_core::model::reading::RequestedRead;
 
 /// Notes and ignore reasons are truncated to this length.
 const NOTE_BYTES_MAX: usize = 1_024;
-/// Maximum length of an ordering or idempotency key.
-const KEY_BYTES_MAX: usize = 255;
 const TIMER_NAME_BYTES_MAX: usize = 255;
 /// Allowed methods. `TRACE` is excluded because it would echo the injected secrets back to the guest.
 pub(super) const METHODS: [Method; 7] =
     [Method::GET, Method::HEAD, Method::OPTIONS, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
 /// Maximum length of a path and query.
 pub(super) const PATH_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of headers per request.
-pub(super) const HEADERS_MAX: usize = 64;
-const HEADER_NAME_BYTES_MAX: usize = 256;
-const HEADER_VALUE_BYTES_MAX: usize = 8 * 1_024;
 /// Maximum number of keys per event, across all readers.
 const KEYS_PER_EVENT_MAX: usize = 1_000;
 const READ_KEY_BYTES_MAX: usize = 512;
@@ -100,7 +96,7 @@ pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<Step
     check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
     check_output_size(path.len() + body.len(), manifest)?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
-        Some(header) => validate_content_type(String::from_utf8(header.value).unwrap_or_default())?,
+        Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
         None => String::new(),
     };
     let headers = validate_headers(headers)?;
@@ -160,24 +156,11 @@ fn validate_due(due: raw::Due, since: Timestamp) -> Result<Due, Failure> {
     }
 }
 
-fn validate_content_type(content_type: String) -> Result<String, Failure> {
-    if HeaderValue::from_str(&content_type).is_err() || content_type.is_empty() {
-        return Err(bad_output("message has an invalid content-type"));
-    }
-    if content_type.len() > CONTENT_TYPE_BYTES_MAX {
-        let bytes = content_type.len();
-        return Err(bad_output(format!(
-            "message content-type is {bytes} bytes long (maximum {CONTENT_TYPE_BYTES_MAX})"
-        )));
-    }
-    Ok(content_type)
-}
-
 fn validate_headers(headers: Vec<raw::Header>) -> Result<Vec<Header>, Failure> {
     if headers.len() > HEADERS_MAX {
         return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
     }
-    headers.into_iter().map(validate_header).collect()
+    headers.into_iter().map(|header| check_header(&header.name, header.value.into()).map_err(bad_output)).collect()
 }
 
 fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
@@ -185,10 +168,10 @@ fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp
     Ok(EmittedMessage {
         destination: validate_destination(&message.destination, manifest)?,
         body: Bytes::from(message.body),
-        content_type: validate_content_type(message.content_type)?,
+        content_type: check_content_type(message.content_type).map_err(bad_output)?,
         headers: validate_headers(message.headers)?,
-        ordering_key: message.ordering_key.map(|key| validate_key("ordering", key)).transpose()?,
-        idempotency_key: message.idempotency_key.map(validate_idempotency_key).transpose()?,
+        ordering_key: message.ordering_key.map(check_ordering_key).transpose().map_err(bad_output)?,
+        idempotency_key: message.idempotency_key.map(check_idempotency_key).transpose().map_err(bad_output)?,
         due,
         expire_at: message.expire_at.map(|millis| validate_timestamp(millis, since)).transpose()?,
     })
@@ -206,42 +189,6 @@ fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationNa
             )))
         }
     }
-}
-
-fn validate_header(header: raw::Header) -> Result<Header, Failure> {
-    let (name_bytes, value_bytes) = (header.name.len(), header.value.len());
-    if name_bytes > HEADER_NAME_BYTES_MAX || value_bytes > HEADER_VALUE_BYTES_MAX {
-        return Err(bad_output(format!(
-            "message header is too long: the name has {name_bytes} bytes (maximum {HEADER_NAME_BYTES_MAX}) and the \
-             value {value_bytes} (maximum {HEADER_VALUE_BYTES_MAX})"
-        )));
-    }
-    let Ok(name) = HeaderName::from_bytes(header.name.as_bytes()) else {
-        return Err(bad_output("message has an invalid header name"));
-    };
-    if is_reserved_header(name.as_str()) {
-        return Err(bad_output(format!("message sets the reserved header `{name}`")));
-    }
-    if HeaderValue::from_bytes(&header.value).is_err() {
-        return Err(bad_output(format!("message header `{name}` has an invalid value")));
-    }
-    Ok(Header { name: name.as_str().to_owned(), value: Bytes::from(header.value) })
-}
-
-fn validate_key(kind: &str, key: String) -> Result<String, Failure> {
-    if (1..=KEY_BYTES_MAX).contains(&key.len()) {
-        Ok(key)
-    } else {
-        Err(bad_output(format!("{kind} key is {} bytes long (expected 1 to {KEY_BYTES_MAX})", key.len())))
-    }
-}
-
-/// The key may be sent as a header value, so it must be visible ASCII.
-fn validate_idempotency_key(key: String) -> Result<String, Failure> {
-    if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(bad_output("idempotency key must contain only visible ASCII characters"));
-    }
-    validate_key("idempotency", key)
 }
 
 fn validate_timestamp(millis: i64, since: Timestamp) -> Result<Timestamp, Failure> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::time::Timestamp;
@@ -15,7 +16,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{Method, header};
 
 use super::contract::raw::{self, GuestResult};
-use super::output::{HEADERS_MAX, METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
+use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
 /// Headers that a guest may not set, in addition to the reader's secret headers.
 const RESERVED_HEADERS: [HeaderName; 8] = [

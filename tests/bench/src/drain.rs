@@ -150,6 +150,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         destinations: Vec::new(),
         settings: std::collections::BTreeMap::new(),
         state: None,
+        forward: None,
         schedules: Vec::new(),
     }
 }

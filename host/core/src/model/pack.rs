@@ -46,6 +46,15 @@ pub struct Manifest {
     pub state: Option<StatePolicy>,
     /// Sources of periodic events.
     pub schedules: Vec<Schedule>,
+    /// Set if the pack has no component, and runs the built-in forwarding flow instead.
+    pub forward: Option<Forward>,
+}
+
+/// Settings of the built-in flow that copies each event to all of its pack's destinations.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Forward {
+    /// Event types to forward, or empty for all events. A trailing `*` matches any suffix.
+    pub types: Vec<String>,
 }
 
 /// Limits on the document that a pack keeps per source.

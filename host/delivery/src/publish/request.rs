@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::message::is_reserved_header;
+use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::join;
@@ -22,9 +23,6 @@ const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
 const WEBHOOK_TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
 const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 const USER_AGENT_VALUE: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));
-
-/// Maximum number of custom headers per message. Servers commonly accept about 100 headers in total.
-const HEADERS_MAX: usize = 64;
 
 /// Error returned when a request cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -93,6 +93,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
         destinations: vec!["sink".parse().unwrap()],
         settings: std::collections::BTreeMap::new(),
         state: None,
+        forward: None,
         schedules: Vec::new(),
     }
 }

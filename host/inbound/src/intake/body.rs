@@ -66,7 +66,7 @@ where
 }
 
 /// Returns the next data frame, skipping trailers, or `None` at the end of the body.
-async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Rejection>
+pub(super) async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Rejection>
 where
     B: Body<Data = Bytes> + Unpin,
 {

@@ -1,7 +1,7 @@
 //! The admission budget: limits on authenticated requests that are waiting for the store (ADM-1).
 //!
 //! Invariants:
-//! - Only a complete, authenticated request holds a permit, so a client cannot prolong its hold (ADM-8).
+//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong the hold (ADM-8).
 //! - If there are several namespaces, each must leave part of the budget free for the others (ADM-8).
 //! - Acquiring never waits. A request that does not fit is rejected immediately.
 //! - A permit is released on drop, and lives as long as the body it accounts for.
@@ -77,6 +77,24 @@ pub(super) struct RequestPermit {
     budget: Arc<Budget>,
     namespace: Namespace,
     bytes: usize,
+}
+
+impl RequestPermit {
+    /// Raises the permit to `bytes`, by the same rules as [`Budget::admit`].
+    pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Rejection> {
+        let Some(added @ 1..) = bytes.checked_sub(self.bytes) else { return Ok(()) };
+        let State { total, by_namespace } = &mut *self.budget.state.lock();
+        let free = self.budget.limit.bytes.checked_sub(total.bytes + added).ok_or(Rejection::BytesFull)?;
+        let held = by_namespace.entry(self.namespace.clone()).or_default();
+        if self.budget.is_shared && held.requests > 1 && held.bytes + added > free * HELD_PER_FREE_MAX {
+            return Err(Rejection::NamespaceFull);
+        }
+        held.bytes += added;
+        total.bytes += added;
+        self.bytes = bytes;
+        self.budget.update_gauges(*total);
+        Ok(())
+    }
 }
 
 impl Drop for RequestPermit {

@@ -14,6 +14,8 @@ use super::response::{DedupStatus, Rejection};
 const RESPONSES: &str = "forebay_intake_responses_total";
 const IN_FLIGHT: &str = "forebay_intake_in_flight";
 const BYTES_IN_FLIGHT: &str = "forebay_intake_bytes_in_flight";
+pub(super) const SENDS_IN_FLIGHT: &str = "forebay_send_in_flight";
+pub(super) const SEND_BYTES_IN_FLIGHT: &str = "forebay_send_bytes_in_flight";
 const UPLOAD_BYTES: &str = "forebay_intake_upload_bytes";
 const CONNECTIONS: &str = "forebay_intake_connections";
 const EVICTED: &str = "forebay_intake_connections_evicted_total";
@@ -28,6 +30,8 @@ pub fn describe() {
     describe_counter!(RESPONSES, "Intake responses, by status and reason");
     describe_gauge!(IN_FLIGHT, "Requests holding an admission permit");
     describe_gauge!(BYTES_IN_FLIGHT, Unit::Bytes, "Body bytes reserved from the admission budget");
+    describe_gauge!(SENDS_IN_FLIGHT, "Send requests holding an admission permit");
+    describe_gauge!(SEND_BYTES_IN_FLIGHT, Unit::Bytes, "Bytes reserved by send requests");
     describe_gauge!(UPLOAD_BYTES, Unit::Bytes, "Memory held by bodies that are not yet authenticated");
     describe_gauge!(CONNECTIONS, "Open intake connections");
     describe_counter!(EVICTED, "Connections closed to make room for newer ones");

@@ -266,7 +266,7 @@ pub(super) fn eviction_notice(entropy: &dyn Entropy) -> Vec<u8> {
 }
 
 /// Returns a random delay in whole seconds, so that clients rejected together do not retry together.
-fn retry_after(entropy: &dyn Entropy) -> HeaderValue {
+pub fn retry_after(entropy: &dyn Entropy) -> HeaderValue {
     let mut bytes = [0; 2];
     entropy.fill(&mut bytes);
     HeaderValue::from(1 + u16::from_le_bytes(bytes) % RETRY_AFTER_SECONDS_MAX)

@@ -14,7 +14,7 @@ use metrics::counter;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
-use super::connections::ConnectionSlot;
+use super::connections::{ConnectionSlot, Traffic};
 use super::error::ApiError;
 use super::scope::Caller;
 use super::{AdminDeps, console, tokens};
@@ -82,8 +82,9 @@ pub(super) async fn guard(
     if access.admin_token.is_none() {
         check_local(request.headers(), is_public)?;
     }
+    let traffic = if super::send::is_send(&request) { Traffic::Send } else { Traffic::Admin };
     match access.authenticate(request.headers()).await {
-        Ok(caller) if is_public || slot.try_promote(caller.namespace.as_ref()) => {
+        Ok(caller) if is_public || slot.try_promote(traffic, caller.namespace.as_ref()) => {
             request.extensions_mut().insert(caller);
         }
         Ok(_) => return Err(denied(ApiError::Busy)),

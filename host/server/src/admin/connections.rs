@@ -24,11 +24,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::quota::{Permit, Quota};
 
+/// What a connection was first used for. Each kind has its own limit, so that senders cannot lock out operators.
+#[derive(Clone, Copy)]
+pub(super) enum Traffic {
+    Admin,
+    Send,
+}
+
 /// Tracks and limits the listener's connections.
 pub(super) struct ConnectionLimiter {
     anonymous: Mutex<AnonymousSlots>,
     anonymous_max: usize,
-    authenticated: Arc<Quota>,
+    /// Indexed by [`Traffic`].
+    authenticated: [Arc<Quota>; 2],
     /// Notified when an anonymous slot is released.
     slot_released: Notify,
 }
@@ -47,7 +55,7 @@ impl ConnectionLimiter {
         Arc::new(Self {
             anonymous: Mutex::default(),
             anonymous_max: connections_max,
-            authenticated: Quota::new(connections_max),
+            authenticated: [connections_max; 2].map(Quota::new),
             slot_released: Notify::new(),
         })
     }
@@ -95,7 +103,7 @@ enum SlotState {
     /// A request has been received, but the client is not authenticated.
     Handling,
     /// The client is authenticated.
-    Authenticated { _permit: Permit },
+    Authenticated { traffic: Traffic, _permit: Permit },
 }
 
 impl ConnectionSlot {
@@ -112,18 +120,20 @@ impl ConnectionSlot {
     }
 
     /// Promotes the connection to authenticated. Returns `false` if that limit has been reached.
-    pub(super) fn try_promote(&self, namespace: Option<&Namespace>) -> bool {
+    pub(super) fn try_promote(&self, traffic: Traffic, namespace: Option<&Namespace>) -> bool {
         let mut state = self.state();
         match *state {
             SlotState::Authenticated { .. } => true,
-            SlotState::Waiting | SlotState::Handling => match self.limiter.authenticated.try_acquire(namespace) {
-                Some(permit) => {
-                    self.release_anonymous(&state);
-                    *state = SlotState::Authenticated { _permit: permit };
-                    true
+            SlotState::Waiting | SlotState::Handling => {
+                match self.limiter.authenticated[traffic as usize].try_acquire(namespace) {
+                    Some(permit) => {
+                        self.release_anonymous(&state);
+                        *state = SlotState::Authenticated { traffic, _permit: permit };
+                        true
+                    }
+                    None => false,
                 }
-                None => false,
-            },
+            }
         }
     }
 
@@ -134,7 +144,8 @@ impl ConnectionSlot {
 
     /// Returns `true` if the connection may idle after a response, without keeping other clients out.
     pub(super) fn may_keep_alive(&self) -> bool {
-        self.is_authenticated() && !self.limiter.authenticated.is_scarce()
+        let SlotState::Authenticated { traffic, .. } = *self.state() else { return false };
+        !self.limiter.authenticated[traffic as usize].is_scarce()
     }
 
     /// Returns `true` if no request has been received.

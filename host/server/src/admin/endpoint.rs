@@ -18,7 +18,7 @@ use super::scope::{self, Caller, Role};
 
 /// Maximum number of concurrent requests, excluding public paths. Excess requests receive `503`.
 pub(super) const REQUESTS_MAX: usize = 32;
-/// A separate limit for the operations of the `send` role, which mostly wait for a group commit.
+/// A separate limit for cancelling and rescheduling, which mostly wait for a group commit.
 const SEND_REQUESTS_MAX: usize = 128;
 /// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,6 +51,9 @@ async fn limit(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
+    if super::send::is_send(&request) {
+        return endpoint.call(&caller, request, next).await;
+    }
     let _permit = endpoint.quota.try_acquire(caller.namespace.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
     let path = endpoint.operation.path;
     let timeout = if path.starts_with("/api/v1/packs") || path.ends_with("/verify") { PACK_TIMEOUT } else { TIMEOUT };

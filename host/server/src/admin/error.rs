@@ -6,6 +6,7 @@ use forebay_core::model::destination::API_DESTINATIONS_MAX;
 use forebay_core::model::message::{MessageState, TooLate};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::work_item::WorkState;
+use forebay_inbound::intake::SendRejection;
 use forebay_store::StoreError;
 use forebay_tenants::TenantError;
 use http::{HeaderValue, StatusCode, header};
@@ -121,6 +122,15 @@ pub(super) enum ApiError {
     /// The host is starting or stopping.
     #[error("the host is starting or stopping: retry when /readyz reports ready")]
     NotServing,
+    /// The idempotency key of the message at this position stands for other content.
+    #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
+    IdempotencyConflict(usize),
+    /// The number of unfinished messages is at its limit.
+    #[error("too many messages are unfinished: retry later, cancel some, or raise `send.backlog_max`")]
+    BacklogFull,
+    /// A send was not admitted.
+    #[error(transparent)]
+    Send(#[from] SendRejection),
     /// A rollout, preview or verification failed.
     #[error(transparent)]
     Rollout(RolloutError),
@@ -159,6 +169,13 @@ impl ApiError {
             ApiError::NoActiveGeneration | ApiError::UnknownGeneration(_) => error_codes::NO_GENERATION,
             ApiError::Configured(_) => error_codes::CONFIGURED,
             ApiError::Busy | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
+            ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
+            ApiError::BacklogFull => error_codes::BACKLOG_FULL,
+            ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
+            ApiError::Send(SendRejection::NamespaceBusy) => error_codes::NAMESPACE_BUSY,
+            ApiError::Send(SendRejection::TooLarge(_)) => error_codes::TOO_LARGE,
+            ApiError::Send(SendRejection::Incomplete) => error_codes::INCOMPLETE_BODY,
+            ApiError::Send(SendRejection::Store(error)) => store_code(error),
             ApiError::NotServing => error_codes::NOT_SERVING,
             ApiError::Rollout(RolloutError::Rejected(_)) => error_codes::PACK_REJECTED,
             ApiError::Rollout(RolloutError::NotFound(_)) => error_codes::NOT_FOUND,
@@ -210,6 +227,9 @@ impl ApiError {
             | ApiError::ClaimUnavailable(_)
             | ApiError::Timeout
             | ApiError::NotServing
+            | ApiError::IdempotencyConflict(_)
+            | ApiError::BacklogFull
+            | ApiError::Send(_)
             | ApiError::Rollout(_)
             | ApiError::Tenant(_)
             | ApiError::Store(_) => None,

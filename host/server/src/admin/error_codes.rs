@@ -31,7 +31,10 @@ codes! {
         "No token is configured, and the request is cross-origin or not addressed to a loopback name.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
     METHOD_NOT_ALLOWED = 405 "method_not_allowed": "The path does not support this method.";
+    INCOMPLETE_BODY = 408 "incomplete_body": "The request body was cut short or too slow. Nothing was stored.";
 
+    IDEMPOTENCY_CONFLICT = 409 "idempotency_conflict":
+        "An idempotency key was already used for a different message. Nothing was stored.";
     TOO_LATE = 409 "too_late":
         "The message is being published, is terminal, or may have been delivered by an earlier attempt. See `state`.";
     NOT_DEAD = 409 "not_dead": "Only a dead message can be redriven. See `state`.";
@@ -56,6 +59,9 @@ codes! {
 
     TOO_LARGE = 413 "too_large": "The request body exceeds the size limit.";
     PACK_REJECTED = 422 "pack_rejected": "The pack is invalid or cannot be served. Nothing changed. See `message`.";
+
+    NAMESPACE_BUSY = 429 "namespace_busy": "The namespace has too many sends in progress. Retry after `Retry-After`.";
+    BACKLOG_FULL = 429 "backlog_full": "Too many messages are unfinished. Retry after `Retry-After`.";
 
     CLAIM_UNAVAILABLE = 503 "claim_unavailable": "This host could not claim the work item. Retry later.";
     BUSY = 503 "busy": "Too many concurrent requests, or another preview or install is in progress. Retry later.";

@@ -33,6 +33,7 @@ const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
 pub fn describe() {
+    super::send::describe();
     describe_gauge!(WORK_ITEMS, "Current number of work items, by state");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
     describe_gauge!(

@@ -22,8 +22,10 @@ use super::parameters::{Parameters, PathId, parse_json};
 use super::scope::Caller;
 use super::{AdminDeps, wire};
 
-/// Maximum reschedule delay. Guards against values given in the wrong unit.
+/// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
+const TOO_FAR: &str = "the time must be less than ten years in the future";
+const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
 
 pub(super) async fn list(
     State(deps): State<AdminDeps>,
@@ -87,7 +89,9 @@ pub(super) async fn reschedule(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let now = deps.env.now();
-    let result = match parse_due(&parse_json(body)?, now)? {
+    let wire::Reschedule { due_at, delay_ms } = parse_json(body)?;
+    let due = parse_due(due_at.as_deref(), delay_ms, now).map_err(ApiError::Invalid)?;
+    let result = match due.ok_or_else(|| ApiError::Invalid(ONE_DUE_TIME.to_owned()))? {
         Due::At(due_at) => deps.store.reschedule(id, due_at).await?,
         Due::After(delay) => deps.store.delay(id, delay, now).await?,
     };
@@ -146,39 +150,32 @@ pub(super) async fn resolve(
     Ok(Json(find(&deps, id).await?.into()))
 }
 
-/// New due time of a rescheduled message.
-enum Due {
+/// Requested due time of a message.
+pub(super) enum Due {
     At(Timestamp),
     /// Relative to the time of the request.
     After(Duration),
 }
 
-/// Parses and validates `{"due_at":"…"}` or `{"delay_ms":…}`.
-fn parse_due(request: &wire::Reschedule, now: Timestamp) -> Result<Due, ApiError> {
-    let due = match (&request.due_at, request.delay_ms) {
-        (Some(due_at), None) => {
-            let parsed: jiff::Timestamp = due_at.parse().map_err(|_| {
-                ApiError::Invalid("`due_at` must be an RFC 3339 time, like 2030-01-31T08:00:00Z".to_owned())
-            })?;
-            Due::At(Timestamp::from_millis(parsed.as_millisecond()))
-        }
-        (None, Some(delay_ms)) => Due::After(Duration::from_millis(delay_ms)),
-        (Some(_), Some(_)) | (None, None) => {
-            return Err(ApiError::Invalid("specify exactly one of `due_at` and `delay_ms`".to_owned()));
-        }
-    };
-    // Times before the Unix epoch are rejected, as they are in guest output.
-    if matches!(due, Due::At(due_at) if due_at < Timestamp::from_millis(0)) {
-        return Err(ApiError::Invalid("the due time must not be before 1970".to_owned()));
+/// Validates the fields `due_at` and `delay_ms`. Returns `None` if neither is set.
+pub(super) fn parse_due(due_at: Option<&str>, delay_ms: Option<u64>, now: Timestamp) -> Result<Option<Due>, String> {
+    match (due_at, delay_ms.map(Duration::from_millis)) {
+        (Some(_), Some(_)) => Err(ONE_DUE_TIME.to_owned()),
+        (Some(text), None) => Ok(Some(Due::At(parse_time("due_at", text, now)?))),
+        (None, Some(delay)) if delay > DELAY_MAX => Err(TOO_FAR.to_owned()),
+        (None, delay) => Ok(delay.map(Due::After)),
     }
-    let is_too_far = match due {
-        Due::At(due_at) => due_at > now + DELAY_MAX,
-        Due::After(delay) => delay > DELAY_MAX,
-    };
-    if is_too_far {
-        return Err(ApiError::Invalid("the due time must be less than ten years in the future".to_owned()));
+}
+
+/// Parses the time in `field`. It has the same range as in guest output.
+pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let time: jiff::Timestamp =
+        text.parse().map_err(|_| format!("`{field}` must be an RFC 3339 time, like 2030-01-31T08:00:00Z"))?;
+    match Timestamp::from_millis(time.as_millisecond()) {
+        time if time.as_millis() < 0 => Err("the time must not be before 1970".to_owned()),
+        time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
+        time => Ok(time),
     }
-    Ok(due)
 }
 
 pub(super) async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {

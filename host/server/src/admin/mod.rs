@@ -45,6 +45,7 @@ mod rejections;
 mod retention;
 mod routes;
 mod scope;
+mod send;
 mod shards;
 mod state;
 mod tenants;
@@ -78,7 +79,7 @@ pub use crate::supervise::PREVIEW_EVENTS_MAX;
 use crate::supervise::{RetentionTask, Supervisor};
 use forebay_delivery::destinations::DestinationRegistry;
 
-/// Maximum size of a request body, except for pack uploads.
+/// Maximum size of a request body, except for pack uploads and sends.
 const REQUEST_BYTES_MAX: usize = 16 * 1_024;
 
 /// Configuration for the admin listener.
@@ -122,6 +123,8 @@ pub enum Stage {
         publisher: Publisher,
         /// Registry of known destinations.
         destinations: DestinationRegistry,
+        /// Admits requests to the send API.
+        sends: Arc<forebay_inbound::intake::SendAdmission>,
     },
     /// The host is shutting down and accepts no new work.
     Stopping,

@@ -29,6 +29,7 @@ pub(super) fn operations() -> Vec<Operation> {
         work_item_routes(),
         state_routes(),
         message_routes(),
+        vec![super::send::operation()],
         destination_routes(),
         super::tenants::operations(),
         lane_routes(),

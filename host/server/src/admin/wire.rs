@@ -20,6 +20,7 @@ mod preview;
 mod queue;
 mod rejections;
 mod retention;
+mod send;
 mod shards;
 mod stats;
 mod tenants;
@@ -45,6 +46,7 @@ pub use preview::{Cost, Difference, Message, Outcome, Preview, PreviewRequest, R
 pub use queue::*;
 pub use rejections::*;
 pub use retention::*;
+pub use send::*;
 use serde::{Deserialize, Serialize};
 pub use shards::*;
 pub use stats::*;

@@ -93,7 +93,7 @@ impl DescriptorBudget {
     }
 }
 
-/// Returns the admin listener's limit for authenticated connections, and again for anonymous ones.
+/// Returns the admin listener's limit for each kind of connection: anonymous, admin and send.
 pub(super) fn admin_connections() -> usize {
     (getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16).clamp(64, 1_024) as usize
 }

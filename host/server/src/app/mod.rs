@@ -165,7 +165,7 @@ impl App {
             tracing::warn!("{warning}");
         }
         descriptors::ensure_limit(&config)?;
-        let packs = packs::read(&launch.packs)?;
+        let packs = [packs::read(&launch.packs)?, config.forwards.clone()].concat();
         let token = token::read(config.admin.token.as_ref()).map_err(StartError::Token)?;
         if options::shared_database(&config)?.is_none() {
             directories::check_store(&launch.data)?;
@@ -237,7 +237,7 @@ async fn start_services(
         .start_supervisor(options::supervise(config, directories, &guests), packs, guests, transport, routes.clone())
         .await?;
     required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
-    running.serve_intake(intake, options::intake(config), routes, secrets);
+    running.serve_intake(intake, options::intake(config), config.send.backlog_max, routes, secrets);
     running.start_retention();
     Ok(())
 }

@@ -8,7 +8,7 @@ use forebay_core::model::ids::NodeId;
 use forebay_delivery::publish::{PublishOptions, Publisher};
 use forebay_delivery::timeline::{Timeline, TimelineOptions};
 use forebay_inbound::execute::ReadTransport;
-use forebay_inbound::intake::{self, IntakeDeps, IntakeOptions, RejectionLog, RouteTable};
+use forebay_inbound::intake::{self, IntakeDeps, IntakeOptions, RejectionLog, RouteTable, SendAdmission};
 use forebay_platform::env::{self, Env};
 use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secrets;
@@ -240,12 +240,14 @@ impl RunningApp {
         &mut self,
         listener: Listener,
         options: IntakeOptions,
+        backlog_max: u64,
         routes: RouteTable,
         secrets: Secrets,
     ) {
         let stop = CancellationToken::new();
         let (store, env) = (self.store.clone(), self.env.clone());
         let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
+        let sends = Arc::new(SendAdmission::new(options.clone(), backlog_max, self.store.clone()));
         let service = intake::serve(listener, options, deps, stop.clone());
         self.intake = Some(Service { task: env::spawn("intake", service), stop });
         if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some((destinations, _))) =
@@ -253,7 +255,7 @@ impl RunningApp {
         {
             let (supervisor, timeline, publisher) = (supervisor.clone(), timeline.clone(), publisher.clone());
             let destinations = destinations.clone();
-            self.stage.send_replace(Stage::Serving { supervisor, timeline, publisher, destinations });
+            self.stage.send_replace(Stage::Serving { supervisor, timeline, publisher, destinations, sends });
         }
     }
 

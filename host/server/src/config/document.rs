@@ -14,16 +14,18 @@ use forebay_delivery::destinations::{InFlightMax, RawDestination};
 use forebay_platform::outbound::Proxy;
 use forebay_platform::secrets::Secret;
 use forebay_settings::{Report, schema, section};
+use forebay_wasm::PackFile;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::admin::{AdminConfig, RawAdmin, check_admin};
 use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
+use super::forward::{RawForward, check_destinations};
 use super::origins::{self, RawReader};
 use super::sections::{
-    FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, ShutdownConfig,
-    StoreConfig, TimelineConfig,
+    FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, SendConfig,
+    ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
 
@@ -46,6 +48,7 @@ pub(super) struct RawConfig {
     namespace_weights: Vec<String>,
     intake: IntakeConfig,
     admin: RawAdmin,
+    send: SendConfig,
     inbound: InboundConfig,
     flow: FlowConfig,
     database: RawDatabase,
@@ -58,6 +61,7 @@ pub(super) struct RawConfig {
     guest: GuestConfig,
     log: LogConfig,
     shutdown: ShutdownConfig,
+    forward: BTreeMap<String, RawForward>,
     destinations: BTreeMap<String, RawDestination>,
     readers: BTreeMap<String, RawReader>,
 }
@@ -102,6 +106,8 @@ pub struct Config {
     pub intake: IntakeConfig,
     /// Admin listener settings.
     pub admin: AdminConfig,
+    /// Send API settings.
+    pub send: SendConfig,
     /// WorkItem processing settings.
     pub inbound: InboundConfig,
     /// Flow execution settings.
@@ -126,6 +132,8 @@ pub struct Config {
     pub log: LogConfig,
     /// Graceful shutdown settings.
     pub shutdown: ShutdownConfig,
+    /// The packs that `[forward.NAME]` tables define.
+    pub forwards: Vec<PackFile>,
     /// Destinations defined in the configuration file.
     pub destinations: Destinations,
     /// Overrides for the reader hosts declared in pack manifests.
@@ -184,7 +192,7 @@ pub struct ConfigError {
 }
 
 /// Builds a [`Config`] from a document whose types and ranges have already been checked.
-fn check(mut raw: RawConfig, mut report: Report, warnings: Vec<String>) -> Result<Config, ConfigError> {
+fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> Result<Config, ConfigError> {
     check_constraints(&raw, &mut report);
     if let Some(url) = raw.intake.public_url.take() {
         match origins::parse_public_url(&url) {
@@ -217,6 +225,9 @@ fn check(mut raw: RawConfig, mut report: Report, warnings: Vec<String>) -> Resul
     let limits = in_flight_max(&raw.publish, &raw.timeline);
     let destinations =
         raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
+    let forwards: Vec<PackFile> =
+        raw.forward.into_iter().filter_map(|(name, forward)| forward.check(&name, &raw.intake, &mut report)).collect();
+    warnings.extend(forwards.iter().flat_map(|pack| check_destinations(pack, &destinations)));
     let readers = raw.readers.into_iter().filter_map(|(name, reader)| reader.check(&name, &mut report)).collect();
     if !report.is_ok() {
         // A misspelled variable may be the reason why a setting is missing.
@@ -228,6 +239,8 @@ fn check(mut raw: RawConfig, mut report: Report, warnings: Vec<String>) -> Resul
         shard_weights,
         intake: raw.intake,
         admin,
+        send: raw.send,
+        forwards,
         inbound: raw.inbound,
         flow: raw.flow,
         database_url: raw.database.url.map(|url| Secret::new(url.into_bytes())),

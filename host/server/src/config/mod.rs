@@ -13,6 +13,7 @@
 mod admin;
 mod checkpoints;
 mod document;
+mod forward;
 mod origins;
 mod reference;
 mod sections;
@@ -27,6 +28,6 @@ pub use forebay_delivery::destinations::parse_destination_value;
 pub use reference::reference;
 pub use sections::{
     FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, PublishConfig, QueueProfile,
-    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
+    RetentionConfig, SendConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

@@ -56,6 +56,16 @@ section! {
 }
 
 section! {
+    /// The send API. Its requests have a budget of their own, with the limits of `[intake]`.
+    pub struct SendConfig {
+        /// Number of unfinished messages, including scheduled ones, at which the send API responds with `429`. It is
+        /// counted across all namespaces and hosts. Webhooks and flows are not limited by it.
+        #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
+        pub backlog_max: u64 = 10_000_000,
+    }
+}
+
+section! {
     /// WorkItem processing.
     pub struct InboundConfig {
         /// Maximum concurrent flows per pack. Values above the default are allowed but logged as unsafe. With `0`, the

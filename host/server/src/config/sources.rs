@@ -11,7 +11,13 @@ use serde_json::{Value, json};
 const ENV_PREFIX: &str = "FOREBAY_";
 
 /// Names and descriptions of the environment variables that do not map to a key.
-pub(super) const OTHER_ENV_VARS: [(&str, &str); 5] = [
+pub(super) const OTHER_ENV_VARS: [(&str, &str); 8] = [
+    (
+        "FOREBAY_FORWARD_SECRET",
+        "For `forebay forward`: the secret or public key that verifies the provider's requests.",
+    ),
+    ("FOREBAY_FORWARD_VERIFY_TOKEN", "For `forebay forward meta`: the token of the handshake."),
+    ("FOREBAY_FORWARD_SIGNING_SECRET", "For `forebay forward`: the secret that signs forwarded requests."),
     ("FOREBAY_CONFIG", "Path of the configuration file, if `--config` is not given."),
     ("FOREBAY_LOG", "Per-module log filter (`forebay=info,forebay_delivery::timeline=debug`). Overrides `log.level`."),
     ("FOREBAY_ADMIN_URL", "Admin API URL used by CLI commands, if `--admin` is not given."),

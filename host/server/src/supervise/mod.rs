@@ -43,6 +43,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::start::CONFIGURED_VERSION;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};

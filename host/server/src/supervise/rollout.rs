@@ -206,6 +206,11 @@ impl Rollouts {
         self.finish_switch(pack.clone(), None, result).await
     }
 
+    /// Deactivates a pack during startup, before this node reconciles for the first time.
+    pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
+        self.store.activate(pack, None, None, self.env.now()).await.map(drop)
+    }
+
     /// Moves a generation's pending work to another generation of the pack, or dead-letters it.
     pub async fn drain_generation(
         &self,

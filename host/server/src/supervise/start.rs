@@ -3,12 +3,15 @@
 //! A file that is already installed is not reactivated, so a restart does not undo a rollback. If a pack has no active
 //! generation, a new file is activated immediately. Otherwise it is activated only after it has loaded successfully,
 //! and the current generation keeps serving until then.
+//!
+//! Packs that the configuration defines follow it instead: each start activates the configured ones and deactivates
+//! those that were removed (FWD-2).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_store::{InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
@@ -16,6 +19,9 @@ use forebay_wasm::{PackFile, generation_label, parse_manifest};
 use super::SuperviseError;
 use super::rollout::{RolloutError, Rollouts};
 use super::routes::Routes;
+
+/// The version that marks a forwarding pack as defined by the configuration.
+pub(crate) const CONFIGURED_VERSION: &str = "configured";
 
 /// A generation that was installed at startup to replace the active one.
 pub(super) struct Staged {
@@ -33,7 +39,10 @@ pub(super) async fn install_packs(
 ) -> Result<Vec<Staged>, SuperviseError> {
     let mut active = store.serving_generations().await?;
     active.retain(|generation| generation.active);
-    validate_startup_packs(store, routes, &packs, &active).await?;
+    for pack in validate_startup_packs(store, routes, &packs, &active).await? {
+        tracing::warn!(%pack, "forward is no longer configured; closing its route");
+        rollouts.unconfigure(&pack).await?;
+    }
     let mut staged = Vec::new();
     for file in packs {
         staged.extend(install_if_new(store, rollouts, file, &active).await?);
@@ -41,13 +50,13 @@ pub(super) async fn install_packs(
     Ok(staged)
 }
 
-/// Rejects duplicate packs and route conflicts before anything is stored.
+/// Rejects duplicate packs and route conflicts before anything is stored. Returns the packs to deactivate.
 async fn validate_startup_packs(
     store: &Store,
     routes: &Routes,
     packs: &[PackFile],
     active: &[ServingGeneration],
-) -> Result<(), SuperviseError> {
+) -> Result<Vec<PackName>, SuperviseError> {
     let mut names = BTreeSet::new();
     if let Some(duplicate) = packs.iter().find(|file| !names.insert(&file.manifest.name)) {
         return Err(SuperviseError::DuplicatePack(duplicate.manifest.name.clone()));
@@ -60,6 +69,7 @@ async fn validate_startup_packs(
             manifest: Arc::new(file.manifest.clone()),
         })
         .collect();
+    let mut removed = Vec::new();
     for serving in active.iter().filter(|serving| !names.contains(&serving.pack)) {
         let Some(generation) = store.generation(&serving.pack, serving.number).await? else {
             continue;
@@ -67,10 +77,19 @@ async fn validate_startup_packs(
         // An unparsable manifest opens no routes, so it cannot conflict. Readiness reports it.
         if let Ok(manifest) = parse_manifest(&generation.manifest) {
             let (pack, number) = (generation.pack, generation.number);
-            generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
+            if is_configured(&manifest) {
+                removed.push(pack);
+            } else {
+                generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
+            }
         }
     }
-    Ok(routes.check_conflicts(&generations)?)
+    routes.check_conflicts(&generations)?;
+    Ok(removed)
+}
+
+fn is_configured(manifest: &Manifest) -> bool {
+    manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
 }
 
 /// Installs a file if it is new. Returns the new generation if it was staged to replace an active one.
@@ -82,17 +101,22 @@ async fn install_if_new(
 ) -> Result<Option<Staged>, SuperviseError> {
     let pack = file.manifest.name.clone();
     let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
-    if let Some(existing) = store.generation_by_digest(&pack, file.digest).await? {
+    let is_configured = is_configured(&file.manifest);
+    if let Some(existing) = store.generation_by_digest(&pack, file.digest).await?
+        && (!is_configured || serving == Some(existing))
+    {
         if serving != Some(existing) {
             let (generation, serving) = (generation_label(&pack, existing), serving.map(|serving| serving.0));
             tracing::warn!(generation, serving, "pack file is already installed but inactive; not activating it");
         }
         return Ok(None);
     }
-    let mode = if serving.is_some() { InstallMode::Staged } else { InstallMode::Active };
+    // The built-in flow cannot fail to load, so it needs no staging.
+    let replaces = serving.filter(|_| !is_configured);
+    let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
     let installation = rollouts.stage(file, mode).await.map_err(|error| match error {
         RolloutError::Store(error) => SuperviseError::Store(error),
         other => SuperviseError::Load(forebay_wasm::LoadError(other.to_string())),
     })?;
-    Ok(serving.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
+    Ok(replaces.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
 }

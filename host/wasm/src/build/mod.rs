@@ -24,7 +24,7 @@ use super::check::ComponentInterfaces;
 use super::generation::link_and_validate;
 use super::manifest::{self, BuildRule, ManifestWithBuild};
 use super::package::{PACK_BYTES_MAX, too_large};
-use super::{LoadError, PackFile, check, engine};
+use super::{ContractVersion, LoadError, PackFile, check, engine};
 
 /// Size of the guest's stack in linear memory.
 ///
@@ -99,6 +99,7 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         None => options.dir.join(TARGET_DIRECTORY_NAME),
     };
     let component = match rule {
+        BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
         BuildRule::JavaScript { path } => {
@@ -108,8 +109,8 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
     progress("checking the component");
     let manifest = Arc::new(manifest);
     let interfaces = match options.instantiation_check {
-        InstantiationCheck::AtBuild => validate_component(&manifest, &component)?,
-        InstantiationCheck::AtLoad => check::check(&component, &manifest.imports)?,
+        InstantiationCheck::AtLoad if manifest.forward.is_none() => check::check(&component, &manifest.imports)?,
+        InstantiationCheck::AtLoad | InstantiationCheck::AtBuild => validate_component(&manifest, &component)?,
     };
     let bytes = PackFile::encode(&manifest_text, &component)?;
     let file = match options.output {
@@ -186,6 +187,13 @@ pub(super) fn check_pack(bytes: &[u8]) -> Result<PackReport, LoadError> {
 }
 
 fn validate_component(manifest: &Arc<Manifest>, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
+    if manifest.forward.is_some() {
+        return Ok(ComponentInterfaces {
+            contract: ContractVersion::CURRENT,
+            imports: Vec::new(),
+            exports: Vec::new(),
+        });
+    }
     let interfaces = check::check(component, &manifest.imports)?;
     let engine = engine::for_validation()?;
     let compiled = Component::new(&engine, component)

@@ -7,6 +7,7 @@
 //! - Nothing is silently ignored: unknown keys and keys that would have no effect are errors.
 //! - Errors include the line number and suggest a fix.
 
+mod forward;
 mod presets;
 mod reader;
 mod route;
@@ -29,12 +30,14 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::forward::RawForward;
 pub use self::presets::PRESETS;
 use self::reader::RawReader;
 use self::route::RawRoute;
 use self::schedule::RawSchedule;
 pub use self::schedule::{latest_tick, next_tick};
 use self::values::{Invalid, Parsed, default, invalid, unique};
+pub use self::verification::verify_names;
 use super::LoadError;
 
 /// The JSON Schema of `pack.toml`.
@@ -58,6 +61,8 @@ struct RawManifest {
     version: String,
     /// How to build the component. Defaults to the Rust crate next to the manifest.
     build: Option<RawBuild>,
+    /// Forwards events to all `destinations` instead of running code. Building such a pack needs no toolchain.
+    forward: Option<RawForward>,
     /// Host interfaces that the pack may use.
     #[serde(default)]
     imports: Vec<ImportName>,
@@ -179,6 +184,8 @@ pub(super) enum BuildRule {
     Rust { path: PathBuf },
     /// Bundle this TypeScript or JavaScript module with an engine.
     JavaScript { path: PathBuf },
+    /// The pack has no component.
+    BuiltIn,
     /// Use this WebAssembly file.
     Prebuilt { path: PathBuf },
 }
@@ -218,6 +225,7 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
     }
     let RawBuild { kind, path } = raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None });
     let build = match kind {
+        _ if raw.forward.is_some() => BuildRule::BuiltIn,
         Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
         Language::Component => BuildRule::Prebuilt { path: path.unwrap_or_else(|| "component.wasm".into()) },
         Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()) },
@@ -227,7 +235,11 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
         bytes_max: u64::from(state.max_kib) * 1024,
         ttl: state.ttl_seconds.map(Duration::from_secs),
     });
-    let check_route = |route: RawRoute| if state.is_some() { require_serial(route.check()?) } else { route.check() };
+    let check_route = |route: RawRoute| match &raw.forward {
+        Some(forward) => forward.check_route(route.check()?),
+        None if state.is_some() => require_serial(route.check()?),
+        None => route.check(),
+    };
     let manifest = Manifest {
         name: raw.name.0,
         version: raw.version,
@@ -251,6 +263,7 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
         settings: raw.settings,
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
+        forward: raw.forward.map(Into::into),
     };
     Some(ManifestWithBuild { manifest, build })
 }
@@ -302,6 +315,6 @@ impl RawManifest {
         if !self.settings.is_empty() && !self.imports.contains(&ImportName::Config) {
             return invalid("settings", "requires the `config` import: add `imports = [\"config\"]`");
         }
-        Ok(())
+        self.forward.as_ref().map_or(Ok(()), |forward| forward.check(self))
     }
 }

@@ -24,7 +24,8 @@ pub(super) type RawHandshake = NameOr<HandshakeName, RawHandshakeTable>;
 #[serde(transparent)]
 pub(super) struct VerifyName(#[schemars(extend("enum" = verify_names()))] String);
 
-fn verify_names() -> Vec<&'static str> {
+/// Returns the names that a route's `verify` accepts.
+pub fn verify_names() -> Vec<&'static str> {
     ["plain", "basic"].into_iter().chain(PRESETS.iter().map(|(name, _)| *name)).collect()
 }
 

@@ -28,7 +28,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("read", true, "list_rejections list_events show_event export_fixture show_work_item show_journal list_states"),
     ("read", true, "show_state list_messages show_message why_message list_lanes list_credentials show_credential"),
     ("read", true, "show_settings"),
-    ("send", true, "cancel_message cancel_messages reschedule_message"),
+    ("send", true, "send_messages cancel_message cancel_messages reschedule_message"),
     ("operate", false, "verify_events verify_event run_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event"),
     ("operate", true, "skip_work_item replay_work_item replay_work_items delete_state set_gate"),

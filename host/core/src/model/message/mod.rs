@@ -18,6 +18,7 @@
 //! which the message can no longer be cancelled or rescheduled.
 
 mod lifecycle;
+pub mod limits;
 
 use std::time::Duration;
 

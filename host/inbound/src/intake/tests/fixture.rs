@@ -82,6 +82,7 @@ pub(in crate::intake) fn manifest(pack: &str, routes: Vec<Route>) -> Manifest {
         destinations: Vec::new(),
         settings: BTreeMap::new(),
         state: None,
+        forward: None,
         schedules: Vec::new(),
     }
 }

@@ -134,7 +134,7 @@ fn operations_have_unique_ids_and_responses() {
         assert!(names.insert(name.clone()), "duplicate operation ID {name}");
         assert!(!operation["summary"].as_str().unwrap().is_empty(), "{name}");
         let responses = operation["responses"].as_object().unwrap();
-        assert!(responses.contains_key("200"), "{name}");
+        assert!(responses.contains_key("200") || responses.contains_key("202"), "{name}");
         let is_public = operation["security"].as_array().is_some_and(Vec::is_empty);
         assert_eq!(
             is_public,

@@ -54,8 +54,13 @@ pub(super) fn check_secrets(config: &Config, launch: &LaunchOptions, env: &Env) 
     let directory = directories::secrets(launch);
     let display_path = directory.display();
     // The pack check reports unreadable packs.
-    let packs: Vec<PackFile> =
-        launch.packs.iter().filter_map(|path| packs::read(std::slice::from_ref(path)).ok()).flatten().collect();
+    let packs: Vec<PackFile> = launch
+        .packs
+        .iter()
+        .filter_map(|path| packs::read(std::slice::from_ref(path)).ok())
+        .flatten()
+        .chain(config.forwards.clone())
+        .collect();
     let routes = match required_secrets::build_routes(config, &packs) {
         Ok(routes) => routes,
         Err(conflict) => return vec![Finding::failure("packs", conflict, "pass only one of the conflicting packs")],

@@ -1,0 +1,166 @@
+//! `forebay forward`: writes a configuration with one `[forward.NAME]` table, and serves it.
+
+use std::collections::BTreeSet;
+use std::fs::DirBuilder;
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use forebay_core::model::hash::fnv1a;
+use forebay_core::model::names::DestinationName;
+use forebay_core::model::url;
+use forebay_server::app::LaunchOptions;
+use http::Uri;
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use super::exit::CliError;
+use super::output::print;
+use super::serve::{self, LocationArguments};
+
+const HELP: &str = "\
+Examples:
+  FOREBAY_FORWARD_SECRET=… forebay forward github --to http://localhost:3000/hooks
+  forebay forward stripe --type 'invoice.*' --to https://a.example --to audit=https://b.example
+
+Secrets are read from these variables, and kept in the data directory for later runs:
+  FOREBAY_FORWARD_SECRET          verifies the provider's requests
+  FOREBAY_FORWARD_VERIFY_TOKEN    answers the handshake of `meta`
+  FOREBAY_FORWARD_SIGNING_SECRET  signs forwarded requests (optional; whsec_ followed by base64)
+
+The equivalent configuration for `forebay serve` is written to forward.toml in the data directory.";
+
+/// Arguments for `forebay forward`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
+    /// Provider whose signature to verify; `plain` verifies nothing
+    #[arg(value_parser = PossibleValuesParser::new(forebay_wasm::verify_names()))]
+    provider: String,
+    /// URL to forward to; can be repeated. With a name, pending events follow when the URL changes
+    #[arg(long, value_name = "[NAME=]URL", required = true)]
+    to: Vec<String>,
+    /// Forward only this event type; can be repeated. A trailing `*` matches any suffix
+    #[arg(long = "type", value_name = "TYPE", value_delimiter = ',')]
+    types: Vec<String>,
+    /// Private network that a URL's host name may resolve to; not needed for localhost or IP addresses
+    #[arg(long, value_name = "CIDR")]
+    allow_network: Vec<String>,
+    /// Public base URL of this host, for providers that sign it; sets `intake.public_url`
+    #[arg(long, value_name = "URL")]
+    public_url: Option<String>,
+    #[command(flatten)]
+    host: LocationArguments,
+}
+
+pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
+    let targets = args.to.iter().map(|text| Target::parse(text)).collect::<Result<Vec<_>, _>>();
+    let targets = targets.map_err(|reason| CliError::Usage(format!("--to {reason}")))?;
+    if targets.iter().map(|target| &target.name).collect::<BTreeSet<_>>().len() < targets.len() {
+        return Err(CliError::Usage("--to has the same URL or name twice".to_owned()));
+    }
+    let (provider, data) = (&args.provider, &args.host.data);
+    let secrets = data.join("secrets");
+    if provider != "plain" {
+        require_secret(&secrets, provider, "FOREBAY_FORWARD_SECRET")?;
+    }
+    if provider == "meta" {
+        require_secret(&secrets, "meta-verify-token", "FOREBAY_FORWARD_VERIFY_TOKEN")?;
+    }
+    let signing = "forward-signing";
+    let signing = import_secret(&secrets, signing, "FOREBAY_FORWARD_SIGNING_SECRET")?.then_some(signing);
+    write_private(data, "forward.toml", args.to_toml(&targets, signing).as_bytes())?;
+    let config = serve::load_config(Some(&data.join("forward.toml")), &args.host)?;
+    let (public_url, namespaces) = (config.intake.public_url.clone(), config.namespaces.clone());
+    let scheme = if config.intake.tls_cert_file.is_some() { "https" } else { "http" };
+    let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
+    serve::serve(config, launch, |running| {
+        let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
+        let urls = namespaces.iter().map(|namespace| format!("Webhook URL: {base}/in/{namespace}/{provider}\n"));
+        // A closed stdout must not stop the host.
+        let _ = print(&format!("{}Console:     {}\n", urls.collect::<String>(), running.console_url()));
+    })
+    .await
+}
+
+impl Arguments {
+    fn to_toml(&self, targets: &[Target], signing_secret: Option<&str>) -> String {
+        let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
+        // Strings and arrays have the same syntax in JSON and TOML.
+        let mut lines = vec![
+            "# `forebay forward` rewrites this file. Copy it to use it with `forebay serve --config`.".to_owned(),
+            format!("[forward.{0}]\nverify = \"{0}\"", self.provider),
+            format!("types = {}\nto = {}", json!(self.types), json!(names)),
+        ];
+        for Target { name, url } in targets {
+            lines.push(format!("\n[destinations.{name}]\nurl = {}", json!(url.to_string())));
+            lines.extend(signing_secret.map(|name| format!("secret = \"{name}\"")));
+        }
+        let networks: BTreeSet<_> =
+            targets.iter().flat_map(Target::networks).chain(self.allow_network.clone()).collect();
+        lines.push(format!("\n[publish]\nallow_networks = {}", json!(networks)));
+        lines.extend(self.public_url.iter().map(|url| format!("\n[intake]\npublic_url = {}", json!(url))));
+        lines.join("\n") + "\n"
+    }
+}
+
+/// The destination that a `--to` argument describes.
+struct Target {
+    name: DestinationName,
+    url: Uri,
+}
+
+impl Target {
+    /// Errors do not quote `text`, because a URL may contain a token.
+    fn parse(text: &str) -> Result<Self, String> {
+        let (name, url) = match text.split_once('=').filter(|(name, _)| !name.contains('/')) {
+            Some((name, url)) => (name.to_owned(), url),
+            // A name that depended on the position would send pending events to the wrong URL after a change.
+            None => (format!("url-{:08x}", fnv1a(text.bytes()) & 0xffff_ffff), text),
+        };
+        let name = DestinationName::parse_configured(&name).map_err(|error| format!("is invalid: {error}"))?;
+        Ok(Self { name, url: url::parse(url).map_err(|error| error.to_string())? })
+    }
+
+    /// Returns the networks to allow because the operator has named an address explicitly.
+    fn networks(&self) -> Vec<String> {
+        let host = self.url.host().unwrap_or_default();
+        match host.trim_matches(['[', ']']).parse() {
+            Ok(IpAddr::V4(address)) => vec![format!("{address}/32")],
+            Ok(IpAddr::V6(address)) => vec![format!("{address}/128")],
+            Err(_) if host.eq_ignore_ascii_case("localhost") => vec!["127.0.0.1/32".to_owned(), "::1/128".to_owned()],
+            Err(_) => Vec::new(),
+        }
+    }
+}
+
+fn require_secret(directory: &Path, name: &str, variable: &str) -> Result<(), CliError> {
+    if import_secret(directory, name, variable)? {
+        return Ok(());
+    }
+    let file = directory.join(name);
+    Err(CliError::Usage(format!("missing secret: set {variable}, or write it to {}", file.display())))
+}
+
+/// Stores the value of `variable`, if it is set, as the secret `name`. Returns whether that secret exists.
+fn import_secret(directory: &Path, name: &str, variable: &str) -> Result<bool, CliError> {
+    if let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) {
+        write_private(directory, name, value.as_encoded_bytes())?;
+    }
+    Ok(directory.join(name).exists())
+}
+
+/// Atomically replaces a file that only its owner can read.
+fn write_private(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
+    let path = directory.join(name);
+    let write = || -> std::io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let mut file = NamedTempFile::new_in(directory)?;
+        file.write_all(content)?;
+        file.persist(&path)?.sync_all()
+    };
+    write().map_err(|error| CliError::Failed(format!("failed to write {}: {error}", path.display())))
+}

@@ -1,0 +1,137 @@
+//! `forebay message send`: a client of the send API.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use forebay_core::model::names::Namespace;
+use forebay_server::admin::wire;
+
+use super::parse_time;
+use crate::client::{Client, HostArguments, Query};
+use crate::exit::CliError;
+use crate::output::{NONE, Table};
+use crate::time::parse_delay_ms;
+
+const HELP: &str = r#"Examples:
+  forebay message send --to crm --body '{"order":7}' --in 2h --idempotency-key order-7
+  forebay message send --namespace acme --type invoice.paid --file invoice.json
+  forebay message send --batch messages.json
+
+Exit code 4: an idempotency key was already used for a different message."#;
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+#[command(group = ArgGroup::new("content").required(true).args(["body", "file", "batch"]))]
+#[command(group = ArgGroup::new("target").required(true).multiple(true).args(["to", "event_type", "batch"]))]
+pub(crate) struct Arguments {
+    /// Namespace; defaults to the token's, or else to `default`
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
+    #[command(flatten)]
+    message: MessageArguments,
+    /// File with a request body of the API, {"messages":[…]}; `-` reads standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "MessageArguments")]
+    batch: Option<PathBuf>,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
+struct MessageArguments {
+    /// Destination; if omitted, every subscriber of --type gets a copy
+    #[arg(long, value_name = "DESTINATION", alias = "destination")]
+    to: Option<String>,
+    /// Message type
+    #[arg(long = "type", value_name = "TYPE")]
+    event_type: Option<String>,
+    /// The body
+    #[arg(long, value_name = "TEXT")]
+    body: Option<String>,
+    /// File with the body; `-` reads standard input
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Content type; required unless the body is JSON
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Additional request header; can be repeated
+    #[arg(long = "header", value_name = "NAME:VALUE", value_parser = parse_header)]
+    headers: Vec<(String, String)>,
+    /// Due time (RFC 3339); defaults to now
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    at: Option<jiff::Timestamp>,
+    /// Delay from now, measured by the host's clock
+    #[arg(long = "in", value_name = "DURATION", value_parser = parse_delay_ms, conflicts_with = "at")]
+    delay_ms: Option<u64>,
+    /// Time from which the message is no longer sent (RFC 3339)
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    expire_at: Option<jiff::Timestamp>,
+    /// On an ordered destination, messages with the same key are delivered in order
+    #[arg(long, value_name = "KEY")]
+    ordering_key: Option<String>,
+    /// Makes the command safe to repeat
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<String>,
+}
+
+pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
+    let (client, query) = (Client::new(&args.host)?, Query::new("/api/v1/messages").param("namespace", args.namespace));
+    let response = match args.batch {
+        Some(file) => client.post_file(query.as_str(), read(&file)?).await?,
+        None => client.post_json(query.as_str(), &args.message.into_request()?).await?,
+    };
+    response.print(&args.host, |response: wire::SendResponse| {
+        let mut table = Table::new(["MESSAGE", "DESTINATION", "RESULT"]);
+        for item in &response.items {
+            if item.messages.is_empty() {
+                table.row([NONE, NONE, "no subscribers"]);
+            }
+            for message in &item.messages {
+                table.row([&message.id, &message.destination, if item.duplicate { "duplicate" } else { "stored" }]);
+            }
+        }
+        table.render()
+    })
+}
+
+impl MessageArguments {
+    fn into_request(self) -> Result<wire::SendMessage, CliError> {
+        let body = match self.file {
+            Some(file) => read(&file)?,
+            None => self.body.unwrap_or_default().into_bytes(),
+        };
+        if self.content_type.is_none()
+            && let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&body)
+        {
+            return Err(CliError::Usage(format!("the body is not JSON ({error}): correct it, or pass --content-type")));
+        }
+        Ok(wire::SendMessage {
+            destination: self.to,
+            event_type: self.event_type,
+            body_base64: Some(data_encoding::BASE64.encode(&body)),
+            content_type: Some(self.content_type.unwrap_or_else(|| "application/json".to_owned())),
+            headers: self.headers.into_iter().collect(),
+            due_at: self.at.map(|time| time.to_string()),
+            delay_ms: self.delay_ms,
+            expire_at: self.expire_at.map(|time| time.to_string()),
+            ordering_key: self.ordering_key,
+            idempotency_key: self.idempotency_key,
+            ..wire::SendMessage::default()
+        })
+    }
+}
+
+fn parse_header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once(':').ok_or("expected NAME:VALUE")?;
+    Ok((name.to_owned(), value.trim().to_owned()))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, CliError> {
+    let mut input = Vec::new();
+    let result = if path == Path::new("-") {
+        std::io::stdin().read_to_end(&mut input).map(|_| input)
+    } else {
+        std::fs::read(path)
+    };
+    result.map_err(|error| CliError::Usage(format!("failed to read {}: {error}", path.display())))
+}

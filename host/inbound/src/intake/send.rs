@@ -1,0 +1,119 @@
+//! Applies intake's admission rules to the send API (SND-3).
+//!
+//! Invariants:
+//! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
+//!   not displace webhooks.
+//! - The sender is authenticated before its body arrives, so the upload already counts against its namespace.
+//! - A permit is held until the store responds, even if the client disconnects.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use forebay_core::model::message::MESSAGE_BYTES_MAX;
+use forebay_core::model::names::Namespace;
+use forebay_platform::env;
+use forebay_store::{SendOutcome, SendRequest, Store, StoreError};
+use hyper::body::Body;
+use metrics::gauge;
+use tokio::time::{Instant, timeout_at};
+
+use super::budget::{Budget, RequestPermit};
+use super::metrics::{SEND_BYTES_IN_FLIGHT, SENDS_IN_FLIGHT};
+use super::response::Rejection;
+use super::{IntakeOptions, body};
+
+/// Admits send requests to the store.
+pub struct SendAdmission {
+    options: IntakeOptions,
+    backlog_max: u64,
+    budget: Arc<Budget>,
+    store: Store,
+}
+
+/// A request's share of the budget, and its deadline.
+pub struct SendPermit {
+    permit: RequestPermit,
+    deadline: Instant,
+}
+
+/// Reason why a send request was not accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum SendRejection {
+    /// The host's budget is exhausted.
+    #[error("too many sends are in progress: retry after the delay in Retry-After")]
+    Busy,
+    /// The namespace has used its share of the budget.
+    #[error("the namespace has too many sends in progress: retry after the delay in Retry-After")]
+    NamespaceBusy,
+    /// The body, or all copies of its messages together, exceed this many bytes.
+    #[error("the request, or all copies of its messages, exceed {0} bytes: send fewer or smaller messages")]
+    TooLarge(usize),
+    /// The body was cut short, or did not arrive before the deadline.
+    #[error("the request body was incomplete, or did not arrive within `intake.deadline_ms`")]
+    Incomplete,
+    /// The store failed. Only after [`StoreError::Unknown`] may the messages have been stored.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl SendAdmission {
+    /// Creates a budget with the limits in `options`.
+    pub fn new(options: IntakeOptions, backlog_max: u64, store: Store) -> Self {
+        let budget = Budget::new(&options, gauge!(SENDS_IN_FLIGHT), gauge!(SEND_BYTES_IN_FLIGHT));
+        Self { options, backlog_max, budget, store }
+    }
+
+    /// Acquires a permit without waiting, and reads the body under it.
+    pub async fn receive<B>(&self, namespace: &Namespace, mut body: B) -> Result<(Vec<u8>, SendPermit), SendRejection>
+    where
+        B: Body<Data = Bytes> + Send + Unpin + 'static,
+    {
+        let deadline = env::deadline(self.options.deadline);
+        let result =
+            timeout_at(deadline, self.read(namespace, &mut body)).await.map_err(|_| SendRejection::Incomplete)?;
+        if result.is_err() {
+            drop(env::spawn("send discard", body::discard(body)));
+        }
+        result.map(|(bytes, permit)| (bytes, SendPermit { permit, deadline }))
+    }
+
+    async fn read<B>(&self, namespace: &Namespace, body: &mut B) -> Result<(Vec<u8>, RequestPermit), SendRejection>
+    where
+        B: Body<Data = Bytes> + Unpin,
+    {
+        let limit = self.options.body_bytes_max.min(MESSAGE_BYTES_MAX as usize);
+        let declared = within(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX), limit)?;
+        let mut permit = self.budget.admit(namespace, declared).map_err(overload)?;
+        let mut bytes = Vec::with_capacity(declared);
+        while let Some(data) = body::next_chunk(body).await.map_err(|_| SendRejection::Incomplete)? {
+            permit.grow_to(within(bytes.len() + data.len(), limit)?).map_err(overload)?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok((bytes, permit))
+    }
+
+    /// Stores a request under the backlog limit. Every copy of a message counts against the budget.
+    pub async fn store(&self, request: SendRequest, permit: SendPermit) -> Result<SendOutcome, SendRejection> {
+        let SendPermit { mut permit, deadline } = permit;
+        permit
+            .grow_to(within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?)
+            .map_err(overload)?;
+        let (store, request) = (self.store.clone(), SendRequest { backlog_max: Some(self.backlog_max), ..request });
+        let task = env::spawn("send", async move {
+            let _permit = permit;
+            store.send(request).await
+        });
+        match timeout_at(deadline, task).await {
+            Ok(Ok(result)) => Ok(result?),
+            Ok(Err(_)) | Err(_) => Err(StoreError::Unknown("retry with the same idempotency keys".to_owned()).into()),
+        }
+    }
+}
+
+fn within(bytes: usize, limit: usize) -> Result<usize, SendRejection> {
+    if bytes <= limit { Ok(bytes) } else { Err(SendRejection::TooLarge(limit)) }
+}
+
+fn overload(rejection: Rejection) -> SendRejection {
+    if rejection == Rejection::NamespaceFull { SendRejection::NamespaceBusy } else { SendRejection::Busy }
+}

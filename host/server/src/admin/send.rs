@@ -1,0 +1,206 @@
+//! The send API: `POST /api/v1/messages`.
+//!
+//! This module validates and addresses messages. `forebay_inbound::intake` admits them, and the store deduplicates them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use forebay_core::model::event::Header;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::limits::{
+    check_content_type, check_header, check_idempotency_key, check_ordering_key,
+};
+use forebay_core::model::message::{NewMessage, TYPE_HEADER, type_header};
+use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::time::Timestamp;
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_inbound::intake::retry_after;
+use forebay_platform::env::Env;
+use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
+use http::{HeaderMap, Method, StatusCode, header};
+use metrics::{counter, describe_counter};
+use sha2::{Digest, Sha256};
+
+use super::error::ApiError;
+use super::messages::{Due, parse_due, parse_time};
+use super::operations::{Operation, post};
+use super::parameters::Parameters;
+use super::routes::name_schema;
+use super::scope::{Role, Scope};
+use super::{AdminDeps, Stage, error_codes as codes, wire};
+
+const PATH: &str = "/api/v1/messages";
+/// Larger requests are parsed on the blocking pool, so that they do not stall other connections.
+const INLINE_BYTES_MAX: usize = 256 * 1_024;
+
+const RESPONSES: &str = "forebay_send_responses_total";
+
+pub(super) fn describe() {
+    describe_counter!(RESPONSES, "Responses to authorized send requests: `accepted`, or the error code");
+}
+
+/// Returns `true` for a send, to which intake's admission rules apply instead of the admin API's limits (SND-3).
+pub(super) fn is_send(request: &Request) -> bool {
+    request.method() == Method::POST && request.uri().path() == PATH
+}
+
+pub(super) fn operation() -> Operation {
+    post(PATH, "send_messages", send)
+        .requires(Role::Send, Scope::Namespace)
+        .unaudited()
+        .summary("Sends or schedules one message, or a batch")
+        .description(
+            "After a `503` or a lost response, the messages may have been stored: retry with the same idempotency \
+             keys. A key is remembered for as long as one of its messages is retained.",
+        )
+        .query_param("namespace", "Owning namespace. Defaults to the token's, or else to `default`.", name_schema())
+        .json_body::<wire::SendBody>()
+        .response_with_status::<wire::SendResponse>(202, "The messages are durable.")
+        .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
+        .errors(&[codes::NAMESPACE_BUSY, codes::BACKLOG_FULL, codes::NOT_SERVING])
+        .errors(codes::STORE_ERRORS)
+        .errors(codes::WRITE_ERRORS)
+}
+
+async fn send(State(deps): State<AdminDeps>, parameters: Parameters, headers: HeaderMap, body: Body) -> Response {
+    let result = accept(&deps, parameters, &headers, body).await;
+    counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
+    let mut response = result.map(|sent| (StatusCode::ACCEPTED, Json(sent))).into_response();
+    if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        response.headers_mut().insert(header::RETRY_AFTER, retry_after(&*deps.env.entropy));
+    }
+    response
+}
+
+async fn accept(
+    deps: &AdminDeps,
+    mut parameters: Parameters,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<wire::SendResponse, ApiError> {
+    let namespace: Namespace =
+        parameters.take("namespace")?.unwrap_or_else(|| "default".parse().expect("the name is valid"));
+    parameters.finish()?;
+    // Other APIs take the key from this header. Ignoring it would turn each retry into a second message.
+    if headers.contains_key("idempotency-key") {
+        return Err(ApiError::Invalid(
+            "set `idempotency_key` in each message instead of the Idempotency-Key header".to_owned(),
+        ));
+    }
+    let (sends, registry) = match &*deps.stage.borrow() {
+        Stage::Serving { supervisor, .. } if !supervisor.serves(&namespace) => {
+            return Err(ApiError::NotFound { resource: format!("namespace `{namespace}`") });
+        }
+        Stage::Serving { sends, destinations, .. } => (Arc::clone(sends), destinations.clone()),
+        Stage::Starting | Stage::Stopping => return Err(ApiError::NotServing),
+    };
+    let (json, permit) = sends.receive(&namespace, body).await?;
+    let sender = Sender { namespace, registry, now: deps.env.now(), env: deps.env.clone() };
+    let is_small = json.len() <= INLINE_BYTES_MAX;
+    let parse = move || sender.parse(json).map(|request| (request, permit));
+    let (request, permit) = if is_small {
+        parse()?
+    } else {
+        tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
+    };
+    match sends.store(request, permit).await? {
+        SendOutcome::Accepted(items) => Ok(wire::SendResponse { items: items.into_iter().map(Into::into).collect() }),
+        SendOutcome::KeyConflict { index } => Err(ApiError::IdempotencyConflict(index)),
+        SendOutcome::BacklogFull => Err(ApiError::BacklogFull),
+    }
+}
+
+/// Converts the request of one namespace into messages.
+struct Sender {
+    namespace: Namespace,
+    registry: DestinationRegistry,
+    now: Timestamp,
+    env: Env,
+}
+
+impl Sender {
+    fn parse(self, json: Vec<u8>) -> Result<SendRequest, ApiError> {
+        let messages = wire::SendBody::parse(&json)
+            .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+        drop(json);
+        let mut items = Vec::with_capacity(messages.len());
+        for (index, message) in messages.into_iter().enumerate() {
+            let destinations = self.destinations(index, &message)?;
+            items.push(self.item(message, destinations).map_err(|reason| invalid(index, reason))?);
+        }
+        Ok(SendRequest { namespace: self.namespace, items, backlog_max: None, now: self.now })
+    }
+
+    fn destinations(&self, index: usize, message: &wire::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
+        let name = message.destination.as_deref().ok_or_else(|| invalid(index, "specify `destination`"))?;
+        let name: DestinationName = name.parse().map_err(|error| invalid(index, error))?;
+        if self.registry.subscribe().borrow().get(&name).is_none() {
+            return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
+        }
+        Ok(vec![name])
+    }
+
+    /// Validates a message, and copies it for each destination.
+    fn item(&self, message: wire::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
+        let key = message.idempotency_key.as_ref().map(|key| {
+            let content = serde_json::to_vec(&message).expect("all map keys are strings");
+            SendKey::new(&self.namespace, key, Sha256::digest(content).into())
+        });
+        let (body, default_type): (Bytes, _) = match (message.body, message.body_text, message.body_base64) {
+            (Some(json), None, None) => (Box::<str>::from(json).into_string().into(), "application/json"),
+            (None, Some(text), None) => (text.into(), "text/plain; charset=utf-8"),
+            (None, None, Some(text)) => (
+                STANDARD.decode(text).map_err(|_| "`body_base64` is not padded base64")?.into(),
+                "application/octet-stream",
+            ),
+            _ => return Err("specify exactly one of `body`, `body_text` and `body_base64`".to_owned()),
+        };
+        let content_type = check_content_type(message.content_type.unwrap_or_else(|| default_type.to_owned()))?;
+        let mut headers = message.headers.into_iter().map(custom_header).collect::<Result<Vec<_>, _>>()?;
+        headers.extend(message.event_type.as_deref().map(type_header));
+        let ordering_key = message.ordering_key.map(check_ordering_key).transpose()?;
+        let idempotency_key = message.idempotency_key.map(check_idempotency_key).transpose()?;
+        let expire_at = message.expire_at.map(|text| parse_time("expire_at", &text, self.now)).transpose()?;
+        let due = parse_due(message.due_at.as_deref(), message.delay_ms, self.now)?;
+        let (due_at, due_after) = match due.unwrap_or(Due::After(Duration::ZERO)) {
+            // The expiry is not compared with the clock: that would reject the retry of an accepted request.
+            Due::At(due_at) if expire_at.is_some_and(|expire_at| expire_at <= due_at) => {
+                return Err("`expire_at` must be later than `due_at`".to_owned());
+            }
+            Due::At(due_at) => (due_at, None),
+            Due::After(delay) => (self.now + delay, Some(delay)),
+        };
+        let messages = destinations.into_iter().map(|destination| {
+            let id = MessageId::new(self.now, self.env.id_entropy());
+            NewMessage {
+                headers: headers.clone(),
+                ordering_key: ordering_key.clone(),
+                idempotency_key: idempotency_key.clone(),
+                due_at,
+                due_after,
+                expire_at,
+                ..NewMessage::new(id, destination, &content_type, body.clone(), self.now)
+            }
+        });
+        Ok(SendItem { key, messages: messages.collect() })
+    }
+}
+
+fn custom_header((name, value): (String, String)) -> Result<Header, String> {
+    let header = check_header(&name, value.into())?;
+    match header.name.as_str() {
+        "authorization" => Err("give the destination a credential instead of setting `authorization`".to_owned()),
+        TYPE_HEADER => Err(format!("use `type` instead of setting `{TYPE_HEADER}`")),
+        _ => Ok(header),
+    }
+}
+
+fn invalid(index: usize, reason: impl std::fmt::Display) -> ApiError {
+    ApiError::Invalid(format!("messages[{index}]: {reason}"))
+}

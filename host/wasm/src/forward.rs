@@ -1,0 +1,52 @@
+//! The built-in flow of packs with `[forward]` (FWD-1).
+//!
+//! It is native, so it needs no toolchain or instance and never copies a body. Like a guest, it depends only on the
+//! event and the manifest, which replays, previews and verification rely on.
+
+use forebay_core::model::event::{Event, Header};
+use forebay_core::model::failure::Failure;
+use forebay_core::model::message::limits::{HEADERS_MAX, check_header};
+use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
+use forebay_core::model::pack::{Forward, Manifest, Ordering};
+
+use super::output::bad_output;
+use super::{Due, EmittedMessage, FlowOutput, RunOutcome};
+
+/// Largest body that can be forwarded. The rest of the message size limit is left for headers.
+pub const FORWARD_BYTES_MAX: usize = MESSAGE_BYTES_MAX as usize - (1 << 20);
+
+/// Returns one message per destination, unless the event's type is filtered out.
+pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Result<RunOutcome, Failure> {
+    let event_type = event.event_type.as_deref().unwrap_or_default();
+    let matches = |pattern: &String| {
+        pattern.strip_suffix('*').map_or(pattern == event_type, |prefix| event_type.starts_with(prefix))
+    };
+    if !forward.types.is_empty() && !forward.types.iter().any(matches) {
+        return Ok(RunOutcome::Ignored { reason: "the event's type is not in `types`".to_owned() });
+    }
+    if event.body.len() > FORWARD_BYTES_MAX {
+        return Err(bad_output(format!("cannot forward {} bytes (maximum {FORWARD_BYTES_MAX})", event.body.len())));
+    }
+    let is_serial =
+        manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Delivery);
+    let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
+    let headers = headers(event);
+    let messages = manifest.destinations.iter().map(|destination| EmittedMessage {
+        destination: destination.clone(),
+        body: event.body.clone(),
+        content_type: event.content_type.clone(),
+        headers: headers.clone(),
+        ordering_key: ordering_key.clone(),
+        idempotency_key: None,
+        due: Due::Now,
+        expire_at: None,
+    });
+    Ok(RunOutcome::Completed(FlowOutput { messages: messages.collect(), ..FlowOutput::EMPTY }))
+}
+
+/// Returns the event's type and kept headers. One that cannot be sent is dropped, so that the body still arrives.
+fn headers(event: &Event) -> Vec<Header> {
+    let kept = event.headers.iter().filter(|header| header.name != TYPE_HEADER).cloned();
+    let all = event.event_type.as_deref().map(type_header).into_iter().chain(kept);
+    all.filter_map(|header| check_header(&header.name, header.value).ok()).take(HEADERS_MAX).collect()
+}
