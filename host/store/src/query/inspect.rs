@@ -336,7 +336,8 @@ const MESSAGE: &str = concat!(
     type_column!(),
     ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
      message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, \
-     payload.codec, payload.body, message.failed_attempts, message.step, payload.method, payload.path, payload.response_max, \
+     payload.codec, payload.body, message.failed_attempts, payload.traceparent, message.step, \
+     payload.method, payload.path, payload.response_max, \
      message.action, message.action_pack, message.action_generation, \
      (SELECT work_item.id FROM work_item WHERE work_item.handoff_action = message.ordinal) FROM message \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
