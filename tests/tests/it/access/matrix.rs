@@ -108,7 +108,7 @@ async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
     root.create_token("crm --role read --namespace demo");
     harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
     harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
-    let first = async || Ok(root.get("messages").await["items"][0].take());
+    let first = async || Ok(root.get("messages").await["items"][0].clone());
     wait::until("a message is emitted", first, Value::is_object).await
 }
 
