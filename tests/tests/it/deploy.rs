@@ -208,7 +208,7 @@ async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
 async fn start_pod(helm: &Path, values: &str, database: &str, scheme: &str) -> anyhow::Result<Sandbox> {
     const TO_JSON: &str = "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(sys.argv[1]))))";
     let chart = artifact("helm");
-    run(Command::new(helm).current_dir(&chart).args(["lint", "--strict", "--values", values])).await?;
+    run(Command::new(helm).current_dir(&chart).args(["lint", ".", "--strict", "--values", values])).await?;
     let yaml = run(Command::new(helm).current_dir(&chart).args(["template", ".", "--values", values])).await?;
     let objects: Value =
         serde_json::from_str(&run(Command::new("/usr/bin/python3").args(["-c", TO_JSON, &yaml])).await?)?;
