@@ -452,6 +452,24 @@ CREATE TABLE rate_bucket (
     updated_at BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE incident (
+    namespace   VARCHAR(63) NOT NULL,
+    kind        VARCHAR(63) NOT NULL,
+    subject     VARCHAR(127) NOT NULL,
+    count       BIGINT NOT NULL,
+    since       BIGINT NOT NULL,
+    example     TEXT,
+    quiet_until BIGINT NOT NULL,
+    PRIMARY KEY (namespace, kind, subject)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE incident_report (
+    id          BIGINT NOT NULL PRIMARY KEY,
+    reported_at BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
+
 CREATE TABLE destination_gate (
     destination VARCHAR(68) NOT NULL,
     namespace   VARCHAR(63) NOT NULL,

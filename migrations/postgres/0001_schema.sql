@@ -460,6 +460,24 @@ CREATE TABLE rate_bucket (
     updated_at BIGINT NOT NULL
 );
 
+CREATE TABLE incident (
+    namespace   TEXT COLLATE "C" NOT NULL,
+    kind        TEXT COLLATE "C" NOT NULL,
+    subject     TEXT COLLATE "C" NOT NULL,
+    count       BIGINT NOT NULL,
+    since       BIGINT NOT NULL,
+    example     TEXT,
+    quiet_until BIGINT NOT NULL,
+    PRIMARY KEY (namespace, kind, subject)
+);
+
+CREATE TABLE incident_report (
+    id          BIGINT NOT NULL PRIMARY KEY,
+    reported_at BIGINT NOT NULL
+);
+
+INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
+
 CREATE TABLE destination_gate (
     destination TEXT COLLATE "C" NOT NULL,
     namespace   TEXT COLLATE "C" NOT NULL,

@@ -573,6 +573,30 @@ CREATE TABLE rate_bucket (
     updated_at INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
+-- Problems to report in operational events.
+CREATE TABLE incident (
+    -- Empty for a shared credential.
+    namespace   TEXT NOT NULL,
+    kind        TEXT NOT NULL,
+    -- Name of the pack, destination or credential.
+    subject     TEXT NOT NULL,
+    -- Occurrences that have not been reported yet.
+    count       INTEGER NOT NULL,
+    since       INTEGER NOT NULL,
+    example     TEXT,
+    -- A reported row is kept until then, which prevents its condition from being raised again.
+    quiet_until INTEGER NOT NULL,
+    PRIMARY KEY (namespace, kind, subject)
+) STRICT, WITHOUT ROWID;
+
+-- The time at which any host last reported incidents.
+CREATE TABLE incident_report (
+    id          INTEGER NOT NULL PRIMARY KEY,
+    reported_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
+
 -- Gates that are paused (1) or closed (2). An empty namespace applies the gate to the whole destination.
 CREATE TABLE destination_gate (
     destination TEXT NOT NULL,

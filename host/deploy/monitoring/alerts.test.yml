@@ -82,6 +82,22 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: forebay_send_responses_total{job="forebay", instance="a", result="backlog_full"}
+        values: 0+0x30 60+60x40
+      - series: forebay_send_responses_total{job="forebay", instance="a", result="accepted"}
+        values: 0+60x70
+    alert_rule_test:
+      - {alertname: ForebaySendsFailing, eval_time: 30m}
+      - alertname: ForebaySendsFailing
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: More than 5% of the requests to the send API fail
+              description: The `result` label of the metric has the error code.
+
+  - interval: 1m
+    input_series:
       - series: forebay_work_items{job="forebay", instance="a", state="dead"}
         values: 7+0x30 8+0x40
       - series: forebay_work_items{job="forebay", instance="b", state="dead"}
@@ -235,6 +251,20 @@ tests:
             exp_annotations:
               summary: The data disk of a will be full within four hours
               description: Add space or shorten retention.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_tls_reload_failing{job="forebay", instance="a"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayCertificateNotReloaded, eval_time: 30m}
+      - alertname: ForebayCertificateNotReloaded
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a}
+            exp_annotations:
+              summary: Host a cannot load its new TLS certificate
+              description: It keeps serving the previous one, which may expire. The log has the cause.
 
   - interval: 1m
     input_series:

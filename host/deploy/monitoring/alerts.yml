@@ -49,6 +49,16 @@ groups:
           summary: More than 10% of webhooks have a wrong or stale signature
           description: A secret or the clock may be wrong. Run `forebay rejections`.
 
+      - alert: ForebaySendsFailing
+        expr: |
+          sum by (job) (rate(forebay_send_responses_total{result!="accepted"}[5m]))
+            / sum by (job) (rate(forebay_send_responses_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 5% of the requests to the send API fail
+          description: The `result` label of the metric has the error code.
+
       - alert: ForebayDeadWorkItems
         expr: |
           max by (job) (
@@ -134,6 +144,14 @@ groups:
         annotations:
           summary: The data disk of {{ $labels.instance }} will be full within four hours
           description: Add space or shorten retention.
+
+      - alert: ForebayCertificateNotReloaded
+        expr: max by (job, instance) (forebay_tls_reload_failing) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Host {{ $labels.instance }} cannot load its new TLS certificate
+          description: It keeps serving the previous one, which may expire. The log has the cause.
 
       - alert: ForebayLaneRepaired
         expr: increase(forebay_lane_repairs_total[1h]) > 0

@@ -24,7 +24,7 @@ use forebay_platform::env::Env;
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{Store, StoreError};
-use metrics::describe_counter;
+use metrics::{counter, describe_counter};
 
 pub use self::access::{Access, Hold, HoldReason};
 pub use self::bindings::Binding;
@@ -87,6 +87,8 @@ impl Tenants {
 pub fn describe() {
     describe_counter!("forebay_credential_refreshes_total", "OAuth2 token refreshes, by outcome");
     describe_counter!("forebay_requests_held_total", "Times that a request was postponed before sending, by reason");
+    // An alert rule reads this series, and Prometheus only sees an increase if it starts at zero.
+    counter!("forebay_requests_held_total", "reason" => "unusable").increment(0);
 }
 
 /// Returns 256 random bits as 43 URL-safe characters.

@@ -105,7 +105,7 @@ impl Provider {
     }
 }
 
-// CRD-5, CRD-6, CRD-8
+// CRD-5, CRD-6, CRD-8, OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()> {
     let Some(provider) = Provider::start().await? else { return Ok(()) };
@@ -113,6 +113,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     // The rate limit stretches the flows over several token lifetimes.
     let settings = format!(
         "[database]\nurl = '{}'\n[store]\nshards = 4\n\
+         [operational_events]\ndestination = 'notifications'\ninterval_seconds = 1\n\
          [destinations.api]\nurl = '{issuer}/api'\ncredential = 'api'\nrate_limit = '50/s'\npartitions = 4\n",
         server.create_database()?
     );
@@ -152,6 +153,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
         assert!(sent > Some(0.0), "both hosts should have used the credential");
     }
 
+    assert!(first.sink.received().is_empty(), "a first authorization is not an incident");
     get(provider.address, "/withdraw").await?;
     let token_expired = async || {
         let status = first.admin().get("/api/v1/credentials/api?namespace=demo").await?;
@@ -161,6 +163,10 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     wait::until("the access token expires", token_expired, |expired| *expired).await?;
     let held = start_flow(&first, 0, &requests).await?;
     assert_held(&hosts, "forebay credential authorize api --namespace demo").await?;
+    let events = wait::until("the operator is told", async || Ok(first.sink.received()), |all| !all.is_empty()).await?;
+    let event: Value = serde_json::from_slice(&events[0].body)?;
+    assert_eq!(event["type"], "forebay.credential.needs_authorization");
+    assert_eq!(event["data"]["items"][0]["credential"], "api");
     provider.authorize(&first).await?;
     assert_eq!(results(&first, &held).await?, ["200 "; 2]);
     assert_eq!(provider.stats().await?["errors"], 1, "a revoked grant is tried once");
@@ -169,6 +175,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     assert!(cli(&second, "credential list", "").await?.contains("ready"));
     assert_eq!(results(&first, &start_flow(&first, 0, &requests).await?).await?, ["200 "; 2]);
     assert_eq!(provider.stats().await?["client_credentials"], 1);
+    assert!(first.sink.received().iter().all(|request| request.id == events[0].id), "both hosts sent an event");
     Ok(())
 }
 

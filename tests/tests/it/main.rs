@@ -22,6 +22,7 @@ mod full_disk;
 mod fuzz;
 mod gitea;
 mod https;
+mod observability;
 mod outages;
 mod overload;
 mod pipeline;

@@ -22,6 +22,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::intake::retry_after;
 use forebay_platform::env::Env;
+use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
 use http::{HeaderMap, Method, StatusCode, header};
 use metrics::{counter, describe_counter};
@@ -100,16 +101,34 @@ async fn accept(
         Stage::Serving { sends, destinations, .. } => (Arc::clone(sends), destinations.clone()),
         Stage::Starting | Stage::Stopping => return Err(ApiError::NotServing),
     };
+    let started = deps.env.clock.monotonic();
     let (json, permit) = sends.receive(&namespace, body).await?;
     let sender = Sender { namespace, registry, now: deps.env.now(), env: deps.env.clone() };
     let is_small = json.len() <= INLINE_BYTES_MAX;
     let parse = move || sender.parse(json).map(|request| (request, permit));
-    let (request, permit) = if is_small {
+    let (mut request, permit) = if is_small {
         parse()?
     } else {
         tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
     };
-    match sends.store(request, permit).await? {
+    let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
+    let _stage = span.begin("store", SpanKind::Internal);
+    let outcome = sends.store(request, permit).await.map_err(ApiError::from);
+    outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
+}
+
+/// Opens the span of a request that took `elapsed` to receive, and makes it the parent of its messages.
+fn start_span(request: &mut SendRequest, headers: &HeaderMap, elapsed: Duration) -> Span {
+    let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
+    span.set("forebay.namespace", &request.namespace);
+    span.set_number("forebay.messages", request.rows());
+    span.stage("receive", elapsed);
+    request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
+    span
+}
+
+fn to_response(outcome: SendOutcome) -> Result<wire::SendResponse, ApiError> {
+    match outcome {
         SendOutcome::Accepted(items) => Ok(wire::SendResponse { items: items.into_iter().map(Into::into).collect() }),
         SendOutcome::KeyConflict { index } => Err(ApiError::IdempotencyConflict(index)),
         SendOutcome::BacklogFull => Err(ApiError::BacklogFull),

@@ -239,6 +239,9 @@ async fn start_services(
     required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
     running.serve_intake(intake, options::intake(config), config.send.backlog_max, routes, secrets);
     running.start_retention();
+    if let Some(options) = &config.operational_events {
+        running.start_operational_events(options.clone());
+    }
     Ok(())
 }
 

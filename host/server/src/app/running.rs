@@ -19,10 +19,12 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::StartError;
 use crate::admin::{self, AdminDeps, AdminOptions, Stage};
 use crate::history;
+use crate::operational_events::{OperationalEventOptions, OperationalEvents};
 use crate::supervise::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps};
 use crate::telemetry;
 use forebay_delivery::destinations::DestinationRegistry;
@@ -49,6 +51,7 @@ pub struct RunningApp {
     supervisor: Option<Supervisor>,
     retention: RetentionTask,
     retention_service: Option<Service>,
+    operational_events: Option<AbortOnDropHandle<()>>,
     guest_runtime: Option<GuestRuntime>,
 }
 
@@ -134,6 +137,7 @@ impl RunningApp {
             supervisor: None,
             retention,
             retention_service: None,
+            operational_events: None,
             guest_runtime: None,
         }
     }
@@ -230,6 +234,15 @@ impl RunningApp {
         Ok(())
     }
 
+    pub(super) fn start_operational_events(&mut self, options: OperationalEventOptions) {
+        let (timeline, _) = self.timeline.clone().expect("the timeline must start before operational events");
+        let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
+        let credentials = Arc::clone(registry.tenants().credentials());
+        let task =
+            OperationalEvents { options, store: self.store.clone(), timeline, credentials, env: self.env.clone() };
+        self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
+    }
+
     pub(super) fn start_retention(&mut self) {
         let stop = CancellationToken::new();
         let task = env::spawn("retention", self.retention.clone().run(stop.clone()));
@@ -275,6 +288,7 @@ impl RunningApp {
 
     async fn stop_in_order(&mut self, step: &watch::Sender<&'static str>) {
         self.stage.send_replace(Stage::Stopping);
+        self.operational_events = None;
         if let Some(intake) = self.intake.take() {
             step.send_replace("draining intake requests");
             intake.shutdown().await;

@@ -22,12 +22,14 @@ use serde_json::Value;
 use super::admin::{AdminConfig, RawAdmin, check_admin};
 use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
 use super::forward::{RawForward, check_destinations};
+use super::operational_events::RawOperationalEvents;
 use super::origins::{self, RawReader};
 use super::sections::{
     FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, SendConfig,
     ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
+use crate::operational_events::OperationalEventOptions;
 
 /// The JSON Schema of `forebay.toml`.
 pub static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawConfig>);
@@ -60,6 +62,7 @@ pub(super) struct RawConfig {
     retention: RetentionConfig,
     guest: GuestConfig,
     log: LogConfig,
+    operational_events: RawOperationalEvents,
     shutdown: ShutdownConfig,
     forward: BTreeMap<String, RawForward>,
     destinations: BTreeMap<String, RawDestination>,
@@ -130,6 +133,8 @@ pub struct Config {
     pub guest: GuestConfig,
     /// Log format and level.
     pub log: LogConfig,
+    /// Settings of operational events, if they are enabled.
+    pub operational_events: Option<OperationalEventOptions>,
     /// Graceful shutdown settings.
     pub shutdown: ShutdownConfig,
     /// The packs that `[forward.NAME]` tables define.
@@ -221,6 +226,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         &mut report,
     );
     let admin = check_admin(raw.admin, &mut report);
+    let operational_events = raw.operational_events.check(&namespaces, &mut report);
     let checkpoints = raw.checkpoints.check(&mut report);
     let limits = in_flight_max(&raw.publish, &raw.timeline);
     let destinations =
@@ -252,6 +258,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         retention: raw.retention,
         guest: raw.guest,
         log: raw.log,
+        operational_events,
         shutdown: raw.shutdown,
         destinations,
         readers,

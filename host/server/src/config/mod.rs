@@ -14,6 +14,7 @@ mod admin;
 mod checkpoints;
 mod document;
 mod forward;
+mod operational_events;
 mod origins;
 mod reference;
 mod sections;

@@ -72,6 +72,8 @@ pub(crate) fn check() -> Result<(), TelemetryError> {
 /// Registers the metric descriptions.
 pub(crate) fn describe() {
     describe_counter!(EXPORTED, "Spans sent to the OTLP collector, by outcome");
+    // An alert rule reads this series, and Prometheus only sees an increase if it starts at zero.
+    counter!(EXPORTED, "outcome" => "failed").increment(0);
 }
 
 /// An environment variable that is set and not empty.

@@ -36,6 +36,7 @@ use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
 use crate::flows::resume::{self, FinishedStep};
+use crate::incidents::{self, IncidentKind};
 use crate::shards::{ShardId, ShardLease, ShardSet};
 use crate::transaction::Transaction;
 use crate::work::drain::{ActionDrain, DrainTarget, DrainedRows};
@@ -205,6 +206,17 @@ impl Entry {
             self.lifecycle.state = MessageState::HandedOff;
         }
         Some(FinishedStep { work_item, number: tag.number, message, outcome, at })
+    }
+
+    /// Returns the incident, if an attempt in this transaction left the message to an operator.
+    fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
+        match (self.change, self.lifecycle.state) {
+            (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
+            (Change::Updated, MessageState::Uncertain) => {
+                Some((IncidentKind::UncertainMessage, self.lifecycle.admitted_at?))
+            }
+            _ => None,
+        }
     }
 
     fn mark_updated(&mut self) {
@@ -393,9 +405,11 @@ impl<'s> MessageSet<'s> {
     pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
         let (mut updated, mut resequenced, mut handoffs) = (Vec::new(), Vec::new(), Vec::new());
         let mut drained_actions = Vec::new();
+        let mut failed = HashMap::new();
         let mut steps = Vec::new();
         for (id, mut entry) in self.entries {
             steps.extend(entry.finish_step(id));
+            failed.extend(entry.incident().map(|incident| (id, incident)));
             drained_actions.extend(entry.drained_to.map(|generation| (entry.ordinal, generation)));
             let batch = match entry.change {
                 Change::Unchanged => continue,
@@ -410,6 +424,7 @@ impl<'s> MessageSet<'s> {
             }
             batch.push(entry);
         }
+        incidents::count_messages(tx, failed).await?;
         write_updated(tx, updated).await?;
         write_resequenced(tx, self.shards, resequenced).await?;
         attempts::append(&mut tx.connection, self.failures).await?;

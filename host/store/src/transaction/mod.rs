@@ -20,6 +20,7 @@ use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
+use crate::incidents::IncidentDeltas;
 use crate::messages::feed::FeedUpdates;
 use crate::shards::Partitions;
 use crate::work::finalize::EmittedMessage;
@@ -90,6 +91,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) gates_changed: bool,
     /// Whether a destination changed.
     pub(crate) resources_changed: bool,
+    /// Failures to report to the operator.
+    pub(crate) incidents: IncidentDeltas,
     work_items: BTreeMap<(Scope, WorkState), i64>,
     messages: BTreeMap<MessageState, i64>,
 }
@@ -117,6 +120,7 @@ impl<'c> Transaction<'c> {
             sent_messages: Vec::new(),
             gates_changed: false,
             resources_changed: false,
+            incidents: IncidentDeltas::default(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
         }
@@ -175,6 +179,7 @@ impl<'c> Transaction<'c> {
 
     /// Writes the accumulated counter deltas. Called once, at the end of the transaction.
     pub(crate) async fn write_counters(&mut self) -> Result<(), sqlx::Error> {
+        std::mem::take(&mut self.incidents).write(&mut self.connection).await?;
         let stripe = self.context.stripe;
         let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, delta)| *delta != 0).collect();
         COUNT_WORK_ITEMS

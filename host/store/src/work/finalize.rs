@@ -34,6 +34,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::flows::{self, RunChanges};
+use crate::incidents::{IncidentKey, IncidentKind};
 use crate::shards::{ShardId, shard_of};
 use crate::transaction::{Results, Scope, Transaction};
 
@@ -292,6 +293,10 @@ async fn write(
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
+        if let (WorkState::Dead, Some(at)) = (update.state, update.finished_at) {
+            let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.namespace, &update.row.scope.pack);
+            tx.incidents.count(key, update.row.id, at);
+        }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
     }
     flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect()).await?;

@@ -21,6 +21,7 @@ mod finishing;
 mod flows;
 mod generations;
 mod history;
+mod incidents;
 mod lanes;
 mod listing;
 mod materializing;

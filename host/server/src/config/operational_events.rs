@@ -1,0 +1,49 @@
+//! The `[operational_events]` section.
+
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_settings::units::Seconds;
+use forebay_settings::{Report, section};
+
+use crate::operational_events::OperationalEventOptions;
+
+section! {
+    /// Messages about dead work, open circuits and credentials that need reconnecting.
+    pub(super) struct RawOperationalEvents {
+        /// Name of the destination that receives them. If unset, this host sends none.
+        #[schemars(length(min = 1))]
+        destination: Option<String> = None,
+        /// Namespace that sends them, which must be listed in `namespaces`. Required if several are listed. Its API
+        /// tokens can read the events, which name other tenants.
+        #[schemars(length(min = 1))]
+        namespace: Option<String> = None,
+        /// Minimum time between two events of one type, across all hosts. Each sums up the problems since the last.
+        #[serde(rename = "interval_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 3_600))]
+        interval: Duration = Duration::from_secs(60),
+        /// Time after which the same circuit or credential is reported again if it still fails.
+        #[serde(rename = "repeat_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 604_800))]
+        repeat: Duration = Duration::from_secs(3_600),
+    }
+}
+
+impl RawOperationalEvents {
+    /// Returns the options, or `None` if they are unset or invalid.
+    pub(super) fn check(self, namespaces: &[Namespace], report: &mut Report) -> Option<OperationalEventOptions> {
+        let destination = self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow());
+        if destination.is_none() {
+            report.reject("operational_events.destination", "must be the name of a destination, such as `ops`");
+        }
+        let namespace = match &self.namespace {
+            Some(name) => namespaces.iter().find(|namespace| namespace.as_str() == name),
+            None => namespaces.first().filter(|_| namespaces.len() == 1),
+        };
+        if namespace.is_none() {
+            report.reject("operational_events.namespace", "must be set to one of `namespaces`");
+        }
+        let Self { interval, repeat, .. } = self;
+        Some(OperationalEventOptions { namespace: namespace?.clone(), destination: destination?, interval, repeat })
+    }
+}

@@ -1,0 +1,64 @@
+//! Incidents are reported once, at a bounded rate.
+
+use super::*;
+use crate::{IncidentKey, IncidentKind, PendingIncidents, SendItem, SendRequest};
+
+const INTERVAL: Duration = Duration::from_secs(60);
+
+async fn fail_item(fixture: &Fixture, key: &str) {
+    fixture.deliver(key, None).await;
+    let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
+    fixture.finish(&fixture.claim(1).await[0], dead).await;
+}
+
+/// Returns the pending incidents after checking their counts.
+async fn pending(fixture: &Fixture, expected: &[i64]) -> PendingIncidents {
+    let pending = fixture.store.pending_incidents().await.unwrap();
+    assert_eq!(pending.incidents.values().map(|occurrences| occurrences.count).collect::<Vec<_>>(), expected);
+    pending
+}
+
+async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
+    let (message, now) = (fixture.message("ops", START), fixture.now());
+    let (id, items) = (message.id, vec![SendItem { key: None, messages: vec![message] }]);
+    let request = SendRequest { namespace: namespace(), items, backlog_max: None, now };
+    let is_reported = fixture.store.report_incidents(pending, request, INTERVAL).await.unwrap();
+    assert_eq!(fixture.store.message(id).await.unwrap().is_some(), is_reported);
+    is_reported
+}
+
+// OBS-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn each_failure_is_reported_once() {
+    let fixture = start().await;
+    fail_item(&fixture, "a").await;
+    fail_item(&fixture, "b").await;
+    let first = pending(&fixture, &[2]).await;
+    fail_item(&fixture, "during the report").await;
+    assert!(report(&fixture, first.clone()).await);
+    let second = pending(&fixture, &[1]).await;
+    assert!(!report(&fixture, second.clone()).await, "the interval has not passed");
+    fixture.advance(INTERVAL);
+    assert!(!report(&fixture, first).await, "these were already reported");
+    assert!(report(&fixture, second).await);
+    pending(&fixture, &[]).await;
+}
+
+// OBS-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn lasting_condition_is_repeated_after_a_pause() {
+    let fixture = start().await;
+    let keys = vec![IncidentKey::new(IncidentKind::OpenCircuit, namespace(), "sink"); 2];
+    let raise = async || fixture.store.raise_incidents(keys.clone(), 2 * INTERVAL, fixture.now()).await.unwrap();
+    for _ in 0..2 {
+        raise().await;
+        raise().await;
+        assert!(report(&fixture, pending(&fixture, &[1]).await).await);
+        fixture.advance(INTERVAL);
+        raise().await;
+        pending(&fixture, &[]).await;
+        fixture.advance(INTERVAL);
+    }
+}
