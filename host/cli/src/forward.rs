@@ -12,6 +12,7 @@ use clap::builder::PossibleValuesParser;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::url;
+use forebay_server::admin::console_url;
 use forebay_server::app::LaunchOptions;
 use http::Uri;
 use serde_json::json;
@@ -75,13 +76,18 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     write_private(data, "forward.toml", args.to_toml(&targets, signing).as_bytes())?;
     let config = serve::load_config(Some(&data.join("forward.toml")), &args.host)?;
     let (public_url, namespaces) = (config.intake.public_url.clone(), config.namespaces.clone());
-    let scheme = if config.intake.tls_cert_file.is_some() { "https" } else { "http" };
+    let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
+        .map(|file| if file.is_some() { "https" } else { "http" });
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
     serve::serve(config, launch, |running| {
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
         let urls = namespaces.iter().map(|namespace| format!("Webhook URL: {base}/in/{namespace}/{provider}\n"));
         // A closed stdout must not stop the host.
-        let _ = print(&format!("{}Console:     {}\n", urls.collect::<String>(), running.console_url()));
+        let _ = print(&format!(
+            "{}Console:     {}\n",
+            urls.collect::<String>(),
+            console_url(admin_scheme, running.admin_addr())
+        ));
     })
     .await
 }
