@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{DatabaseServer, Product};
 use forebay_testkit::deployment::{Deployment, NAMESPACE, destination};
@@ -107,10 +107,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails if a host has logged a panic. Hosts restart most tasks, so clients may not have noticed.
+    /// Fails if a host has logged a panic or a corrupt index. Hosts recover from both, so clients may not have noticed.
     pub(crate) fn check_logs(&self) -> anyhow::Result<()> {
         for log in self.hosts.iter().map(|host| &host.command().log) {
-            ensure!(!std::fs::read_to_string(log)?.contains("panicked"), "{} reports a panic", log.display());
+            let text = std::fs::read_to_string(log)?;
+            if let Some(line) = text.lines().find(|line| line.contains("panicked") || line.contains("Corruption")) {
+                bail!("{}: {line}", log.display());
+            }
         }
         Ok(())
     }

@@ -216,6 +216,8 @@ pub(crate) async fn session(url: &DatabaseUrl) -> Result<Session, StoreError> {
 pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
     let message = error.to_string();
     let advice = match error {
+        // PostgreSQL's `cannot_connect_now`: it is starting, recovering or shutting down.
+        sqlx::Error::Database(error) if error.code().as_deref() == Some("57P03") => "; try again when it is ready",
         sqlx::Error::Database(error) => {
             let (reason, advice) = (error.message(), "check the user, password, database name and sslmode in the URL");
             return StoreError::Unavailable(format!("the database server rejected the connection: {reason}; {advice}"));

@@ -414,6 +414,8 @@ impl Checkpoints {
             hasher.update(&chunk);
             output.write_all(&chunk).await?;
         }
+        // Tokio writes in the background, and `sync_all` does not report a failure of the last write.
+        output.flush().await?;
         // RocksDB assumes that existing table files are durable.
         output.sync_all().await?;
         let digest: [u8; 32] = hasher.finalize().into();
