@@ -17,6 +17,8 @@ export GITEA := $(GITEA)
 # .ci/setup installs MySQL here. The `mysqld` on the PATH is usually MariaDB.
 export MYSQLD ?= $(CARGO_TARGET_DIR)/mysql/bin/mysqld
 
+export SCHEMATHESIS ?= $(CARGO_TARGET_DIR)/schemathesis/bin/schemathesis
+
 # With TESTS=all, a test fails instead of being skipped when a program that it needs is missing.
 export TESTS ?=
 
@@ -170,6 +172,11 @@ cluster-long: test-setup pack-github pack-hostile ## Run the full sequence of cl
 .PHONY: power-loss
 power-loss: pack-github pack-hostile ## Cut the power under a host on SQLite, four times per round (ROUNDS=50)
 	FOREBAY_POWER_ROUNDS=$(or $(ROUNDS),50) cargo test --locked --workspace --test it -- --nocapture power_loss::
+
+.PHONY: schemathesis
+schemathesis: test-setup pack-github pack-hostile ## Check the API with random requests (EXAMPLES=100 per operation)
+	SCHEMATHESIS_FLAGS='--max-examples $(or $(EXAMPLES),100)' cargo test --locked --workspace --test it -- \
+	  --nocapture schemathesis::
 
 # Sanitizers need a nightly toolchain: RUSTUP_TOOLCHAIN=nightly make fuzz FUZZ_FLAGS='--sanitizer address'
 FUZZ_FLAGS ?= --sanitizer none
