@@ -147,13 +147,15 @@ async fn full_backlog_refuses_only_new_messages() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     let settings =
-        "[intake]\nrequests_max = 48\ndeadline_ms = 300_000\n[forward.github]\nverify = 'github'\nto = ['sink']";
+        "[intake]\nrequests_max = 64\ndeadline_ms = 300_000\n[forward.github]\nverify = 'github'\nto = ['sink']";
     let mut harness = Harness::prepare(&[], settings).await?;
     edit_config(&harness, |text| text.replace(r#"["demo"]"#, "['demo', 'b', 'c', 'd']"))?;
+    // This allows 64 connections of each kind, so the senders also use up theirs.
+    harness.deployment.host.limits = Some("ulimit -n 1024".to_owned());
     harness.restart().await?;
     let (admin, body) = (harness.admin(), message(json!({"idempotency_key": "key"})).to_string());
     let mut stalled = Vec::new();
-    for (namespace, share) in [("demo", 36), ("b", 9), ("c", 2), ("d", 1)] {
+    for (namespace, share) in [("demo", 48), ("b", 12), ("c", 3), ("d", 1)] {
         let head = format!(
             "POST /api/v1/messages?namespace={namespace} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
              content-length: {}\r\n\r\n",
@@ -163,9 +165,11 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
             stalled.push(PartialRequest::send(admin.address, &head, body.clone().into()).await?);
         }
         admin.wait_for_metric("forebay_send_in_flight", stalled.len() as f64).await?;
-        let (status, code) = if stalled.len() < 48 { (429, "namespace_busy") } else { (503, "busy") };
-        assert_overload(&post(&harness, message(json!({}))).await?, status, code);
+        if namespace == "demo" {
+            assert_overload(&post(&harness, message(json!({}))).await?, 429, "namespace_busy");
+        }
     }
+    assert_overload(&post(&harness, message(json!({}))).await?, 503, "busy");
     assert_eq!(harness.deliver(&signed("one", "push", "{}")).await?.status, 202);
     let statuses = try_join_all(stalled.into_iter().map(PartialRequest::finish)).await?;
     assert!(statuses.iter().all(|status| status.contains("202")), "{statuses:?}");

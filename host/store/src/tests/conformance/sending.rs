@@ -1,6 +1,7 @@
 //! Messages that are sent directly.
 
 use forebay_core::model::retention::DAY;
+use futures_util::future::join_all;
 
 use super::retention::{POLICY, run_retention};
 use super::*;
@@ -30,4 +31,16 @@ async fn send_key_lasts_as_long_as_one_of_its_messages() {
         assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
     }
     assert!(!send(&fixture, "key", &["c"]).await.is_duplicate);
+}
+
+// SND-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn concurrent_sends_share_transactions_and_keys() {
+    let fixture = start().await;
+    let before = fixture.store.attempts_and_conflicts().0;
+    let sent = join_all(["a", "b"].repeat(50).into_iter().map(|key| send(&fixture, key, &["sink"]))).await;
+    assert_eq!(sent.iter().filter(|item| !item.is_duplicate).count(), 2);
+    assert!(fixture.store.attempts_and_conflicts().0 - before < 100);
+    fixture.assert_counters_match().await;
 }
