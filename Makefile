@@ -132,6 +132,7 @@ bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
+	@$(BENCH) tenant-scale
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)
 
 .PHONY: chaos-driver

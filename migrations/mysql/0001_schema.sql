@@ -9,8 +9,11 @@
 --   16 regions, where they would otherwise all be written to the last one.
 
 CREATE TABLE namespace (
-    name       VARCHAR(63) NOT NULL PRIMARY KEY,
-    created_at BIGINT NOT NULL
+    name            VARCHAR(63) NOT NULL PRIMARY KEY,
+    created_at      BIGINT NOT NULL,
+    deleted_at      BIGINT,
+    erased_events   BIGINT NOT NULL DEFAULT 0,
+    erased_messages BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE pack (
@@ -262,7 +265,7 @@ CREATE TABLE message (
     work_item_id        BINARY(16),
     event_type          VARCHAR(128),
     namespace           VARCHAR(63) NOT NULL,
-    destination         VARCHAR(68) NOT NULL,
+    destination         VARCHAR(127) NOT NULL,
     ordering_key        TEXT,
     state               BIGINT NOT NULL,
     generation          BIGINT NOT NULL,
@@ -378,8 +381,9 @@ CREATE TABLE service_window (
     claims      BIGINT NOT NULL,
     gap_max_ms  BIGINT NOT NULL,
     namespace   VARCHAR(63) NOT NULL,
-    destination VARCHAR(68) NOT NULL,
-    PRIMARY KEY (shard, started_at)
+    destination VARCHAR(127) NOT NULL,
+    PRIMARY KEY (shard, started_at),
+    KEY service_window_by_namespace (namespace)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE traffic_history (
@@ -435,7 +439,8 @@ CREATE TABLE resource (
     created_at BIGINT NOT NULL,
     changed_at BIGINT NOT NULL,
     PRIMARY KEY (kind, namespace, name),
-    KEY resource_by_version (version)
+    KEY resource_by_version (version),
+    KEY resource_by_namespace (namespace)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE resource_head (
@@ -447,7 +452,7 @@ CREATE TABLE resource_head (
 INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
 
 CREATE TABLE rate_bucket (
-    id         VARCHAR(127) NOT NULL PRIMARY KEY,
+    id         VARCHAR(191) NOT NULL PRIMARY KEY,
     debt       BIGINT NOT NULL,
     updated_at BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
@@ -471,7 +476,7 @@ CREATE TABLE incident_report (
 INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
 CREATE TABLE destination_gate (
-    destination VARCHAR(68) NOT NULL,
+    destination VARCHAR(127) NOT NULL,
     namespace   VARCHAR(63) NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,

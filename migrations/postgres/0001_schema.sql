@@ -6,8 +6,11 @@
 --   because claims must step over dead index entries. They are not truncated, which takes an exclusive lock.
 
 CREATE TABLE namespace (
-    name       TEXT COLLATE "C" NOT NULL PRIMARY KEY,
-    created_at BIGINT NOT NULL
+    name            TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    created_at      BIGINT NOT NULL,
+    deleted_at      BIGINT,
+    erased_events   BIGINT NOT NULL DEFAULT 0,
+    erased_messages BIGINT NOT NULL DEFAULT 0
 );
 
 CREATE TABLE pack (
@@ -389,6 +392,8 @@ CREATE TABLE service_window (
     PRIMARY KEY (shard, started_at)
 );
 
+CREATE INDEX service_window_by_namespace ON service_window (namespace);
+
 CREATE TABLE traffic_history (
     step_seconds BIGINT NOT NULL,
     started_at   BIGINT NOT NULL,
@@ -445,6 +450,7 @@ CREATE TABLE resource (
 );
 
 CREATE INDEX resource_by_version ON resource (version);
+CREATE INDEX resource_by_namespace ON resource (namespace);
 
 CREATE TABLE resource_head (
     id             BIGINT NOT NULL PRIMARY KEY,

@@ -8,8 +8,12 @@
 PRAGMA application_id = 1180852601;
 
 CREATE TABLE namespace (
-    name       TEXT NOT NULL PRIMARY KEY,
-    created_at INTEGER NOT NULL
+    name            TEXT NOT NULL PRIMARY KEY,
+    created_at      INTEGER NOT NULL,
+    -- Set while the namespace is being erased. The counts are its progress.
+    deleted_at      INTEGER,
+    erased_events   INTEGER NOT NULL DEFAULT 0,
+    erased_messages INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 
 CREATE TABLE pack (
@@ -42,7 +46,8 @@ CREATE TABLE component_chunk (
     PRIMARY KEY (digest, position)
 ) STRICT;
 
--- The last ordinal of the most recent block reserved by any node. Unused on SQLite, which has one writer.
+-- The last ordinal of the most recent block reserved by any node. SQLite reserves no blocks, and only records here
+-- the ordinals in use before an erasure.
 CREATE TABLE sequence (
     name TEXT NOT NULL PRIMARY KEY,
     last INTEGER NOT NULL
@@ -486,6 +491,8 @@ CREATE TABLE service_window (
     PRIMARY KEY (shard, started_at)
 ) STRICT, WITHOUT ROWID;
 
+CREATE INDEX service_window_by_namespace ON service_window (namespace);
+
 -- Counts per interval behind the console's charts, summed over all hosts.
 CREATE TABLE traffic_history (
     step_seconds INTEGER NOT NULL,
@@ -537,7 +544,7 @@ CREATE TABLE store_identity (
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));
 
--- Configuration managed at run time: destinations, credentials, bindings and pack settings.
+-- Configuration managed at run time: tenants, secrets, destinations, credentials, bindings and pack settings.
 CREATE TABLE resource (
     kind       TEXT NOT NULL,
     -- Empty if the resource belongs to no namespace.
@@ -554,6 +561,7 @@ CREATE TABLE resource (
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX resource_by_version ON resource (version);
+CREATE INDEX resource_by_namespace ON resource (namespace);
 
 -- The versions of the latest change and the latest deletion. Every change locks this row, which serializes changes.
 CREATE TABLE resource_head (

@@ -52,7 +52,7 @@ pub(super) enum Command {
     Authorize(authorize::Arguments),
     /// Delete a credential, without revoking it at the provider
     Remove(Target),
-    /// Re-encrypt all credentials with the first key in credentials.key
+    /// Re-encrypt all credentials and stored secrets with the first key in credentials.key
     Rekey(HostArguments),
 }
 
@@ -176,7 +176,7 @@ fn read_spec(kind: Kind) -> Result<CredentialSpec, CliError> {
     })
 }
 
-fn read_secret(prompt: &str) -> io::Result<String> {
+pub(super) fn read_secret(prompt: &str) -> io::Result<String> {
     let mut secret = String::new();
     if io::stdin().is_terminal() {
         eprint!("{prompt} (visible; pipe it in to hide it): ");

@@ -41,6 +41,7 @@ pub(super) const HELP: &str = "\
 Examples:
   forebay destination list
   forebay destination set crm url=https://crm.example/hooks secret=crm-signing
+  forebay destination set acme.hooks url=https://acme.example/hooks subscribe=invoice.paid
   forebay destination bind shop --namespace acme --url https://acme.shop.example/api
   forebay destination bindings shop
   forebay destination unbind shop --namespace acme";
@@ -60,7 +61,7 @@ Accepts the same keys as [destinations.NAME] in the configuration file. Omitted 
 (KEY=) restores the default. Destinations defined in the configuration file can only be changed there.
 
 All hosts apply the change within a second, and pending messages use the new settings from their next attempt. The \
-secret must exist in every host's secrets directory.
+secret must be stored with `forebay secret set`, or exist in every host's secrets directory.
 
 Examples:
   forebay destination set crm url=https://crm.example/hooks secret=crm-signing
@@ -82,13 +83,16 @@ Exit code 4: messages are pending, version mismatch, or the destination is defin
 
 #[derive(Debug, Args)]
 pub(super) struct ListArguments {
+    /// List this tenant's own destinations instead of the shared ones
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
     #[command(flatten)]
     host: HostArguments,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
-    /// Destination name
+    /// Destination name, or NAMESPACE.NAME for a tenant's own
     #[arg(value_name = "NAME")]
     name: DestinationName,
     #[command(flatten)]
@@ -162,7 +166,7 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { host }) => list(&host).await,
+        Command::List(ListArguments { namespace, host }) => list(namespace, &host).await,
         Command::Show(TargetArguments { name, host }) => show(&name, &host).await,
         Command::Set(args) => set(args).await,
         Command::Remove(args) => remove(args).await,
@@ -196,8 +200,9 @@ fn binding_table(bindings: &[Binding]) -> String {
     table.render()
 }
 
-async fn list(host: &HostArguments) -> Result<(), CliError> {
-    let response = Client::new(host)?.get("/api/v1/destinations").await?;
+async fn list(namespace: Option<Namespace>, host: &HostArguments) -> Result<(), CliError> {
+    let response =
+        Client::new(host)?.get(Query::new("/api/v1/destinations").param("namespace", namespace).as_str()).await?;
     response.print(host, |destinations: Destinations| destination_table(&destinations.items))
 }
 

@@ -27,11 +27,13 @@ mod queue;
 mod rejections;
 mod retention;
 mod search;
+mod secret;
 mod serve;
 mod shard;
 mod state;
 mod stats;
 mod store;
+mod tenant;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -93,6 +95,12 @@ enum Command {
     /// Send, inspect, cancel, reschedule and redrive outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
+    /// Create, suspend and delete tenants at runtime
+    #[command(subcommand, after_help = tenant::HELP)]
+    Tenant(tenant::Command),
+    /// Store a tenant's verification and signing secrets
+    #[command(subcommand, after_help = secret::HELP)]
+    Secret(secret::Command),
     /// Manage destinations at runtime
     #[command(subcommand, after_help = destination::HELP)]
     Destination(destination::Command),
@@ -164,6 +172,8 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::State(command) => state::run(command).await,
         Command::Queue(command) => queue::run(command).await,
         Command::Message(command) => message::run(command).await,
+        Command::Tenant(command) => tenant::run(command).await,
+        Command::Secret(command) => secret::run(command).await,
         Command::Destination(command) => destination::run(command).await,
         Command::Credential(command) => credential::run(command).await,
         Command::Lane(command) => lane::run(command).await,

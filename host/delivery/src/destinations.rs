@@ -1,7 +1,7 @@
 //! Registry of a node's destinations.
 //!
 //! Merges *configured* destinations from the node's configuration with *stored* ones, which are set through the API and
-//! shared by all nodes on the database.
+//! shared by all nodes on the database. The stored ones include those that tenants own.
 //!
 //! Invariants:
 //! - A configured destination overrides a stored one of the same name.
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
 use forebay_platform::env::{self, TaskDisabled};
@@ -34,6 +34,9 @@ use crate::publish::{self, Publisher};
 /// Upper bound on the delay before a change made on another node is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A snapshot costs time in proportion to its size, so with many destinations, changes are applied in batches.
+const PAUSE_PER_DESTINATION: Duration = Duration::from_micros(25);
+
 /// Returns a warning if the host lacks the resources for the given number of destinations.
 pub type CapacityCheck = Arc<dyn Fn(usize) -> Option<String> + Send + Sync + 'static>;
 
@@ -42,7 +45,7 @@ pub type CapacityCheck = Arc<dyn Fn(usize) -> Option<String> + Send + Sync + 'st
 pub struct DestinationDeps {
     /// Destinations from the configuration.
     pub configured: Destinations,
-    /// All namespaces served by the node.
+    /// The configured namespaces, for which the secrets of shared destinations are checked.
     pub namespaces: Vec<Namespace>,
     /// Host-wide limits that stored destinations are validated against.
     pub in_flight_max: InFlightMax,
@@ -153,10 +156,13 @@ impl DestinationRegistry {
             if let Err(error) = self.refresh(publisher.as_ref()).await {
                 tracing::warn!(%error, "failed to load destinations and credentials; keeping the previous ones");
             }
+            let count = u32::try_from(self.shared.current.borrow().len()).unwrap_or(u32::MAX);
+            let pause = POLL_INTERVAL.min(PAUSE_PER_DESTINATION * count);
+            env::sleep(pause).await;
             tokio::select! {
                 () = stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
-                () = env::sleep(POLL_INTERVAL) => {}
+                () = env::sleep(POLL_INTERVAL.saturating_sub(pause)) => {}
             }
         }
     }
@@ -175,30 +181,34 @@ impl DestinationRegistry {
         let DestinationDeps { in_flight_max, check_capacity, .. } = &self.shared.deps;
         let destination = parse_destination(name, document, *in_flight_max)?;
         let secret_errors = self.secret_errors(&destination);
-        if !secret_errors.is_empty() && secret_errors.len() == self.shared.deps.namespaces.len() {
+        if !secret_errors.is_empty() && (name.is_owned() || secret_errors.len() == self.shared.deps.namespaces.len()) {
             return Err(secret_errors.into_iter().take(1).map(|(_, reason)| reason).collect());
         }
         let mut warnings: Vec<String> = secret_errors.into_iter().map(|(_, reason)| reason).collect();
         let current = self.shared.current.borrow();
-        let count = current.len() + usize::from(current.get(name).is_none());
-        warnings.extend(check_capacity(count));
+        if !name.is_owned() {
+            warnings.extend(check_capacity(publish::pool_count(&current) + usize::from(current.get(name).is_none())));
+        }
         Ok((destination, warnings))
     }
 
     /// Returns the ordering in a stored row, or the current ordering if the row's is not recognized.
     pub fn ordering(&self, row: &DestinationRow) -> Ordering {
+        if row.name.is_owned() {
+            return OWNED_ORDERING;
+        }
         let current = || self.shared.current.borrow().ordering_of(&row.name);
         settings::parse_ordering(&row.document).unwrap_or_else(current)
     }
 
-    /// Returns all configured and stored destinations in name order, reading from the store.
-    pub async fn entries(&self) -> Result<Vec<DestinationEntry>, StoreError> {
-        let rows = self.shared.deps.store.destinations().await?;
+    /// Returns the destinations of `owner`, or the shared ones, in name order. Reads from the store.
+    pub async fn entries(&self, owner: Option<&Namespace>) -> Result<Vec<DestinationEntry>, StoreError> {
+        let rows = self.shared.deps.store.destinations(owner).await?;
         let mut entries: BTreeMap<DestinationName, DestinationEntry> = BTreeMap::new();
-        for destination in self.shared.deps.configured.values() {
+        for destination in self.shared.deps.configured.values().filter(|_| owner.is_none()) {
             let entry = DestinationEntry {
                 name: destination.name.clone(),
-                destination: Some(destination.clone()),
+                destination: Some(Destination::clone(destination)),
                 configured: true,
                 stored: None,
                 error: None,
@@ -235,7 +245,7 @@ impl DestinationRegistry {
             let (_, reason) = entry.secret_errors.first().filter(|_| entry.secret_errors.len() == namespaces)?;
             Some(format!("destination `{name}`: {reason}; delivery to this destination is blocked"))
         };
-        let mut warnings: Vec<String> = self.entries().await?.into_iter().filter_map(warning).collect();
+        let mut warnings: Vec<String> = self.entries(None).await?.into_iter().filter_map(warning).collect();
         let current = self.shared.current.borrow();
         warnings.extend(referenced.into_iter().filter(|(_, name)| current.get(name).is_none()).map(|(pack, name)| {
             format!(
@@ -268,7 +278,9 @@ impl DestinationRegistry {
     fn secret_errors(&self, destination: &Destination) -> Vec<(Namespace, String)> {
         let DestinationDeps { namespaces, secrets, .. } = &self.shared.deps;
         let check = |namespace: &Namespace| publish::check_secret(destination, namespace, secrets).err();
-        namespaces.iter().filter_map(|namespace| Some((namespace.clone(), check(namespace)?))).collect()
+        let owner = destination.name.owner();
+        let senders = if owner.is_some() { owner.as_slice() } else { namespaces.as_slice() };
+        senders.iter().filter_map(|namespace| Some((namespace.clone(), check(namespace)?))).collect()
     }
 
     /// Reloads and applies the stored destinations if they may have changed.
@@ -279,7 +291,7 @@ impl DestinationRegistry {
         mirror.sync().await?;
         let revision = Some(mirror.revision(DESTINATION_KIND));
         if poll_state.revision != revision {
-            let rows = store.destinations().await?;
+            let rows = store.destinations(None).await?;
             let destinations = self.merge(rows, &mut poll_state.logged_errors);
             self.apply(destinations, publisher);
         }
@@ -315,6 +327,11 @@ impl DestinationRegistry {
             tracing::error!(%destination, error = error, "ignoring stored destination");
         }
         *logged_errors = errors;
+        let parse = |name: &DestinationName, document: &str| {
+            let log = |problems: Vec<String>| tracing::error!(destination = %name, error = problems.join("; "), "ignoring stored destination");
+            parse_destination(name, document, *in_flight_max).map_err(log).ok()
+        };
+        self.tenants().mirror().owned_destinations(parse).into_iter().for_each(|owned| destinations.insert(owned));
         destinations
     }
 

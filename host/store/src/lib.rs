@@ -94,7 +94,8 @@ pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::Stats;
 pub use rate_limits::RateReservation;
-pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome};
+pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
+pub use retention::erasure::ErasureProgress;
 pub use retention::{
     CategoryStats, DeletedRows, EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor,
     RetentionStats,

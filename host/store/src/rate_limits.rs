@@ -10,8 +10,9 @@ use forebay_core::model::time::Timestamp;
 use crate::engine::dialect::{Conflict, Lock};
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Transaction};
+use crate::{PURGE_PAGE_MAX, Store, StoreError};
 
 /// A request to reserve capacity under a rate limit.
 #[derive(Debug, Clone)]
@@ -48,6 +49,24 @@ static LOCK: Statement = Statement::lock(
 
 static SAVE: Statement =
     Statement::insert("rate_bucket (id, debt, updated_at)", Conflict::Set("id", "debt, updated_at"));
+
+/// Time after which an unused bucket is deleted: seven times the longest period of a limit.
+const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
+const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < ? ORDER BY id {limit}";
+static DELETE: Statement = Statement::delete("rate_bucket", "id");
+
+impl Store {
+    /// Deletes up to [`PURGE_PAGE_MAX`] buckets that have not been used for a week, and returns their number.
+    pub async fn purge_rate_buckets(&self, now: Timestamp) -> Result<usize, StoreError> {
+        let ids: Vec<String> =
+            self.reader().await?.connection().read_all(UNUSED, values![now - UNUSED_MAX, PURGE_PAGE_MAX]).await?;
+        let count = ids.len();
+        if count > 0 {
+            self.write(ids, |tx, ids| Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one))).await?;
+        }
+        Ok(count)
+    }
+}
 
 /// Applies batches of reservations in order, and returns the wait of each.
 pub(crate) async fn apply(

@@ -5,6 +5,8 @@
 //! Invariants:
 //! - Versions increase across all resources, in commit order, and are never reused.
 //! - A change with an expected version applies to exactly that version or not at all.
+//! - A resource can only be created in a namespace that exists. Setting a [`TENANT_KIND`] resource creates its namespace,
+//!   and removing it marks the namespace as deleted.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,6 +18,9 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Transaction, check_row_count};
 use crate::{Store, StoreError};
+
+/// Resource kind of tenants. Each namespace has at most one.
+pub const TENANT_KIND: &str = "tenant";
 
 const PAGE_ROWS: u32 = 1_000;
 
@@ -95,6 +100,8 @@ pub enum ResourceOutcome {
     NotFound,
     /// [`ResourceChange::count_max`] has been reached.
     TooMany,
+    /// The namespace does not exist, or is being deleted.
+    NoNamespace,
 }
 
 /// The changes to all resources since some version.
@@ -123,6 +130,11 @@ const UPDATE: &str = "UPDATE resource SET document = ?, version = ?, removed = 0
 const REMOVE: &str =
     "UPDATE resource SET version = ?, removed = 1, changed_at = ? WHERE kind = ? AND namespace = ? AND name = ?";
 const PURGE: &str = "DELETE FROM resource WHERE kind = ? AND namespace = ? AND name = ?";
+
+const PURGE_NAMESPACE: &str = "DELETE FROM resource WHERE namespace = ?";
+const LOCK_NAMESPACE: &str = "SELECT deleted_at FROM namespace WHERE name = ? {for_update}";
+const CREATE_NAMESPACE: &str = "INSERT INTO namespace (name, created_at) VALUES (?, ?)";
+const DELETE_NAMESPACE: &str = "UPDATE namespace SET deleted_at = ? WHERE name = ?";
 
 impl Store {
     /// Returns the changes after version `after`. With 0, returns all resources.
@@ -196,6 +208,21 @@ async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<R
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
+    if let Some(namespace) = key.namespace.as_ref().filter(|_| row.is_none() || key.kind == TENANT_KIND) {
+        let deleted_at: Option<Option<Timestamp>> =
+            tx.connection.read_optional(LOCK_NAMESPACE, values![namespace]).await?;
+        match (deleted_at, &op) {
+            (None, ResourceOp::Set(_)) if key.kind == TENANT_KIND => {
+                tx.connection.write(CREATE_NAMESPACE, values![namespace, now]).await?
+            }
+            (Some(None), ResourceOp::Remove) if row.is_some() => {
+                tx.connection.write(DELETE_NAMESPACE, values![now, namespace]).await?;
+                tx.authority.forget(namespace);
+            }
+            (Some(None), _) => {}
+            (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoNamespace),
+        }
+    }
     let version = head + 1;
     let purged = if op == ResourceOp::Purge { version } else { purged };
     let (sql, values) = match (op, row) {
@@ -215,4 +242,14 @@ async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<R
     check_row_count(tx.connection.execute(SET_HEAD, values![version, purged, head]).await?, 1)?;
     tx.resources_changed = true;
     Ok(ResourceOutcome::Applied(version))
+}
+
+/// Deletes all resources of `namespaces` as one change.
+pub(crate) async fn purge_namespaces(tx: &mut Transaction<'_>, namespaces: &[Namespace]) -> Result<(), sqlx::Error> {
+    let (head, _): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
+    for namespace in namespaces {
+        tx.connection.write(PURGE_NAMESPACE, values![namespace]).await?;
+    }
+    tx.resources_changed = true;
+    tx.connection.write_expecting(SET_HEAD, values![head + 1, head + 1, head], 1).await
 }

@@ -5,7 +5,7 @@
 
 use crate::messages::feed::FeedSegment;
 use crate::messages::sequencer::Sequence;
-use crate::messages::transitions::{Cancel, OwnerRequest, Redrive, Reschedule, RescheduleTo, Resolve};
+use crate::messages::transitions::{Cancel, Discard, OwnerRequest, Redrive, Reschedule, RescheduleTo, Resolve};
 use crate::packs::install::{Activation, CHUNK_BYTES_MAX, Chunk, Installation};
 use crate::shards::ShardRequest;
 use crate::shards::checkpoints::{Change, CheckpointRequest};
@@ -193,6 +193,10 @@ impl Store {
     /// Cancels a message, unless it has been admitted or may already have been delivered.
     pub async fn cancel(&self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
         self.writer.control(|reply| Control::Cancel(Cancel { id, now }, reply)).await
+    }
+
+    pub(crate) async fn discard(&self, request: Discard) -> Result<(), StoreError> {
+        self.writer.control(|reply| Control::Discard(request, reply)).await
     }
 
     /// Changes a message's due time, unless it has been admitted or may already have been delivered.

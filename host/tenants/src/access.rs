@@ -73,7 +73,7 @@ impl Tenants {
         traffic: Traffic,
     ) -> Result<Access, Hold> {
         let rate_limited = |wait: Duration| Hold { retry_in: wait.min(HOLD_MAX), reason: HoldReason::RateLimit };
-        let result = self.resolve(namespace, destination).and_then(|(access, limits)| {
+        let result = self.resolve(namespace, destination, traffic).and_then(|(access, limits)| {
             self.limiter.try_acquire(namespace, &destination.name, traffic, limits).map_err(rate_limited)?;
             Ok(access)
         });
@@ -86,13 +86,25 @@ impl Tenants {
 
     /// Returns the problem with the credential or binding that holds all requests of `namespace`, if any.
     pub fn problem(&self, namespace: &Namespace, destination: &Destination) -> Option<String> {
-        match self.resolve(namespace, destination).err()?.reason {
+        match self.resolve(namespace, destination, Traffic::Messages).err()?.reason {
             HoldReason::Unusable(message) => Some(message),
             HoldReason::RateLimit | HoldReason::Refresh => None,
         }
     }
 
-    fn resolve(&self, namespace: &Namespace, destination: &Destination) -> Result<(Access, Limits), Hold> {
+    fn resolve(
+        &self,
+        namespace: &Namespace,
+        destination: &Destination,
+        traffic: Traffic,
+    ) -> Result<(Access, Limits), Hold> {
+        if !destination.name.is_usable_by(namespace) {
+            return Err(Hold::unusable(format!("destination `{}` belongs to another namespace", destination.name)));
+        }
+        // Held reads would make their flows fail.
+        if traffic == Traffic::Messages && self.mirror.namespaces().is_held(namespace) {
+            return Err(Hold::unusable(format!("namespace `{namespace}` is suspended or being deleted")));
+        }
         let (policy, binding) = (&destination.access, self.mirror.binding(namespace, &destination.name)?);
         let (url, bound_name, rate_limit) = match binding.as_deref() {
             Some(binding) => (binding.url.clone(), binding.credential.as_ref(), binding.rate_limit),

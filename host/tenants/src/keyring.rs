@@ -24,8 +24,8 @@ const KEY_BYTES_MIN: usize = 32;
 
 /// The document of an encrypted resource.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Sealed {
-    pub(crate) key_id: String,
+struct Sealed {
+    key_id: String,
     /// Nonce, ciphertext and tag, in base64.
     data: String,
 }
@@ -119,6 +119,11 @@ impl Keyring {
         })?;
         lines.iter().map(derive_key).collect()
     }
+}
+
+/// Returns the ID of the key that encrypts a resource.
+pub(crate) fn key_id(entry: &Entry) -> Option<String> {
+    Some(entry.parse::<Sealed>().ok()?.key_id)
 }
 
 fn derive_key(line: &Secret) -> Result<Key, String> {

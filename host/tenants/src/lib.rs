@@ -1,4 +1,4 @@
-//! Runtime configuration per namespace: credentials, destination bindings and pack settings.
+//! Runtime configuration per namespace: the tenant itself, its secrets, credentials, destinations, bindings and settings.
 //!
 //! Each is a resource in the store, and every host keeps all resources in a [`Mirror`]. [`Tenants::try_access`] decides
 //! from memory whether a request may be sent. If it needs a new token or more of its rate limit, a background task
@@ -9,9 +9,13 @@
 mod access;
 mod bindings;
 mod credentials;
+mod destinations;
+mod erasure;
 mod keyring;
+mod lifecycle;
 mod mirror;
 mod rate_limiter;
+mod secrets;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -20,20 +24,23 @@ mod tokens;
 use std::sync::Arc;
 
 use data_encoding::BASE64URL_NOPAD;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
-use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{Store, StoreError};
-use metrics::{counter, describe_counter};
+use metrics::{counter, describe_counter, describe_gauge};
 
 pub use self::access::{Access, Hold, HoldReason};
 pub use self::bindings::Binding;
 pub use self::credentials::{
-    ClientAuth, CredentialId, CredentialSpec, CredentialState, CredentialStatus, Credentials, OAuth2Spec, RekeyProgress,
+    ClientAuth, CredentialId, CredentialSpec, CredentialState, CredentialStatus, Credentials, OAuth2Spec, TokenClients,
 };
+use self::keyring::Keyring;
+pub use self::lifecycle::TenantUpdate;
 pub use self::mirror::Mirror;
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
+pub use self::secrets::{RekeyProgress, SecretStatus};
 pub use self::settings::Settings;
 pub use self::tokens::{PresentedToken, Token};
 
@@ -60,16 +67,17 @@ pub struct Tenants {
     mirror: Arc<Mirror>,
     credentials: Arc<Credentials>,
     limiter: Arc<RateLimiter>,
+    keyring: Arc<Keyring>,
 }
 
 impl Tenants {
-    /// Creates an empty view, which [`Mirror::sync`] fills. Background tasks run on the current tokio runtime, and call
-    /// token endpoints through `client`.
-    pub fn new(store: Store, secrets: Secrets, client: Client, env: Env) -> Self {
-        let keyring = keyring::Keyring::new(secrets, &store, env.clone());
-        let mirror = Arc::new(Mirror::new(store.clone(), env.clone()));
-        let credentials = Arc::new(Credentials::new(Arc::clone(&mirror), keyring, client, env.clone()));
-        Self { mirror, credentials, limiter: Arc::new(RateLimiter::new(store, env)) }
+    /// Creates an empty view, which [`Mirror::sync`] fills, along with `namespaces`. Background tasks run on the current
+    /// tokio runtime.
+    pub fn new(store: Store, namespaces: Namespaces, files: Secrets, clients: TokenClients, env: Env) -> Self {
+        let keyring = Arc::new(Keyring::new(files, &store, env.clone()));
+        let mirror = Arc::new(Mirror::new(store.clone(), namespaces, env.clone()));
+        let credentials = Arc::new(Credentials::new(Arc::clone(&mirror), Arc::clone(&keyring), clients, env.clone()));
+        Self { mirror, credentials, limiter: Arc::new(RateLimiter::new(store, env)), keyring }
     }
 
     /// Returns the copy of the store's resources.
@@ -85,6 +93,7 @@ impl Tenants {
 
 /// Registers the metric descriptions.
 pub fn describe() {
+    describe_gauge!("forebay_tenants", "Namespaces, by state");
     describe_counter!("forebay_credential_refreshes_total", "OAuth2 token refreshes, by outcome");
     describe_counter!("forebay_requests_held_total", "Times that a request was postponed before sending, by reason");
     // An alert rule reads this series, and Prometheus only sees an increase if it starts at zero.

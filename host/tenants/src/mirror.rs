@@ -5,11 +5,16 @@
 use std::any::Any;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use forebay_core::model::names::Namespace;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
-use forebay_store::{Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError};
+use forebay_store::{
+    Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError, TENANT_KIND,
+};
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -18,13 +23,18 @@ use crate::TenantError;
 
 /// Number of times that an update is tried while other writers keep winning.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
+/// Maximum resources of one kind in a namespace. Every host keeps them in memory.
+const RESOURCES_PER_KIND_MAX: usize = 1_024;
 
 /// All resources, as of the last [`Mirror::sync`].
 pub struct Mirror {
     pub(crate) store: Store,
     pub(crate) env: Env,
-    /// Store version that has been applied. Locked for the duration of a sync.
-    version: Mutex<u64>,
+    namespaces: Namespaces,
+    /// Number of calls of [`Mirror::sync`].
+    calls: AtomicU64,
+    /// The store version that has been applied, and the calls that it satisfies. Locked for the duration of a sync.
+    synced: Mutex<(u64, u64)>,
     state: RwLock<State>,
 }
 
@@ -72,29 +82,44 @@ impl Entry {
 }
 
 impl Mirror {
-    /// Creates an empty mirror.
-    pub fn new(store: Store, env: Env) -> Self {
-        Self { store, env, version: Mutex::new(0), state: RwLock::default() }
+    /// Creates an empty mirror that keeps `namespaces` up to date.
+    pub fn new(store: Store, namespaces: Namespaces, env: Env) -> Self {
+        Self { store, env, namespaces, calls: AtomicU64::new(0), synced: Mutex::default(), state: RwLock::default() }
     }
 
-    /// Applies all changes that were committed before the call.
+    /// Applies all changes that were committed before the call. Concurrent calls share a query.
     pub async fn sync(&self) -> Result<(), StoreError> {
-        let mut version = self.version.lock().await;
+        let call = self.calls.fetch_add(1, Ordering::SeqCst);
+        let (version, satisfied) = &mut *self.synced.lock().await;
+        if call < *satisfied {
+            return Ok(());
+        }
+        let calls = self.calls.load(Ordering::SeqCst);
         let delta = self.store.resources_since(*version).await.inspect_err(|_| self.record_failure())?;
         let seen_at = self.env.clock.monotonic();
         let State { entries, revisions, .. } = &mut *self.state.write();
-        let mut touch = |key: &ResourceKey| *revisions.entry(key.kind.clone()).or_default() += 1;
+        let mut touch = |key: &ResourceKey, resource: Option<&Resource>| {
+            *revisions.entry(key.kind.clone()).or_default() += 1;
+            if let Some(namespace) = key.namespace.as_ref().filter(|_| key.kind == TENANT_KIND) {
+                self.namespaces.set(namespace, resource.map(|resource| self.decode_tenant(namespace, resource)));
+            }
+        };
         for resource in delta.changed {
             if entries.get(&resource.key).is_none_or(|entry| entry.resource != resource) {
-                touch(&resource.key);
+                touch(&resource.key, Some(&resource));
                 entries.insert(resource.key.clone(), Arc::new(Entry { resource, seen_at, derived: OnceLock::new() }));
             }
         }
         if let Some(remaining) = delta.remaining {
-            entries.extract_if(.., |key, _| !remaining.contains(key)).for_each(|(key, _)| touch(&key));
+            entries.extract_if(.., |key, _| !remaining.contains(key)).for_each(|(key, _)| touch(&key, None));
         }
-        *version = delta.version;
+        (*version, *satisfied) = (delta.version, calls);
         Ok(())
+    }
+
+    /// Returns the tenants.
+    pub fn namespaces(&self) -> &Namespaces {
+        &self.namespaces
     }
 
     /// Returns a number that changes whenever a resource of `kind` does.
@@ -113,6 +138,14 @@ impl Mirror {
         entries.map(|(_, entry)| Arc::clone(entry)).collect()
     }
 
+    /// Returns one namespace's resources of `kind`, ordered by name.
+    pub(crate) fn list_in(&self, kind: &'static str, namespace: &Namespace) -> Vec<Arc<Entry>> {
+        let (state, first) = (self.state.read(), ResourceKey::new(kind, Some(namespace), ""));
+        let entries =
+            state.entries.range(&first..).take_while(|(key, _)| key.kind == kind && key.namespace == first.namespace);
+        entries.map(|(_, entry)| Arc::clone(entry)).collect()
+    }
+
     /// Returns for how long this host has seen `entry` unchanged while the store was working.
     pub(crate) fn unchanged_for(&self, entry: &Entry) -> Duration {
         self.env.clock.monotonic().saturating_sub(entry.seen_at.max(self.state.read().failed_at))
@@ -124,11 +157,21 @@ impl Mirror {
         key: &ResourceKey,
         expected: u64,
         op: ResourceOp,
-    ) -> Result<bool, StoreError> {
-        let now = self.env.now();
-        let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max: None, now };
+    ) -> Result<bool, TenantError> {
+        let (now, count_max) = (self.env.now(), key.namespace.as_ref().map(|_| RESOURCES_PER_KIND_MAX));
+        let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max, now };
         let outcome = self.store.change_resource(change).await.inspect_err(|_| self.record_failure())?;
-        Ok(matches!(outcome, ResourceOutcome::Applied(_)))
+        let namespace = || format!("namespace `{}`", key.namespace.as_ref().map_or("", Namespace::as_str));
+        match outcome {
+            ResourceOutcome::Applied(_) => Ok(true),
+            ResourceOutcome::Stale(_) | ResourceOutcome::NotFound => Ok(false),
+            ResourceOutcome::NoNamespace => Err(TenantError::NotFound(namespace())),
+            ResourceOutcome::TooMany => Err(TenantError::Conflict(format!(
+                "{} has reached the limit of {RESOURCES_PER_KIND_MAX}: remove an unused {} first",
+                namespace(),
+                key.kind
+            ))),
+        }
     }
 
     /// Atomically applies the operation, if any, that `decide` returns for the latest version of a resource.

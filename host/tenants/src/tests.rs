@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::destination::Destination;
+use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
 use forebay_store::testing::{Fixture, namespace, pack};
@@ -64,7 +65,13 @@ impl Cluster {
         let fixture = Fixture::new().await;
         let hosts = std::array::from_fn(|_| {
             let secrets = Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap();
-            Tenants::new(fixture.store.clone(), secrets, Client::allowing(&["127.0.0.0/8"]), fixture.env.clone())
+            Tenants::new(
+                fixture.store.clone(),
+                Namespaces::default(),
+                secrets,
+                Client::allowing(&["127.0.0.0/8"]).into(),
+                fixture.env.clone(),
+            )
         });
         let mut destination = Destination::new("api".parse().unwrap(), "https://a.example/".parse().unwrap());
         destination.access.credential = Some("api".parse().unwrap());
@@ -72,6 +79,7 @@ impl Cluster {
     }
 
     async fn set(&self, namespace: &str, spec: Value) {
+        self.fixture.store.ensure_namespaces(id(namespace).namespace.as_slice(), self.fixture.now()).await.unwrap();
         self.hosts[0].credentials.set(&id(namespace), &serde_json::from_value(spec).unwrap()).await.unwrap();
         self.hosts[1].mirror.sync().await.unwrap();
     }
@@ -191,6 +199,7 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
     assert!(!stored.document.contains(TOKEN));
     let stolen = ResourceKey { namespace: "thief".parse().ok(), ..stored.key };
+    cluster.fixture.store.ensure_namespaces(stolen.namespace.as_slice(), cluster.fixture.now()).await.unwrap();
     cluster.hosts[0].mirror.compare_and_swap(&stolen, 0, ResourceOp::Set(stored.document)).await.unwrap();
     cluster.settle().await;
     assert_eq!(cluster.state("thief"), CredentialState::Unreadable);
@@ -204,7 +213,7 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     write_keys(&new);
     assert!(cluster.header().contains("which this host lacks"));
     write_keys(&format!("{new}\n{old}"));
-    let progress = cluster.hosts[1].credentials.rekey().await.unwrap();
+    let progress = cluster.hosts[1].rekey().await.unwrap();
     assert_eq!((progress.rekeyed, progress.remaining), (1, 1));
     write_keys(&new);
     assert_eq!(cluster.header(), format!("Bearer {TOKEN}"));
@@ -329,4 +338,33 @@ async fn settings_are_merged_per_namespace() {
     let settings = |namespace: &str| cluster.hosts[1].mirror.settings(&namespace.parse().unwrap(), &pack()).unwrap();
     assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));
     assert_eq!(settings("umbrella"), None);
+}
+
+// CRD-2, TEN-2
+#[tokio::test]
+async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
+    let (cluster, name) = (Cluster::new().await, "signing".parse().unwrap());
+    cluster.hosts[0].set_secret(&namespace(), &name, &[TOKEN.to_owned()]).await.unwrap();
+    cluster.set("acme", bearer(TOKEN)).await;
+    // The second host still lists the credential.
+    cluster.hosts[0].credentials.remove(&id("acme")).await.unwrap();
+    let (file, new) = (cluster.fixture.directory.path().join(ENCRYPTION_KEY_FILE), "n".repeat(32));
+    std::fs::write(&file, format!("{new}\n{}", std::fs::read_to_string(&file).unwrap())).unwrap();
+    assert_eq!(cluster.hosts[1].rekey().await.unwrap().remaining, 0);
+
+    std::fs::write(&file, new).unwrap();
+    cluster.fixture.advance(RECHECK_AFTER);
+    let secrets = cluster.hosts[1].overlay(Secrets::empty(cluster.fixture.env.clone()).unwrap());
+    assert_eq!(secrets.get(&namespace(), &name).unwrap()[0].expose(), TOKEN.as_bytes());
+    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed;
+    assert!(stored.len() == 1 && !stored[0].document.contains(TOKEN));
+}
+
+// TEN-3
+#[tokio::test]
+async fn only_the_owner_gets_access_to_its_destination() {
+    let mut cluster = Cluster::new().await;
+    cluster.set("acme", bearer(TOKEN)).await;
+    cluster.destination.name = "thief.hooks".parse().unwrap();
+    assert_eq!(cluster.header(), "destination `thief.hooks` belongs to another namespace");
 }

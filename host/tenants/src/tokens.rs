@@ -99,7 +99,7 @@ impl Mirror {
         };
         let conflict = match self.store.change_resource(change).await? {
             ResourceOutcome::Applied(_) => return Ok(bearer),
-            ResourceOutcome::NotFound => return Err(TenantError::NotFound("namespace".to_owned())),
+            ResourceOutcome::NotFound | ResourceOutcome::NoNamespace => return Err(TenantError::NotFound("namespace".to_owned())),
             ResourceOutcome::Stale(_) => format!("token `{name}` already exists: revoke it, or choose another name"),
             ResourceOutcome::TooMany => format!("the limit of {TOKENS_MAX} tokens has been reached: revoke one first"),
         };

@@ -166,7 +166,10 @@ fn validate_headers(headers: Vec<raw::Header>) -> Result<Vec<Header>, Failure> {
 fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
     let due = validate_due(message.due, since)?;
     Ok(EmittedMessage {
-        destination: validate_destination(&message.destination, manifest)?,
+        destination: match DestinationName::parse_subscribers(&message.destination) {
+            Some(subscribers) => subscribers.map_err(|error| bad_output(error.to_string()))?,
+            None => validate_destination(&message.destination, manifest)?,
+        },
         body: Bytes::from(message.body),
         content_type: check_content_type(message.content_type).map_err(bad_output)?,
         headers: validate_headers(message.headers)?,

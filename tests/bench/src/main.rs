@@ -17,6 +17,7 @@ mod queue;
 mod report;
 mod slow_clients;
 mod steps;
+mod tenant_scale;
 mod tenants;
 mod timeline;
 
@@ -38,6 +39,7 @@ Examples:
   forebay-bench drain --items 100000
   forebay-bench claim --json
   forebay-bench tenants
+  forebay-bench tenant-scale
   forebay-bench guest --pack github.fpk
   forebay-bench drr --check
   forebay-bench timeline
@@ -67,6 +69,8 @@ enum Benchmark {
     Claim(claim::Arguments),
     /// Measure the latency of a quiet tenant behind another tenant's backlog
     Tenants(tenants::Arguments),
+    /// Measure the memory, idle CPU and metric series of 10,000 tenants, and what remains after their deletion
+    TenantScale(tenant_scale::Arguments),
     /// Measure guest overhead, cached startup time and isolation from spinning guests
     Guest(guest::Arguments),
     /// Measure the cost of DRR scheduling decisions, or fuzz the fairness bounds
@@ -118,6 +122,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,
+        Benchmark::TenantScale(args) => tenant_scale::run(args, env).await,
         Benchmark::Guest(args) => guest::run(args, env).await,
         Benchmark::Drr(args) => drr::run(&args, env),
         Benchmark::Timeline(args) => timeline::run(args, env).await,

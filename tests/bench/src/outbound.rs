@@ -17,6 +17,7 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::publish::{ClaimedMessage, NativeCall, NativeResult, Publisher};
 use forebay_delivery::timeline::{
@@ -247,7 +248,7 @@ impl TimelineHarness {
             memory_bytes: MEMORY_BYTES,
             floors: ResourceFloors::default(),
             restart_policy: PANIC_RESTART_POLICY,
-            namespace_weights: BTreeMap::new(),
+            namespaces: Namespaces::default(),
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_secs(1),
             checkpoints: CheckpointOptions {

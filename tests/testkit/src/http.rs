@@ -38,6 +38,16 @@ impl Connection {
         Ok(Self { sender })
     }
 
+    /// Sends a JSON request to a local server.
+    pub async fn call(&mut self, method: &str, path: &str, body: &serde_json::Value) -> anyhow::Result<HttpResponse> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(http::header::HOST, "localhost")
+            .header(http::header::CONTENT_TYPE, "application/json");
+        self.send(request.body(Full::from(body.to_string()))?).await
+    }
+
     /// Sends a request and reads the entire response.
     pub async fn send(&mut self, request: Request<Full<Bytes>>) -> anyhow::Result<HttpResponse> {
         self.sender.ready().await?;

@@ -36,5 +36,6 @@ mod send;
 mod shards;
 mod shutdown;
 mod startup;
+mod tenants;
 mod tls;
 mod tooling;

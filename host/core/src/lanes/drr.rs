@@ -26,7 +26,7 @@
 //! - Between visits, a deficit is less than `cost_max`. A large item is simply served after enough visits.
 //! - A key with quantum `Q` and maximum cost `L` that stays active for `m` visits receives `m Q ± (L - 1)` of service,
 //!   excluding the first pass.
-//! - A step is amortized O(depth). Rings are doubly linked lists over a slab, and keys are never removed.
+//! - A step is amortized O(depth). Rings are doubly linked lists over a slab.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -63,7 +63,7 @@ pub enum DrrStart {
     FirstPass,
 }
 
-/// A deficit round robin scheduler over a tree of keys. Methods panic if given a key that was never inserted.
+/// A deficit round robin scheduler over a tree of keys. Methods panic if given a key that is not registered.
 #[derive(Debug)]
 pub struct Drr<K> {
     options: DrrOptions,
@@ -72,6 +72,8 @@ pub struct Drr<K> {
     /// The key of slot `n` is at index `n - 1`, because the root has none.
     keys: Vec<K>,
     nodes: Vec<Node>,
+    /// Slots of removed keys.
+    free: Vec<usize>,
     /// Slot of the leaf last returned by `next`.
     current: usize,
     #[cfg(test)]
@@ -94,6 +96,8 @@ struct Node {
     /// Neighbours in the parent's ring, or `None` while inactive. A sole member links to itself.
     links: Option<Links>,
     children: Ring,
+    /// Number of children, active or not.
+    child_count: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -124,6 +128,7 @@ impl<K: Copy + Eq + Hash> Drr<K> {
             slots: HashMap::new(),
             keys: Vec::new(),
             nodes: vec![Node::new(ROOT, start)],
+            free: Vec::new(),
             current: ROOT,
             #[cfg(test)]
             skipped_rounds: 0,
@@ -138,15 +143,46 @@ impl<K: Copy + Eq + Hash> Drr<K> {
     pub fn insert(&mut self, path: &[(K, u32)]) {
         let mut parent = ROOT;
         for &(key, weight) in path {
-            let slot = *self.slots.entry(key).or_insert(self.nodes.len());
-            if slot == self.nodes.len() {
-                self.keys.push(key);
-                self.nodes.push(Node::new(parent, self.start));
-            }
+            let slot = self.slots.get(&key).copied().unwrap_or_else(|| self.allocate(key, parent));
             assert_eq!(self.nodes[slot].parent, parent, "key belongs to another group");
             self.set_weight(key, weight);
             parent = slot;
         }
+    }
+
+    fn allocate(&mut self, key: K, parent: usize) -> usize {
+        let (slot, node) = (self.free.pop().unwrap_or(self.nodes.len()), Node::new(parent, self.start));
+        if slot == self.nodes.len() {
+            self.keys.push(key);
+            self.nodes.push(node);
+        } else {
+            (self.keys[slot - 1], self.nodes[slot]) = (key, node);
+        }
+        self.nodes[parent].child_count += 1;
+        self.slots.insert(key, slot);
+        slot
+    }
+
+    /// Removes a leaf, and each ancestor that has no children left.
+    pub fn remove(&mut self, leaf: K) {
+        self.deactivate(leaf);
+        let mut slot = self.slots[&leaf];
+        while slot != ROOT && self.nodes[slot].child_count == 0 {
+            self.slots.remove(&self.keys[slot - 1]);
+            self.free.push(slot);
+            slot = self.nodes[slot].parent;
+            self.nodes[slot].child_count -= 1;
+        }
+    }
+
+    /// Returns `true` if the key is registered.
+    pub fn contains(&self, key: K) -> bool {
+        self.slots.contains_key(&key)
+    }
+
+    /// Returns `true` if no key is registered.
+    pub fn is_empty(&self) -> bool {
+        self.slots.is_empty()
     }
 
     /// Sets a key's weight from its next visit on. A weight of 0 pauses the key. Panics above [`WEIGHT_MAX`].

@@ -4,31 +4,32 @@
 //! That time is known only afterwards: selecting an item costs one millisecond, and [`FairShare::charge`] adds the
 //! measured time. A namespace in debt is still served at once if no other is waiting, which also clears the debt.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::time::Duration;
+
+use slab::Slab;
 
 use super::drr::{Drr, DrrOptions, DrrStart};
 use crate::model::names::Namespace;
-
-/// Scheduling weights, from 1 to [`WEIGHT_MAX`](super::WEIGHT_MAX). Unlisted namespaces have weight 1.
-pub type NamespaceWeights = Arc<BTreeMap<Namespace, u32>>;
+use crate::model::tenant::Namespaces;
 
 /// A [`Drr`] over the namespaces that have waiting items.
 #[derive(Debug)]
 pub struct FairShare {
-    weights: NamespaceWeights,
+    namespaces: Namespaces,
+    /// Revision of `namespaces` that the weights reflect.
+    revision: u64,
     /// Keyed by index into `backlogs`.
     drr: Drr<usize>,
     keys: HashMap<Namespace, usize>,
-    backlogs: Vec<(Namespace, usize)>,
+    backlogs: Slab<(Namespace, usize)>,
 }
 
 impl FairShare {
     /// Creates a scheduler with no waiting items.
-    pub fn new(weights: NamespaceWeights) -> Self {
+    pub fn new(namespaces: Namespaces) -> Self {
         let drr = Drr::new(DrrOptions { quantum: 1, cost_max: 1 }, DrrStart::Fresh);
-        Self { weights, drr, keys: HashMap::new(), backlogs: Vec::new() }
+        Self { revision: namespaces.revision(), namespaces, drr, keys: HashMap::new(), backlogs: Slab::new() }
     }
 
     /// Sets the number of items that `namespace` has waiting.
@@ -43,6 +44,7 @@ impl FairShare {
 
     /// Returns the namespace to serve next, and removes one item from its backlog.
     pub fn select(&mut self) -> Option<Namespace> {
+        self.refresh();
         let key = self.drr.select(|_| 1)?;
         self.drr.debit(key, 1);
         let (namespace, backlog) = &mut self.backlogs[key];
@@ -59,12 +61,53 @@ impl FairShare {
         self.drr.debit(key, u32::try_from(time.as_millis()).unwrap_or(u32::MAX).into());
     }
 
+    /// Returns the namespaces that the scheduler has state for.
+    pub fn tracked(&self) -> impl ExactSizeIterator<Item = &Namespace> {
+        self.keys.keys()
+    }
+
+    /// Applies changed weights, and forgets idle namespaces that no longer exist.
+    fn refresh(&mut self) {
+        let revision = self.namespaces.revision();
+        if std::mem::replace(&mut self.revision, revision) == revision {
+            return;
+        }
+        self.keys.retain(|namespace, &mut key| {
+            let is_needed = self.backlogs[key].1 > 0 || self.namespaces.serves(namespace);
+            if is_needed {
+                self.drr.set_weight(key, self.namespaces.weight(namespace));
+            } else {
+                self.drr.remove(key);
+                self.backlogs.remove(key);
+            }
+            is_needed
+        });
+    }
+
     fn key(&mut self, namespace: &Namespace) -> usize {
         *self.keys.entry(namespace.clone()).or_insert_with(|| {
-            let key = self.backlogs.len();
-            self.backlogs.push((namespace.clone(), 0));
-            self.drr.insert(&[(key, self.weights.get(namespace).copied().unwrap_or(1))]);
+            let key = self.backlogs.insert((namespace.clone(), 0));
+            self.drr.insert(&[(key, self.namespaces.weight(namespace))]);
             key
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::tenant::{Tenant, TenantState};
+
+    // TEN-1, TEN-7
+    #[test]
+    fn follows_weight_changes_and_forgets_deleted_namespaces() {
+        let (namespaces, [a, b]) = (Namespaces::default(), ["a", "b"].map(|name| name.parse().unwrap()));
+        let mut share = FairShare::new(namespaces.clone());
+        share.set_backlog(&a, 2);
+        share.set_backlog(&b, 6);
+        namespaces.set(&b, Some(Tenant { state: TenantState::Active, weight: 3, packs: None }));
+        assert_eq!(std::iter::from_fn(|| share.select()).map(|name| name.to_string()).collect::<String>(), "abbbabbb");
+        namespaces.set(&b, None);
+        assert!(share.select().is_none() && share.drr.is_empty() && share.backlogs.is_empty());
     }
 }

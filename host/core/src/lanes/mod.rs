@@ -33,7 +33,7 @@ pub use bounds::{Share, work_until};
 pub use circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
 pub use endpoint::Endpoint;
-pub use fair_share::{FairShare, NamespaceWeights};
+pub use fair_share::FairShare;
 pub use lane::{DestinationLane, Permit};
 pub use permits::{FlowId, FlowSpec, InFlightLimits, PermitAllocator, STALL_TIMEOUT};
 pub use placement::assign_shards;

@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
+use slab::Slab;
+
 use super::drr::{Drr, DrrStart, MESSAGE_DRR_OPTIONS};
 use super::turn::message_cost;
 use crate::model::destination::{DESTINATION_SHARE_DIVISOR, RESERVE_DIVISOR};
@@ -64,11 +66,12 @@ pub struct FlowSpec {
 pub struct PermitAllocator<S> {
     limits: InFlightLimits,
     namespaces: HashMap<Namespace, usize>,
-    flow_ids: HashMap<(S, usize, usize), usize>,
-    flows: Vec<Flow<S>>,
+    next_namespace: usize,
+    flow_ids: HashMap<(S, Namespace, DestinationName), FlowId>,
+    flows: Slab<Flow<S>>,
     /// Index into `pools` by scope. `None` stands for all shards or all destinations.
     pool_ids: HashMap<(Option<S>, Option<DestinationName>), usize>,
-    pools: Vec<Pool>,
+    pools: Slab<Pool>,
     /// Stage and index of each pool that may have waiters.
     contended: BTreeSet<(usize, usize)>,
     /// Flows with unused grants, and when those expire.
@@ -80,6 +83,7 @@ pub struct PermitAllocator<S> {
 #[derive(Debug)]
 struct Flow<S> {
     shard: S,
+    names: (Namespace, DestinationName),
     /// Index of the destination's host-wide pool, which doubles as its identifier.
     destination: usize,
     pools: [usize; STAGES],
@@ -87,6 +91,10 @@ struct Flow<S> {
     requests: [VecDeque<u32>; STAGES + 1],
     /// Whether the flow was denied and has not been marked ready since.
     is_denied: bool,
+    /// Number of outstanding permits.
+    permits: usize,
+    /// If not, the flow is removed with its last permit.
+    is_registered: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -121,10 +129,11 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         Self {
             limits,
             namespaces: HashMap::new(),
+            next_namespace: 0,
             flow_ids: HashMap::new(),
-            flows: Vec::new(),
+            flows: Slab::new(),
             pool_ids: HashMap::new(),
-            pools: Vec::new(),
+            pools: Slab::new(),
             contended: BTreeSet::new(),
             grant_deadlines: BTreeMap::new(),
             ready: BTreeMap::new(),
@@ -137,11 +146,21 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         let (shard_pool, destination) = (self.pool(Some(shard), None), self.pool(None, name));
         let pools = [self.pool(Some(shard), name), shard_pool, destination, self.pool(None, None)];
         self.pools[pools[0]].limits.messages = spec.destination_max.max(1);
-        let namespace = intern(&mut self.namespaces, spec.namespace.clone());
-        let id = FlowId(intern(&mut self.flow_ids, (shard, namespace, destination)));
-        if id.0 == self.flows.len() {
-            self.flows.push(Flow { shard, destination, pools, requests: Default::default(), is_denied: false });
-        }
+        self.next_namespace += 1;
+        let namespace = *self.namespaces.entry(spec.namespace.clone()).or_insert(self.next_namespace);
+        let id = *self.flow_ids.entry((shard, spec.namespace.clone(), spec.destination.clone())).or_insert_with(|| {
+            FlowId(self.flows.insert(Flow {
+                shard,
+                names: (spec.namespace.clone(), spec.destination.clone()),
+                destination,
+                pools,
+                requests: Default::default(),
+                is_denied: false,
+                permits: 0,
+                is_registered: true,
+            }))
+        });
+        self.flows[id.0].is_registered = true;
         for pool in pools {
             self.pools[pool].drr.insert(&[
                 (Key::Namespace(namespace), spec.namespace_weight),
@@ -150,6 +169,52 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
             ]);
         }
         id
+    }
+
+    /// Cancels a flow, if it is registered, and frees it once it has no permits. Its id may then be reused.
+    pub fn unregister(&mut self, shard: S, spec: &FlowSpec) {
+        if let Some(&id) = self.flow_ids.get(&(shard, spec.namespace.clone(), spec.destination.clone())) {
+            self.retire(id);
+        }
+    }
+
+    /// Unregisters all flows of a shard.
+    pub fn unregister_shard(&mut self, shard: S) {
+        self.flows_of(shard).into_iter().for_each(|id| self.retire(id));
+        self.ready.remove(&shard);
+    }
+
+    fn flows_of(&self, shard: S) -> Vec<FlowId> {
+        self.flows.iter().filter(|(_, flow)| flow.shard == shard).map(|(index, _)| FlowId(index)).collect()
+    }
+
+    fn retire(&mut self, id: FlowId) {
+        self.cancel(id);
+        self.flows[id.0].is_registered = false;
+        self.remove_if_unused(id);
+    }
+
+    /// Frees an unregistered flow without permits, and the pools and namespace that only it used.
+    fn remove_if_unused(&mut self, id: FlowId) {
+        if self.flows[id.0].is_registered || self.flows[id.0].permits > 0 {
+            return;
+        }
+        let Flow { shard, names: (namespace, name), destination, pools, .. } = self.flows.remove(id.0);
+        self.ready.entry(shard).and_modify(|ready| ready.retain(|flow| *flow != id));
+        pools.iter().for_each(|pool| self.pools[*pool].drr.remove(Key::Flow(id)));
+        // A destination's pool is followed by the one that it shares with other destinations.
+        for (stage, scope) in [(0, Some(shard)), (2, None)] {
+            if self.pools[pools[stage]].drr.is_empty() {
+                self.pools.remove(pools[stage]);
+                self.pool_ids.remove(&(scope, Some(name.clone())));
+                self.contended.remove(&(stage, pools[stage]));
+                self.pools[pools[stage + 1]].messages_by_destination.remove(&destination);
+            }
+        }
+        if !self.pools[pools[STAGES - 1]].drr.contains(Key::Namespace(self.namespaces[&namespace])) {
+            self.namespaces.remove(&namespace);
+        }
+        self.flow_ids.remove(&(shard, namespace, name));
     }
 
     /// Limits the permits of a shard. Outstanding permits stay valid.
@@ -167,6 +232,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         let is_free = |pool: &Pool| pool.waiters.is_empty() && pool.fits(destination, bytes.into());
         if self.redeem_grant(id, bytes) || pools.iter().all(|pool| is_free(&self.pools[*pool])) {
             pools.iter().for_each(|pool| self.pools[*pool].take(destination, bytes));
+            self.flows[id.0].permits += 1;
             return true;
         }
         let flow = &mut self.flows[id.0];
@@ -182,7 +248,10 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
     /// Releases a permit. Returns `true` if requests are waiting for it, in which case some shard should poll.
     pub fn release(&mut self, id: FlowId, bytes: u32) -> bool {
         self.put_back(id, STAGES, bytes);
-        self.flows[id.0].pools.iter().any(|pool| !self.pools[*pool].waiters.is_empty())
+        let is_awaited = self.flows[id.0].pools.iter().any(|pool| !self.pools[*pool].waiters.is_empty());
+        self.flows[id.0].permits -= 1;
+        self.remove_if_unused(id);
+        is_awaited
     }
 
     /// Grants free capacity to the waiters of all shards, and returns the flows of `shard` that should try again.
@@ -220,11 +289,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Cancels all flows of a shard.
     pub fn cancel_shard(&mut self, shard: S) {
-        for index in 0..self.flows.len() {
-            if self.flows[index].shard == shard {
-                self.cancel(FlowId(index));
-            }
-        }
+        self.flows_of(shard).into_iter().for_each(|id| self.cancel(id));
         self.ready.remove(&shard);
     }
 
@@ -350,8 +415,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Returns the index of the pool for a scope, creating it if necessary. A shard's pools start out unlimited.
     fn pool(&mut self, shard: Option<S>, destination: Option<&DestinationName>) -> usize {
-        let index = intern(&mut self.pool_ids, (shard, destination.cloned()));
-        if index == self.pools.len() {
+        *self.pool_ids.entry((shard, destination.cloned())).or_insert_with(|| {
             let limits = match (shard, destination) {
                 (Some(_), _) => InFlightLimits { messages: usize::MAX, bytes: u64::MAX },
                 (None, Some(_)) => InFlightLimits {
@@ -360,7 +424,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 },
                 (None, None) => self.limits,
             };
-            self.pools.push(Pool {
+            self.pools.insert(Pool {
                 limits,
                 is_shared: destination.is_none(),
                 messages: 0,
@@ -371,9 +435,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 blocked_since: None,
                 interval_start: None,
                 overtake_from: FlowId::default(),
-            });
-        }
-        index
+            })
+        })
     }
 }
 
@@ -434,12 +497,6 @@ impl Key {
         let Key::Flow(id) = self else { unreachable!("only flows are leaves") };
         id
     }
-}
-
-/// Returns the index of `key`, assigning the next one if the key is new.
-fn intern<K: Eq + Hash>(indexes: &mut HashMap<K, usize>, key: K) -> usize {
-    let next = indexes.len();
-    *indexes.entry(key).or_insert(next)
 }
 
 #[cfg(test)]

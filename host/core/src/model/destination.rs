@@ -1,23 +1,30 @@
 //! Operator-configured destinations and their delivery policies.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::destination_lane::Ordering;
 use super::message::UncertainPolicy;
-use super::names::{CredentialName, DestinationName, SecretName};
+use super::names::{CredentialName, DestinationName, SecretName, TypePattern};
 use super::rate_limit::RateLimit;
 use super::retry::RetryPolicy;
 
-/// Maximum number of destinations created through the API, including removed ones that still have messages.
+/// Maximum number of shared destinations created through the API, including removed ones that still have messages.
 pub const API_DESTINATIONS_MAX: usize = 1_024;
+
+/// Maximum number of destinations that one namespace owns, and thus of the subscribers of a message.
+pub const OWNED_DESTINATIONS_MAX: usize = 16;
+
+/// Ordering of every owned destination. It is fixed, because a change would rebuild indexes that all tenants share.
+pub const OWNED_ORDERING: Ordering = Ordering::Exact;
 
 /// Snapshot of all destinations by name, including removed ones that still have pending messages.
 ///
 /// A published snapshot is immutable; subscribers receive a new one on every change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Destinations {
-    active: BTreeMap<DestinationName, Destination>,
+    active: BTreeMap<DestinationName, Arc<Destination>>,
     /// Ordering of removed destinations, retained so that their pending messages stay in the same lanes.
     removed: BTreeMap<DestinationName, Ordering>,
 }
@@ -30,16 +37,16 @@ impl Destinations {
 
     /// Returns the destination called `name`, unless it is unknown or removed.
     pub fn get(&self, name: &DestinationName) -> Option<&Destination> {
-        self.active.get(name)
+        self.active.get(name).map(Arc::as_ref)
     }
 
     /// Mutable version of [`Destinations::get`].
     pub fn get_mut(&mut self, name: &DestinationName) -> Option<&mut Destination> {
-        self.active.get_mut(name)
+        self.active.get_mut(name).map(Arc::make_mut)
     }
 
     /// Iterates over the active destinations in name order.
-    pub fn values(&self) -> impl Iterator<Item = &Destination> {
+    pub fn values(&self) -> impl Iterator<Item = &Arc<Destination>> {
         self.active.values()
     }
 
@@ -54,7 +61,8 @@ impl Destinations {
     }
 
     /// Adds or replaces an active destination.
-    pub fn insert(&mut self, destination: Destination) {
+    pub fn insert(&mut self, destination: impl Into<Arc<Destination>>) {
+        let destination: Arc<Destination> = destination.into();
         self.removed.remove(&destination.name);
         self.active.insert(destination.name.clone(), destination);
     }
@@ -71,14 +79,17 @@ impl Destinations {
 
     /// Overrides the ordering of a destination, whether it is active or removed.
     pub fn override_ordering(&mut self, name: &DestinationName, ordering: Ordering) {
-        match self.active.get_mut(name) {
+        match self.get_mut(name) {
             Some(destination) => destination.ordering = ordering,
             None => self.remove(name, ordering),
         }
     }
 
-    /// Returns the ordering of a destination, or [`Ordering::None`] if the destination is unknown.
+    /// Returns the ordering of a destination, or [`Ordering::None`] if it is shared and unknown.
     pub fn ordering_of(&self, name: &DestinationName) -> Ordering {
+        if name.is_owned() {
+            return OWNED_ORDERING;
+        }
         let active = self.active.get(name).map(|destination| destination.ordering);
         active.or_else(|| self.removed.get(name).copied()).unwrap_or(Ordering::None)
     }
@@ -86,7 +97,8 @@ impl Destinations {
 
 impl FromIterator<Destination> for Destinations {
     fn from_iter<T: IntoIterator<Item = Destination>>(destinations: T) -> Self {
-        let active = destinations.into_iter().map(|destination| (destination.name.clone(), destination)).collect();
+        let active =
+            destinations.into_iter().map(|destination| (destination.name.clone(), destination.into())).collect();
         Self { active, removed: BTreeMap::new() }
     }
 }
@@ -103,6 +115,8 @@ pub struct Destination {
     pub url: http::Uri,
     /// Name of the signing secret, which may have several values during a rotation.
     pub secret: Option<SecretName>,
+    /// Message types that an owned destination receives.
+    pub subscribe: Vec<TypePattern>,
     /// Credential and rate limits.
     pub access: AccessPolicy,
     /// Total timeout of one attempt: DNS, connect, TLS, response head and body.
@@ -201,6 +215,7 @@ impl Destination {
             name,
             url,
             secret,
+            subscribe: Vec::new(),
             access,
             deadline,
             retry,

@@ -30,6 +30,7 @@ pub mod retention;
 pub mod retry;
 pub mod role;
 pub mod step;
+pub mod tenant;
 pub mod time;
 pub mod trace;
 pub mod url;

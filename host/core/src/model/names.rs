@@ -41,6 +41,18 @@ fn check_credential_name(text: &str) -> Result<(), &'static str> {
     check_name(text)
 }
 
+fn check_message_type(text: &str) -> Result<(), &'static str> {
+    let is_valid = (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'*');
+    if is_valid { Ok(()) } else { Err("use 1-128 printable ASCII characters other than space and `*`") }
+}
+
+fn check_type_pattern(text: &str) -> Result<(), &'static str> {
+    if text == "*" {
+        return Ok(());
+    }
+    check_message_type(text.strip_suffix('*').unwrap_or(text)).map_err(|_| "use a type, or a prefix followed by `*`")
+}
+
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $kind:literal) => {
         name!($(#[$doc])* $name, $kind, check_name);
@@ -109,12 +121,36 @@ name!(
     SecretName, "secret", check_secret_name
 );
 
-/// Name of a configured destination, or `flow:<pack>` for a pack's own actions.
+name!(
+    /// Type of a message, such as `invoice.paid`, to which destinations can subscribe.
+    MessageType, "message type", check_message_type
+);
+name!(
+    /// A type, or a prefix followed by `*`.
+    TypePattern, "type pattern", check_type_pattern
+);
+
+impl TypePattern {
+    /// Returns `true` if the pattern covers the type `name`.
+    pub fn matches(&self, name: &str) -> bool {
+        self.0.strip_suffix('*').map_or(*self.0 == *name, |prefix| name.starts_with(prefix))
+    }
+}
+
+/// Address of a message.
+///
+/// | Form | Receiver |
+/// |---|---|
+/// | `crm` | A destination that all namespaces share |
+/// | `acme.hooks` | A destination that namespace `acme` owns |
+/// | `flow:github` | A pack's own flow |
+/// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DestinationName(Arc<str>);
 
 /// Cannot collide with configured names, which never contain a colon.
 const FLOW_PREFIX: &str = "flow:";
+const TYPE_PREFIX: &str = "type:";
 
 impl DestinationName {
     /// Returns the destination of `pack`'s actions.
@@ -122,7 +158,51 @@ impl DestinationName {
         Self(format!("{FLOW_PREFIX}{pack}").into())
     }
 
-    /// Parses the name of a configured destination. Rejects `flow:` names.
+    /// Parses the `type:` form. Returns `None` if `text` has another form.
+    pub fn parse_subscribers(text: &str) -> Option<Result<Self, ParseNameError>> {
+        Some(text.strip_prefix(TYPE_PREFIX)?.parse::<MessageType>().map(|_| Self(text.into())))
+    }
+
+    /// Returns the type if this addresses its subscribers.
+    pub fn message_type(&self) -> Option<MessageType> {
+        Some(MessageType(self.0.strip_prefix(TYPE_PREFIX)?.into()))
+    }
+
+    /// Parses the name of a destination of `owner`, or of a shared one.
+    pub fn within(owner: Option<&Namespace>, name: &str) -> Result<Self, ParseNameError> {
+        owner.map_or_else(|| Self::parse_configured(name), |owner| format!("{owner}.{name}").parse())
+    }
+
+    fn split_owner(&self) -> Option<(&str, &str)> {
+        self.0.split_once('.').filter(|_| !self.0.starts_with(TYPE_PREFIX))
+    }
+
+    /// Returns the namespace that owns the destination, if any.
+    pub fn owner(&self) -> Option<Namespace> {
+        self.split_owner().map(|(owner, _)| Namespace(owner.into()))
+    }
+
+    /// Returns `true` if a namespace owns the destination.
+    pub fn is_owned(&self) -> bool {
+        self.split_owner().is_some()
+    }
+
+    /// Returns `false` if another namespace owns the destination.
+    pub fn is_usable_by(&self, namespace: &Namespace) -> bool {
+        self.split_owner().is_none_or(|(owner, _)| owner == namespace.as_str())
+    }
+
+    /// Returns the name without its owner.
+    pub fn local_name(&self) -> &str {
+        self.split_owner().map_or(self.as_str(), |(_, name)| name)
+    }
+
+    /// Returns the metric label value, which all owned destinations share.
+    pub fn metric_label(&self) -> &str {
+        if self.is_owned() { "tenant" } else { self.as_str() }
+    }
+
+    /// Parses the name of a shared destination. Rejects the other forms.
     pub fn parse_configured(text: &str) -> Result<Self, ParseNameError> {
         if is_valid_name(text) { Ok(Self(text.into())) } else { Err(Self::parse_error(text)) }
     }
@@ -151,7 +231,8 @@ impl FromStr for DestinationName {
     type Err = ParseNameError;
 
     fn from_str(text: &str) -> Result<Self, ParseNameError> {
-        if is_valid_name(text.strip_prefix(FLOW_PREFIX).unwrap_or(text)) {
+        let is_owned = text.split_once('.').is_some_and(|(owner, name)| is_valid_name(owner) && is_valid_name(name));
+        if is_owned || is_valid_name(text.strip_prefix(FLOW_PREFIX).unwrap_or(text)) {
             Ok(Self(text.into()))
         } else {
             Err(Self::parse_error(text))
@@ -208,7 +289,7 @@ mod tests {
         let plain: DestinationName = "github".parse().unwrap();
         assert_eq!((plain.pack(), plain.is_flow()), (None, false));
         assert!(DestinationName::parse_configured("flow:github").is_err(), "flow names cannot be configured");
-        for invalid in ["flow:", "flow:flow:a", "flows:a", "a:b", "flow:A"] {
+        for invalid in ["flow:", "flow:flow:a", "flows:a", "a:b", "flow:A", "flow:a.b", "a.b.c", "a.", "type:a"] {
             assert!(invalid.parse::<DestinationName>().is_err(), "{invalid:?}");
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forebay_core::model::destination::{
     AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER, DESTINATION_SHARE_DIVISOR,
-    Destination, LaneLimits,
+    Destination, LaneLimits, OWNED_ORDERING,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::{UncertainPolicy, is_reserved_header};
@@ -44,6 +44,9 @@ section! {
         /// Name of the secret used to sign messages (Standard Webhooks). If unset, messages are unsigned.
         #[schemars(length(min = 1))]
         secret: Option<String> = None,
+        /// Message types to receive, such as `["invoice.paid", "user.*"]`. Only for a tenant's own destination.
+        #[schemars(length(max = 256))]
+        subscribe: Vec<String> = Vec::new(),
         /// Name of the credential to send, as stored by `forebay credential set`. Each namespace uses its own, and its
         /// requests wait until it has one.
         credential: Option<String> = None,
@@ -115,10 +118,26 @@ enum RawOrdering {
 impl RawDestination {
     /// Validates the destination against the host-wide `limits`, recording any problems in `report`.
     pub fn check(self, name: &str, limits: InFlightMax, report: &mut Report) -> Option<Destination> {
-        let path = |key: &str| format!("destinations.{name}.{key}");
         let parsed_name = DestinationName::parse_configured(name).map_err(|error| {
             report.reject(&format!("destinations.{name}"), format_args!("is invalid: {error}"));
         });
+        self.build(name, parsed_name.ok(), limits, report)
+    }
+
+    fn build(
+        self,
+        name: &str,
+        parsed_name: Option<DestinationName>,
+        limits: InFlightMax,
+        report: &mut Report,
+    ) -> Option<Destination> {
+        let path = |key: &str| format!("destinations.{name}.{key}");
+        let is_owned = parsed_name.as_ref().is_some_and(DestinationName::is_owned);
+        if !is_owned && !self.subscribe.is_empty() {
+            report.reject(&path("subscribe"), "needs a tenant's own destination, which is named NAMESPACE.NAME");
+        }
+        let subscribe =
+            self.subscribe.iter().filter_map(|text| parse_key(Some(text), &path("subscribe"), report)).collect();
         // Schema validation has already reported a missing URL.
         let url = self.url.as_deref().map(parse_url).transpose();
         let url = url.map_err(|reason| report.reject(&path("url"), reason));
@@ -162,9 +181,10 @@ impl RawDestination {
         };
         let retry = RetryPolicy::outlasting_outage(self.retry_initial, self.retry_max);
         Some(Destination {
-            name: parsed_name.ok()?,
+            name: parsed_name?,
             url: url.ok()??,
             secret: secret.ok()?,
+            subscribe,
             access,
             deadline: self.deadline,
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
@@ -172,6 +192,7 @@ impl RawDestination {
             permanent_statuses: permanent_statuses.ok()?,
             idempotency_header: idempotency_header?,
             ordering: match self.ordering {
+                _ if is_owned => OWNED_ORDERING,
                 RawOrdering::None => Ordering::None,
                 RawOrdering::Exact => Ordering::Exact,
                 RawOrdering::Hashed => Ordering::Hashed { domains: self.ordering_domains },
@@ -197,9 +218,43 @@ pub fn parse_destination(
         Value::Object(serde_json::from_str(document).map_err(|error| vec![format!("invalid JSON: {error}")])?);
     let mut report = Report::default();
     validate(&SCHEMA, &format!("destinations.{name}"), &mut document, &mut report);
+    if name.is_owned() {
+        restrict_owned(name, &mut document, limits, &mut report);
+    }
     let raw = report.deserialize::<RawDestination>(document);
-    let destination = raw.and_then(|raw| raw.check(name.as_str(), limits, &mut report));
+    let destination = raw.and_then(|raw| {
+        if name.is_owned() {
+            raw.build(name.as_str(), Some(name.clone()), limits, &mut report)
+        } else {
+            raw.check(name.as_str(), limits, &mut report)
+        }
+    });
     destination.filter(|_| report.is_ok()).ok_or_else(|| report.into_messages())
+}
+
+/// Rejects the settings with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
+fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
+    for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions"] {
+        if !document[key].is_null() {
+            report.reject(&format!("destinations.{name}.{key}"), "cannot be set for a tenant's own destination");
+        }
+    }
+    let LaneLimits { messages, bytes } = DEFAULT_DELIVERY_POLICY.limits;
+    let share = |limit: usize| (limit / DESTINATION_SHARE_DIVISOR).max(1) as u64;
+    for (key, max) in [
+        ("in_flight_messages", share(limits.messages).min(messages.into())),
+        ("in_flight_mib", share(limits.bytes / MIB).min(bytes / MIB as u64)),
+        ("deadline_ms", DEFAULT_DEADLINE.as_secs() * 1_000),
+    ] {
+        match document[key].as_u64() {
+            Some(value) if value > max => report.reject(
+                &format!("destinations.{name}.{key}"),
+                format_args!("must not exceed {max} for a tenant's own destination"),
+            ),
+            Some(_) => {}
+            None => document[key] = max.into(),
+        }
+    }
 }
 
 /// Converts the string value of a destination key to the JSON that [`parse_destination`] expects.

@@ -1,5 +1,6 @@
 use std::sync::atomic::{self, AtomicU32};
 
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::outbound::Client;
 use forebay_store::testing::{Fixture, namespace};
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
@@ -36,7 +37,13 @@ impl Harness {
             namespaces: vec![namespace(), "umbrella".parse().unwrap()],
             in_flight_max,
             check_capacity: Arc::new(|count| (count > 3).then(|| format!("{count} is too many"))),
-            tenants: Tenants::new(fixture.store.clone(), secrets.clone(), Client::allowing(&[]), fixture.env.clone()),
+            tenants: Tenants::new(
+                fixture.store.clone(),
+                Namespaces::default(),
+                secrets.clone(),
+                Client::allowing(&[]).into(),
+                fixture.env.clone(),
+            ),
             secrets,
             store: fixture.store.clone(),
         };

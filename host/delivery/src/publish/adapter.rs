@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::Namespace;
-use forebay_platform::secrets::Secrets;
+use forebay_core::model::names::{Namespace, SecretName};
+use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::Payload;
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
@@ -50,7 +50,7 @@ pub(super) struct HttpDestination {
     pub(super) http: Arc<HttpAdapter>,
     pub(super) secrets: Secrets,
     pub(super) tenants: Tenants,
-    pub(super) destination: Destination,
+    pub(super) destination: Arc<Destination>,
 }
 
 impl HttpDestination {
@@ -64,7 +64,7 @@ impl HttpDestination {
         let Some(name) = &self.destination.secret else {
             return self.http.call(&self.destination, &message.namespace, access, &[], payload, send_deadline).await;
         };
-        match self.secrets.get(&message.namespace, name) {
+        match signing_secrets(&self.destination, &message.namespace, name, &self.secrets) {
             Ok(secrets) => {
                 self.http.call(&self.destination, &message.namespace, access, &secrets, payload, send_deadline).await
             }
@@ -105,10 +105,20 @@ impl Adapter for HttpDestination {
     }
 }
 
+/// A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
+fn signing_secrets(
+    destination: &Destination,
+    namespace: &Namespace,
+    name: &SecretName,
+    secrets: &Secrets,
+) -> Result<Arc<[Secret]>, SecretError> {
+    if destination.name.is_owned() { secrets.get_stored(namespace, name) } else { secrets.get(namespace, name) }
+}
+
 /// Checks that `namespace` has a valid signing secret for `destination`, if the destination requires one.
 pub fn check_secret(destination: &Destination, namespace: &Namespace, secrets: &Secrets) -> Result<(), String> {
     let Some(name) = &destination.secret else { return Ok(()) };
-    let secrets = secrets.get(namespace, name).map_err(|error| error.to_string())?;
+    let secrets = signing_secrets(destination, namespace, name, secrets).map_err(|error| error.to_string())?;
     let signature = sign(&secrets, "", 0, b"");
     signature.map(drop).map_err(|error| format!("secret `{name}` for namespace `{namespace}`: {error}"))
 }

@@ -38,7 +38,7 @@ use super::{request, step};
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
-/// HTTP client shared by all destinations.
+/// HTTP client for all destinations with the same network policy.
 pub(super) struct HttpAdapter {
     keep_alive: Pool<DeadlineBody>,
     /// For destinations that do not retry uncertain attempts. A request on a stale keep-alive connection cannot be told
@@ -61,6 +61,15 @@ impl HttpAdapter {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
         Self { keep_alive, single_use, dialer, response_bytes_max, env }
+    }
+
+    /// Keeps connections to at most `hosts_max` hosts.
+    pub(super) fn with_hosts_max(self, hosts_max: usize) -> Self {
+        Self {
+            keep_alive: self.keep_alive.with_hosts_max(hosts_max),
+            single_use: self.single_use.with_hosts_max(hosts_max),
+            ..self
+        }
     }
 
     /// Checks a URL against the address guard, without resolving DNS names.

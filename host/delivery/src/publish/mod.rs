@@ -47,7 +47,7 @@ use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{self, Channels, Dialer, Guard, PoolLimits, Proxy};
+use forebay_platform::outbound::{self, Dialer, Guard, PoolLimits, Proxy};
 use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
 use forebay_tenants::Tenants;
@@ -56,7 +56,8 @@ pub use message::{ClaimResult, ClaimedMessage};
 pub use metrics::describe;
 use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
-use routes::{MakeAdapter, Routes};
+pub use routes::pool_count;
+use routes::{MakeAdapter, Routes, TENANT_HOSTS_MAX};
 pub use send_deadline::SendDeadline;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -73,6 +74,8 @@ pub struct PublishOptions {
     pub response_bytes_max: usize,
     /// Non-public networks that may be called, in CIDR notation.
     pub allow_networks: Vec<String>,
+    /// Replaces `allow_networks` for tenants' own destinations.
+    pub tenant_networks: Vec<String>,
     /// PEM file of CA certificates to trust in addition to the public roots.
     pub ca_file: Option<PathBuf>,
     /// The host's own listeners, which must never be called.
@@ -101,9 +104,10 @@ pub struct PublishLoad {
 pub struct Publisher {
     engine: Arc<Engine>,
     permit_pool: PermitPool,
-    channels: Channels,
     /// `None` for a publisher created by [`Publisher::start_native`].
     http: Option<Arc<HttpAdapter>>,
+    /// Has its own guard, and its own connections, which are only checked when they are dialled.
+    tenant_http: Option<Arc<HttpAdapter>>,
     in_flight_max: usize,
     /// Maximum number of idle connections per destination.
     idle_connections_max: usize,
@@ -125,23 +129,37 @@ impl Publisher {
         tenants: Tenants,
         env: Env,
     ) -> Result<Self, PublishError> {
-        let guard = Guard::new(&options.allow_networks, &options.deny_addresses).map_err(PublishError)?;
         let limits = PoolLimits {
             idle_connections_max: options.idle_connections_max,
             connection_lifetime: options.connection_lifetime,
         };
         let tls = outbound::client_config("publish.ca_file", options.ca_file.as_deref()).map_err(PublishError)?;
-        let dialer = Dialer::new(guard, options.proxy);
-        let http = Arc::new(HttpAdapter::new(dialer, tls, limits, options.response_bytes_max, env.clone()));
-        let shared_http = Arc::clone(&http);
-        let adapter = move |destination: &Destination| -> Box<dyn Adapter> {
-            let (http, secrets) = (Arc::clone(&shared_http), secrets.clone());
-            Box::new(HttpDestination { http, secrets, tenants: tenants.clone(), destination: destination.clone() })
+        let client = |networks: &[String]| {
+            let guard = Guard::new(networks, &options.deny_addresses).map_err(PublishError)?;
+            let dialer = Dialer::new(guard, options.proxy.clone());
+            Ok::<_, PublishError>(HttpAdapter::new(
+                dialer,
+                tls.clone(),
+                limits,
+                options.response_bytes_max,
+                env.clone(),
+            ))
+        };
+        let shared = Arc::new(client(&options.allow_networks)?);
+        let owned = Arc::new(client(&options.tenant_networks)?.with_hosts_max(TENANT_HOSTS_MAX));
+        let (http, tenant_http) = (Some(Arc::clone(&shared)), Some(Arc::clone(&owned)));
+        let adapter = move |destination: &Arc<Destination>| -> Box<dyn Adapter> {
+            let http = Arc::clone(if destination.name.is_owned() { &owned } else { &shared });
+            Box::new(HttpDestination {
+                http,
+                secrets: secrets.clone(),
+                tenants: tenants.clone(),
+                destination: Arc::clone(destination),
+            })
         };
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
         let publisher = Self::new(destinations, Box::new(adapter), in_flight_limits, store, env);
-        let (channels, idle_connections_max) = (http.channels(), options.idle_connections_max);
-        Ok(Self { channels, http: Some(http), idle_connections_max, ..publisher })
+        Ok(Self { http, tenant_http, idle_connections_max: options.idle_connections_max, ..publisher })
     }
 
     /// Starts a publisher that invokes `call` instead of sending HTTP requests.
@@ -154,7 +172,7 @@ impl Publisher {
     ) -> Self {
         let call = Arc::clone(call);
         let adapter =
-            move |_: &Destination| -> Box<dyn Adapter> { Box::new(NativeAdapter { call: Arc::clone(&call) }) };
+            move |_: &Arc<Destination>| -> Box<dyn Adapter> { Box::new(NativeAdapter { call: Arc::clone(&call) }) };
         // Payloads are never loaded, so bytes need no limit.
         let in_flight_limits = InFlightLimits { messages: in_flight_max, bytes: u64::MAX };
         Self::new(destinations, Box::new(adapter), in_flight_limits, store, env)
@@ -175,8 +193,8 @@ impl Publisher {
         Self {
             engine: Arc::new(Engine { store, env, outcomes, admission_queue, admission_wait, routes }),
             permit_pool,
-            channels: Channels::default(),
             http: None,
+            tenant_http: None,
             in_flight_max: in_flight_limits.messages,
             idle_connections_max: 0,
             runtime: Handle::current(),
@@ -193,6 +211,12 @@ impl Publisher {
     /// Checks a URL against the address guard, without resolving DNS names.
     pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
         let Some(http) = &self.http else { return Ok(()) };
+        http.check(url).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Publisher::check`], for a URL that a tenant has chosen.
+    pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
+        let Some(http) = &self.tenant_http else { return Ok(()) };
         http.check(url).map_err(|error| error.to_string())
     }
 
@@ -250,8 +274,9 @@ impl Publisher {
     /// Returns the current resource usage.
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();
-        let channels_max = channels_max(self.in_flight_max, self.engine.routes.len(), self.idle_connections_max);
-        PublishLoad { channels: self.channels.open(), channels_max, outcomes_waiting }
+        let channels_max = channels_max(self.in_flight_max, self.engine.routes.pool_count(), self.idle_connections_max);
+        let channels = self.http.iter().chain(&self.tenant_http).map(|http| http.channels().open()).sum();
+        PublishLoad { channels, channels_max, outcomes_waiting }
     }
 
     /// Waits until all claims have settled.

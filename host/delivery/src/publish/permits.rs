@@ -69,6 +69,11 @@ impl ShardPermits {
         self.shared.state.lock().allocator.register(self.shard, self.weight, spec)
     }
 
+    /// Frees a flow of this shard, whose id must not be used again.
+    pub fn unregister(&self, spec: &FlowSpec) {
+        self.shared.state.lock().allocator.unregister(self.shard, spec);
+    }
+
     /// Limits the number of permits that this shard may hold.
     pub fn set_limit(&self, messages: usize) {
         self.shared.state.lock().allocator.set_shard_limit(self.shard, messages);
@@ -114,7 +119,9 @@ impl ShardPermits {
 
 impl Drop for ShardPermits {
     fn drop(&mut self) {
-        self.cancel_waits();
+        let mut state = self.shared.state.lock();
+        state.allocator.unregister_shard(self.shard);
+        state.request_poll();
     }
 }
 

@@ -10,6 +10,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::ids::NodeId;
 use forebay_core::model::message::{AfterAttempt, MessageState, NewMessage, TooLate, UncertainPolicy};
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
 use forebay_platform::outbound::Client;
@@ -57,6 +58,7 @@ fn options(in_flight_max: usize) -> PublishOptions {
         in_flight_bytes_max: 64 << 20,
         response_bytes_max: 4_096,
         allow_networks: vec!["127.0.0.0/8".to_owned()],
+        tenant_networks: Vec::new(),
         ca_file: None,
         deny_addresses: Vec::new(),
         idle_connections_max: 64,
@@ -82,7 +84,13 @@ impl Fixture {
         std::fs::create_dir(&secrets).unwrap();
         let secrets = Secrets::open(&secrets, shared.env.clone()).unwrap();
         let destinations: Destinations = destinations.into_iter().collect();
-        let tenants = Tenants::new(store.clone(), secrets.clone(), Client::allowing(&[]), shared.env.clone());
+        let tenants = Tenants::new(
+            store.clone(),
+            Namespaces::default(),
+            secrets.clone(),
+            Client::allowing(&[]).into(),
+            shared.env.clone(),
+        );
         let publisher =
             Publisher::start(options, &destinations, store.clone(), secrets, tenants, shared.env.clone()).unwrap();
         Self { shared, store, publisher, lease }

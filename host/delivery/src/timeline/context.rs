@@ -8,8 +8,8 @@ use std::time::Duration;
 use forebay_core::lanes::{ResourcePressure, WorkPlan};
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::ids::NodeId;
-use forebay_core::model::names::Namespace;
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
 use forebay_store::{ShardId, Store};
 use tokio::sync::watch;
@@ -43,9 +43,9 @@ pub struct TimelineOptions {
     pub floors: ResourceFloors,
     /// Restart policy for panicked shard actors.
     pub restart_policy: RetryPolicy,
-    /// Scheduling weight per namespace, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
-    pub namespace_weights: BTreeMap<Namespace, u32>,
-    /// Scheduling weight per shard within each namespace, with the same limit and default.
+    /// Source of the weight and state of each namespace.
+    pub namespaces: Namespaces,
+    /// Scheduling weight per shard within each namespace, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
     pub shard_weights: BTreeMap<ShardId, u32>,
     /// Clock uncertainty above which publishing is suspended.
     pub clock_uncertainty_max: Duration,
@@ -136,11 +136,15 @@ pub(super) fn poll_feeds(
 }
 
 /// Spawns the gate watcher.
-pub(super) fn watch_gates(store: &Store, stop: &CancellationToken) -> watch::Receiver<Option<Arc<Gates>>> {
+pub(super) fn watch_gates(
+    store: &Store,
+    namespaces: Namespaces,
+    stop: &CancellationToken,
+) -> watch::Receiver<Option<Arc<Gates>>> {
     let (gates, receiver) = watch::channel(None);
     let (store, task_stop) = (store.clone(), stop.clone());
     spawn_watcher("lane gates", gates, stop.clone(), move |gates| {
-        gates::watch_gates(store.clone(), gates, task_stop.clone())
+        gates::watch_gates(store.clone(), namespaces.clone(), gates, task_stop.clone())
     });
     receiver
 }

@@ -1,6 +1,7 @@
 //! Keeps a snapshot of the lane gates in the store.
 //!
-//! The snapshot is reloaded after every local change, and polled to pick up changes made by other nodes.
+//! The snapshot is reloaded after every local change, and polled to pick up changes made by other nodes. It is also
+//! published again when a tenant changes, which makes the shards reapply suspensions and weights.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env;
 use forebay_store::{GateRow, Store};
 use tokio::sync::watch;
@@ -49,15 +51,21 @@ impl FromIterator<GateRow> for Gates {
 }
 
 /// Publishes gate snapshots until `stop` is cancelled. The value is `None` until the first successful read.
-pub(super) async fn watch_gates(store: Store, gates: watch::Sender<Option<Arc<Gates>>>, stop: CancellationToken) {
-    let mut changes = store.subscribe_gates();
+pub(super) async fn watch_gates(
+    store: Store,
+    namespaces: Namespaces,
+    gates: watch::Sender<Option<Arc<Gates>>>,
+    stop: CancellationToken,
+) {
+    let (mut changes, mut published) = (store.subscribe_gates(), None);
     while !stop.is_cancelled() {
         changes.mark_unchanged();
         match store.gates().await {
             Ok(rows) => {
                 let snapshot: Gates = rows.into_iter().collect();
+                let revision = namespaces.revision();
                 gates.send_if_modified(|gates| {
-                    let changed = gates.as_deref() != Some(&snapshot);
+                    let changed = published.replace(revision) != Some(revision) || gates.as_deref() != Some(&snapshot);
                     if changed {
                         *gates = Some(Arc::new(snapshot));
                     }

@@ -37,7 +37,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
-pub(super) use lanes::Lane;
+pub(super) use lanes::{Lane, RELEASED};
 use rocksdb::WriteBatch;
 use strum::IntoStaticStr;
 
@@ -47,7 +47,7 @@ use super::database::{Database, IndexError, MemoryBudget, Scan};
 use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
 use super::values::{Backlog, Entry, ShardState, StoredLane, decode_lane, decode_order};
 
-/// Lanes are recycled only if the shard has more than this many.
+/// The lanes of idle ordering keys are recycled only if the shard has more than this many.
 pub(super) const VACATE_THRESHOLD: usize = 1_024;
 
 /// An open index.

@@ -152,7 +152,7 @@ impl Timeline {
         env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
         let subscriptions = Subscriptions {
             destinations: destinations.clone(),
-            gates: context::watch_gates(&store, &stop),
+            gates: context::watch_gates(&store, options.namespaces.clone(), &stop),
             pressure: context::watch_resources(&options, &publisher, &memory, &evidence, &stop),
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),

@@ -94,6 +94,14 @@ impl ReconcileProgress {
         }
     }
 
+    /// Requests the next page of a lane, if it has one, even though the lane is not about to be served.
+    pub(super) fn request_next(&mut self, number: LaneNumber) {
+        match self.queues.get(number) {
+            Some(&QueueState::Through(position)) => self.resume_after(number, position),
+            Some(_) | None => self.request(number),
+        }
+    }
+
     pub(super) fn has_requests(&self) -> bool {
         !self.requested.is_empty()
     }
@@ -121,7 +129,8 @@ impl ReconcileProgress {
     }
 
     pub(super) fn mark_complete(&mut self, number: LaneNumber) {
-        let state = std::mem::replace(&mut self.queues[number], QueueState::Complete);
+        let Some(state) = self.queues.get_mut(number) else { return };
+        let state = std::mem::replace(state, QueueState::Complete);
         self.incomplete -= usize::from(state != QueueState::Complete);
     }
 }

@@ -22,11 +22,12 @@ use forebay_core::model::destination::{DeliveryPolicy, Destination, Destinations
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
 use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 
 use self::endpoints::{Endpoints, Key};
 use super::gates::Gates;
-use super::index::{Index, IndexBatch};
+use super::index::{Index, IndexBatch, RELEASED};
 use super::index_vec::IndexVec;
 use super::keys::{LaneNumber, Position};
 use super::reconcile_progress::ReconcileProgress;
@@ -42,7 +43,6 @@ pub(super) const TURN_BYTES: usize = MESSAGE_BYTES_MAX as usize;
 const TURN_VISITS_MAX: u32 = 4_096;
 /// Time budget per turn. Outcomes and the feed are not processed during a turn.
 pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(10);
-const DEFAULT_NAMESPACE_WEIGHT: u32 = 1;
 /// Maximum lanes returned by one scan of the ready set.
 const DISCOVERY_BATCH_MAX: usize = 256;
 
@@ -76,6 +76,7 @@ pub(super) enum Discovery {
 struct ScheduledLane {
     lane: DestinationLane,
     endpoint: EndpointNumber,
+    is_released: bool,
     /// Whether the lane has queued or in-flight messages.
     has_messages: bool,
     /// Time of activation or last service. `None` while inactive.
@@ -91,7 +92,7 @@ pub(super) struct Schedule {
     pub reconciliation: ReconcileProgress,
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
-    namespace_weights: Arc<BTreeMap<Namespace, u32>>,
+    namespaces: Namespaces,
     /// Maximum active claims per destination.
     destination_max: usize,
     /// Position up to which the ready set has been scanned.
@@ -100,14 +101,14 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Creates an empty schedule that allows up to `destination_max` outstanding claims per destination.
-    pub(super) fn new(namespace_weights: Arc<BTreeMap<Namespace, u32>>, destination_max: usize) -> Self {
+    pub(super) fn new(namespaces: Namespaces, destination_max: usize) -> Self {
         let start = (Timestamp::from_millis(i64::MIN), LaneNumber(0));
         Self {
             lanes: IndexVec::new(),
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
-            namespace_weights,
+            namespaces,
             destination_max,
             cursor: start,
         }
@@ -357,9 +358,54 @@ impl Schedule {
     ///
     /// A lane with an unknown destination stays blocked until the destination is defined.
     pub(super) fn register(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
-        if self.lanes.get(number).is_some() {
+        match self.lanes.get(number) {
+            Some(state) if state.is_released => _ = self.endpoints.remove_lane(state.endpoint, number),
+            Some(_) => return,
+            None => {}
+        }
+        self.insert_lane(number, name, destinations);
+    }
+
+    /// Returns `true` for a lane of a runtime tenant or an owned destination. Their number is not bounded by the
+    /// configuration, so they get no metric labels, and exist only while they are in use.
+    pub(super) fn is_transient(&self, name: &LaneName) -> bool {
+        name.destination.is_owned() || !self.namespaces.is_configured(&name.namespace)
+    }
+
+    /// Releases a lane if it is unused and nothing about it is worth remembering. It must have no expiring entries.
+    pub(super) fn release_if_unused(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        number: LaneNumber,
+        destinations: &Destinations,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) {
+        let (state, lane) = (&self.lanes[number], batch.lane(number));
+        let is_deleted = self.is_transient(&lane.name) && !self.namespaces.serves(&lane.name.namespace);
+        if is_deleted {
+            // The lane will never be served, so nothing else would remove its stale entries.
+            self.reconciliation.request_next(number);
+        }
+        if state.is_released || state.has_messages || state.lane.is_busy() || !lane.is_empty() {
             return;
         }
+        let is_healthy =
+            matches!(self.circuit(number), Circuit::Closed { .. }) && self.throttled_until(number, now).is_none();
+        let is_disposable = delivery_policy(destinations, &lane.name.destination).is_none()
+            || is_deleted
+            || (is_healthy && self.is_transient(&lane.name));
+        if is_disposable {
+            if let Some(flow) = self.endpoints.remove_lane(state.endpoint, number) {
+                permits.unregister(&flow);
+            }
+            self.reconciliation.mark_complete(number);
+            batch.release(number);
+            self.insert_lane(number, &RELEASED, destinations);
+        }
+    }
+
+    fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
         let policy = delivery_policy(destinations, &name.destination);
         let mut lane = if name.ordering.is_ordered() {
             DestinationLane::ordered(ZERO_LIMITS)
@@ -367,12 +413,13 @@ impl Schedule {
             DestinationLane::new(ZERO_LIMITS)
         };
         lane.set_limits(policy.map(|policy| policy.limits));
-        if policy.is_none() {
+        // Messages often arrive just ahead of the snapshot with a new tenant's destination.
+        if policy.is_none() && !name.destination.is_owned() {
             tracing::warn!(destination = %name.destination, "messages are queued for an unknown destination");
         }
         let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
-        lane.set_gate(self.gates.for_lane(name));
-        let namespace_weight = self.namespace_weights.get(&name.namespace).copied().unwrap_or(DEFAULT_NAMESPACE_WEIGHT);
+        lane.set_gate(effective_gate(&self.gates, &self.namespaces, name));
+        let namespace_weight = self.namespaces.weight(&name.namespace);
         let spec = FlowSpec {
             namespace: name.namespace.clone(),
             namespace_weight,
@@ -381,14 +428,18 @@ impl Schedule {
             destination_max: self.destination_max,
         };
         let endpoint = self.endpoints.add_lane(number, spec, circuit_policy(policy.as_ref()));
-        let assigned_number = self.lanes.push(ScheduledLane {
+        let state = ScheduledLane {
             lane,
             endpoint,
+            is_released: *name == *RELEASED,
             has_messages: false,
             unserved_since: None,
             failing_since: None,
-        });
-        assert_eq!(assigned_number, number, "lanes must be registered in order");
+        };
+        match self.lanes.get_mut(number) {
+            Some(slot) => *slot = state,
+            None => assert_eq!(self.lanes.push(state), number, "lanes must be registered in order"),
+        }
     }
 
     /// Recomputes the ready time and activation of every lane changed by `batch`.
@@ -446,6 +497,11 @@ impl Schedule {
         };
         if page.has_more { Discovery::Partial } else { Discovery::Complete { next_at: page.next_at } }
     }
+}
+
+/// Returns a lane's gate, which is at least paused while its tenant is not active.
+fn effective_gate(gates: &Gates, namespaces: &Namespaces, name: &LaneName) -> Gate {
+    gates.for_lane(name).max(if namespaces.is_held(&name.namespace) { Gate::Paused } else { Gate::Open })
 }
 
 /// Placeholder weight for an unknown destination, whose lanes are never served.
@@ -564,7 +620,7 @@ impl Schedule {
         self.gates = gates;
     }
 
-    /// Applies the gate snapshot to up to `lanes_max` lanes starting at `from`.
+    /// Applies the gate snapshot and the namespace weights to up to `lanes_max` lanes starting at `from`.
     ///
     /// Returns the number of lanes visited and the lane to resume from, if any.
     pub(super) fn apply_gates(
@@ -579,7 +635,9 @@ impl Schedule {
                 return (visited, Some(number));
             }
             visited += 1;
-            let gate = self.gates.for_lane(&batch.lane(number).name);
+            let name = &batch.lane(number).name;
+            self.endpoints.set_namespace_weight(*endpoint, self.namespaces.weight(&name.namespace));
+            let gate = effective_gate(&self.gates, &self.namespaces, name);
             if lane.gate() != gate {
                 if lane.gate() == Gate::Open {
                     self.endpoints.request_recall(*endpoint);

@@ -277,7 +277,7 @@ impl<'s> Session<'s> {
         self.catch_up.is_done() && self.config.gates_loaded()
     }
 
-    /// Returns the next class that has work. Claiming and expiry run only if `may_publish` is set.
+    /// Returns the next class that has work. Claiming, expiry and sweeping run only if `may_publish` is set.
     fn next_class(&mut self, may_publish: bool) -> Option<WorkClass> {
         let monotonic = self.clock.monotonic();
         let needs_store =
@@ -291,7 +291,8 @@ impl<'s> Session<'s> {
         let due = may_publish && self.claimer.timer().is_ready(monotonic);
         let query = self.inbox.has_request() || self.inspection.is_requested() || self.totals.is_due(monotonic);
         let lease = self.lease.has_changed();
-        let gc = self.sweep.is_due(self.queues.index(), monotonic);
+        // Pending configuration changes refer to lanes and endpoints by number.
+        let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(self.queues.index(), monotonic);
         let batches = self.queues.index().database().batches_written();
         let has_disk = self.backpressure.has_disk_for_checkpoints();
         let checkpoint = self.checkpointer.is_done()
@@ -308,7 +309,7 @@ impl<'s> Session<'s> {
         })
     }
 
-    /// Runs one turn of `class`. `now` must be `Some` for claiming and expiry.
+    /// Runs one turn of `class`. `now` must be `Some` for claiming, expiry and sweeping.
     async fn run_turn(&mut self, class: WorkClass, lease: ShardLease, now: Option<Interval>) -> Result<(), SessionEnd> {
         let started_at = self.clock.monotonic();
         let amount = |records| Amount::from_records(records, record_bytes(class));
@@ -318,7 +319,10 @@ impl<'s> Session<'s> {
                 self.lease.mark_seen();
                 amount(1)
             }
-            (WorkClass::Gc, _) => amount(self.sweep.turn(&mut self.queues, started_at)?),
+            (WorkClass::Gc, Some(now)) => {
+                let (destinations, permits) = (self.config.destinations(), self.claimer.permits());
+                amount(self.sweep.turn(&mut self.queues, destinations, permits, now, started_at)?)
+            }
             (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease).await?),
             (WorkClass::SourceApply, _) => self.apply_next_page()?,
             (WorkClass::Expiry, Some(now)) => {
@@ -333,8 +337,8 @@ impl<'s> Session<'s> {
                 self.checkpointer.turn(lease, self.queues.index().database(), self.metrics, started_at).await;
                 amount(1)
             }
-            (WorkClass::Expiry | WorkClass::DueScheduler, None) => {
-                unreachable!("expiry and claiming require a trusted time")
+            (WorkClass::Expiry | WorkClass::DueScheduler | WorkClass::Gc, None) => {
+                unreachable!("expiry, claiming and sweeping require a trusted time")
             }
         };
         match class {

@@ -153,10 +153,10 @@ impl Executors {
         metrics.progress.record_progress(deps.env.clock.monotonic());
         let (draining, release) = (CancellationToken::new(), CancellationToken::new());
         let (slots, body_budget) = (Slots::new(slots), BodyBudget::new(deps.options.bodies_bytes_max as u64));
-        let weights = Arc::clone(&deps.options.namespace_weights);
-        let shares = Shape::ALL.map(|_| NamespaceShares::new(&weights));
+        let namespaces = deps.options.namespaces.clone();
+        let shares = Shape::ALL.map(|_| NamespaceShares::new(&namespaces));
         let batch_reader =
-            Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), weights, deps.env.clone()));
+            Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), namespaces, deps.env.clone()));
         let leases = LeaseTable::default();
         let inputs =
             InputLoader::new(deps.pack.clone(), deps.service.clone(), deps.generations.clone(), deps.env.clone());
@@ -545,6 +545,15 @@ impl Shared {
         };
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
+        if let (Disposition::Done { messages, .. }, Some(mirror)) = (&mut disposition, &self.deps.resources)
+            && messages.iter().any(|message| message.destination.message_type().is_some())
+        {
+            // A host that is behind would silently skip a new subscriber.
+            match Box::pin(mirror.sync()).await {
+                Ok(()) => outcome::fan_out(messages, |message_type| mirror.subscribers(&event.namespace, message_type)),
+                Err(_) => disposition = Disposition::Release,
+            }
+        }
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, &input, now);
         }

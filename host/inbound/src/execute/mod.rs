@@ -45,8 +45,9 @@ use std::time::Duration;
 pub use catalog::Generations;
 pub use executors::{ClaimTimes, ExecutorDeps, Executors};
 pub use flow::{Flow, NoopFlow};
-use forebay_core::lanes::{NamespaceWeights, Profile};
+use forebay_core::lanes::Profile;
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
@@ -79,8 +80,8 @@ pub struct ExecuteOptions {
     pub slots: u32,
     /// Division of the slots among queue classes (`inbound.queue_profile`).
     pub profile: Profile,
-    /// Each namespace's share of the slots and reader calls (`namespace_weights`).
-    pub namespace_weights: NamespaceWeights,
+    /// Source of the weights by which namespaces share the slots and reader calls.
+    pub namespaces: Namespaces,
     /// Per-pack memory budget for bodies, in bytes (`inbound.bodies_max_mib`). A larger body runs alone.
     pub bodies_bytes_max: usize,
     /// Upper limit on any manifest's deadline (`flow.deadline_ms`).
@@ -98,7 +99,7 @@ impl Default for ExecuteOptions {
         Self {
             slots: SLOTS_SAFE_MAX,
             profile: Profile::default(),
-            namespace_weights: NamespaceWeights::default(),
+            namespaces: Namespaces::default(),
             bodies_bytes_max: 64 * 1_024 * 1_024,
             deadline_max: Duration::from_secs(10),
             lease: Duration::from_secs(30),

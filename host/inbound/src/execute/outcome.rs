@@ -8,8 +8,8 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, truncate_message};
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::message::{NewAction, NewMessage};
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::message::{NewAction, NewMessage, TYPE_HEADER, type_header};
+use forebay_core::model::names::{DestinationName, MessageType};
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retry::RetryPolicy;
@@ -81,6 +81,25 @@ pub(super) fn disposition(
         ExecutionOutcome::Released => Disposition::Release,
         ExecutionOutcome::LeaseLost => return None,
     })
+}
+
+/// Replaces each message that is addressed to a type with a copy for each of its `subscribers`.
+pub(super) fn fan_out(messages: &mut Vec<NewMessage>, subscribers: impl Fn(&MessageType) -> Vec<DestinationName>) {
+    for mut message in std::mem::take(messages) {
+        let Some(message_type) = message.destination.message_type() else {
+            messages.push(message);
+            continue;
+        };
+        message.headers.retain(|header| header.name != TYPE_HEADER);
+        message.headers.push(type_header(message_type.as_str()));
+        for destination in subscribers(&message_type) {
+            // The id keeps its time and version, and does not depend on who else subscribes.
+            let mut id = *message.id.as_bytes();
+            let digest = Sha256::new().chain_update(id).chain_update(destination.as_str()).finalize();
+            id[9..].copy_from_slice(&digest[..7]);
+            messages.push(NewMessage { id: MessageId::from_bytes(id), destination, ..message.clone() });
+        }
+    }
 }
 
 /// Returns the retry or dead disposition for a failure.

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use forebay_core::model::names::Namespace;
+use forebay_core::model::tenant::Namespaces;
 use metrics::Gauge;
 use parking_lot::Mutex;
 
@@ -23,7 +24,7 @@ const HELD_PER_FREE_MAX: usize = 3;
 /// Limits shared by all admitted requests.
 pub(super) struct Budget {
     limit: Usage,
-    is_shared: bool,
+    namespaces: Namespaces,
     state: Mutex<State>,
     in_flight: Gauge,
     bytes_in_flight: Gauge,
@@ -44,7 +45,13 @@ struct Usage {
 impl Budget {
     pub(super) fn new(options: &IntakeOptions, in_flight: Gauge, bytes_in_flight: Gauge) -> Arc<Self> {
         let limit = Usage { requests: options.requests_max, bytes: options.bytes_max };
-        Arc::new(Self { limit, is_shared: options.namespaces > 1, state: Mutex::default(), in_flight, bytes_in_flight })
+        Arc::new(Self {
+            limit,
+            namespaces: options.namespaces.clone(),
+            state: Mutex::default(),
+            in_flight,
+            bytes_in_flight,
+        })
     }
 
     /// Acquires a permit for a request with a body of `bytes`. A namespace's first request only needs to fit.
@@ -55,7 +62,7 @@ impl Budget {
         let held = by_namespace.entry(namespace.clone()).or_default();
         let exceeds_share =
             held.requests >= free_requests * HELD_PER_FREE_MAX || held.bytes + bytes > free_bytes * HELD_PER_FREE_MAX;
-        if self.is_shared && held.requests > 0 && exceeds_share {
+        if held.requests > 0 && exceeds_share && self.namespaces.count() > 1 {
             return Err(Rejection::NamespaceFull);
         }
         for usage in [held, &mut *total] {
@@ -86,7 +93,7 @@ impl RequestPermit {
         let State { total, by_namespace } = &mut *self.budget.state.lock();
         let free = self.budget.limit.bytes.checked_sub(total.bytes + added).ok_or(Rejection::BytesFull)?;
         let held = by_namespace.entry(self.namespace.clone()).or_default();
-        if self.budget.is_shared && held.requests > 1 && held.bytes + added > free * HELD_PER_FREE_MAX {
+        if self.budget.namespaces.count() > 1 && held.requests > 1 && held.bytes + added > free * HELD_PER_FREE_MAX {
             return Err(Rejection::NamespaceFull);
         }
         held.bytes += added;
@@ -104,6 +111,9 @@ impl Drop for RequestPermit {
             usage.requests -= 1;
             usage.bytes -= self.bytes;
         }
+        if by_namespace.get(&self.namespace).is_some_and(|usage| usage.requests == 0) {
+            by_namespace.remove(&self.namespace);
+        }
         self.budget.update_gauges(*total);
     }
 }
@@ -111,10 +121,15 @@ impl Drop for RequestPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intake::tests::fixture::options;
+    use crate::intake::tests::fixture::{namespaces, options};
 
-    fn budget(namespaces: usize) -> Arc<Budget> {
-        let options = IntakeOptions { requests_max: 256, bytes_max: 25_600, namespaces, ..options() };
+    fn budget(count: usize) -> Arc<Budget> {
+        let options = IntakeOptions {
+            requests_max: 256,
+            bytes_max: 25_600,
+            namespaces: namespaces(&["a", "b", "c", "d"][..count]),
+            ..options()
+        };
         Budget::new(&options, Gauge::noop(), Gauge::noop())
     }
 

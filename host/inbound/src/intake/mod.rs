@@ -47,6 +47,7 @@ mod verify;
 use std::time::Duration;
 
 use admit::Intake;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
 use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secrets;
@@ -73,8 +74,8 @@ pub struct IntakeOptions {
     pub requests_max: usize,
     /// Maximum total size of their bodies, in bytes.
     pub bytes_max: usize,
-    /// Number of namespaces that share these limits.
-    pub namespaces: usize,
+    /// The namespaces that share these limits.
+    pub namespaces: Namespaces,
     /// Maximum size of one body, in bytes.
     pub body_bytes_max: usize,
     /// Time limit from the end of the request headers to the response. Reading the headers has a separate timeout.

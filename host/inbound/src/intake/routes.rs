@@ -11,6 +11,7 @@ use std::sync::Arc;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{Namespace, PackName, SecretName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::verification::Verification;
 use forebay_platform::secrets::Secrets;
 use parking_lot::RwLock;
@@ -23,11 +24,39 @@ const PREFIX: &str = "/in/";
 /// The active routes. Clones share state.
 #[derive(Clone)]
 pub struct RouteTable {
-    entries: Arc<RwLock<Arc<RouteMap>>>,
+    entries: Arc<RwLock<RouteMap>>,
 }
 
-/// Keyed by `{namespace}/{route}`, which is unambiguous because neither name can contain a slash.
-type RouteMap = HashMap<String, Arc<RouteEntry>>;
+/// Routes and namespaces are looked up separately, so that the table does not grow with the number of tenants.
+#[derive(Default)]
+struct RouteMap {
+    namespaces: Namespaces,
+    by_path: HashMap<String, PackRoute>,
+}
+
+struct PackRoute {
+    pack: PackName,
+    generation: GenerationNumber,
+    route: Arc<Route>,
+}
+
+impl RouteMap {
+    fn entry(&self, namespace: Namespace, path: &str) -> Option<RouteEntry> {
+        let PackRoute { pack, generation, route } = self.by_path.get(path)?;
+        let is_served = self.namespaces.get(&namespace)?.uses(pack);
+        is_served.then(|| RouteEntry {
+            namespace,
+            pack: pack.clone(),
+            generation: *generation,
+            route: Arc::clone(route),
+        })
+    }
+
+    /// Returns the routes of one namespace, in no particular order.
+    fn entries(&self, namespace: &Namespace) -> impl Iterator<Item = RouteEntry> {
+        self.by_path.keys().filter_map(|path| self.entry(namespace.clone(), path))
+    }
+}
 
 /// The generation of a pack that admits new deliveries.
 #[derive(Clone)]
@@ -118,59 +147,50 @@ impl RouteTable {
         Self { entries: Arc::default() }
     }
 
-    /// Replaces the table with the routes of `active` in each of `namespaces`.
+    /// Replaces the table with the routes of `active` in each of `namespaces` that uses their pack.
     ///
     /// # Errors
     ///
     /// [`RouteConflict`] if two packs declare the same path. The table is then unchanged.
-    pub fn replace(&self, namespaces: &[Namespace], active: &[ActiveGeneration]) -> Result<(), RouteConflict> {
-        let mut owners: HashMap<&str, &PackName> = HashMap::new();
-        let mut entries = RouteMap::new();
-        for generation in active {
-            for route in &generation.manifest.routes {
-                let path = route.path.as_str();
-                if let Some(first) = owners.insert(path, &generation.pack) {
-                    let (first, second) = (first.clone(), generation.pack.clone());
-                    return Err(RouteConflict { first, second, path: path.to_owned() });
+    pub fn replace(&self, namespaces: &Namespaces, active: &[ActiveGeneration]) -> Result<(), RouteConflict> {
+        let mut by_path = HashMap::new();
+        for ActiveGeneration { pack, number, manifest } in active {
+            for route in &manifest.routes {
+                let entry = PackRoute { pack: pack.clone(), generation: *number, route: Arc::new(route.clone()) };
+                if let Some(first) = by_path.insert(route.path.to_string(), entry) {
+                    return Err(RouteConflict {
+                        first: first.pack,
+                        second: pack.clone(),
+                        path: route.path.to_string(),
+                    });
                 }
-                let route = Arc::new(route.clone());
-                entries.extend(namespaces.iter().map(|namespace| build_entry(namespace, generation, &route)));
             }
         }
-        *self.entries.write() = Arc::new(entries);
+        *self.entries.write() = RouteMap { namespaces: namespaces.clone(), by_path };
         Ok(())
     }
 
-    /// Returns the secrets that the active routes need, sorted by pack, route and namespace.
+    /// Returns the secrets that the routes of the configured namespaces need, sorted by pack, route and namespace.
     pub fn secrets(&self) -> Vec<RouteSecret> {
-        let entries = Arc::clone(&self.entries.read());
-        let mut secrets: Vec<RouteSecret> = entries.values().flat_map(|route| RouteSecret::for_route(route)).collect();
+        let (map, mut secrets) = (self.entries.read(), Vec::new());
+        for namespace in map.namespaces.configured() {
+            map.entries(&namespace).for_each(|entry| secrets.extend(RouteSecret::for_route(&entry)));
+        }
         secrets.sort_by(|a, b| (&a.pack, &a.route, &a.namespace).cmp(&(&b.pack, &b.route, &b.namespace)));
         secrets
     }
 
     /// Looks up the route for a request path.
     pub(super) fn find(&self, path: &str) -> Option<Arc<RouteEntry>> {
-        let key = path.strip_prefix(PREFIX)?;
-        self.entries.read().get(key).cloned()
+        let (namespace, path) = path.strip_prefix(PREFIX)?.split_once('/')?;
+        self.entries.read().entry(namespace.parse().ok()?, path).map(Arc::new)
     }
-}
-
-fn build_entry(namespace: &Namespace, generation: &ActiveGeneration, route: &Arc<Route>) -> (String, Arc<RouteEntry>) {
-    let key = format!("{namespace}/{}", route.path);
-    let entry = RouteEntry {
-        namespace: namespace.clone(),
-        pack: generation.pack.clone(),
-        generation: generation.number,
-        route: route.clone(),
-    };
-    (key, Arc::new(entry))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intake::tests::fixture::{manifest, plain_route};
+    use crate::intake::tests::fixture::{manifest, namespaces, plain_route};
 
     fn active(pack: &str, number: u32, paths: &[&str]) -> ActiveGeneration {
         let routes = paths.iter().map(|path| plain_route(path)).collect();
@@ -179,10 +199,6 @@ mod tests {
             number: GenerationNumber(number),
             manifest: Arc::new(manifest(pack, routes)),
         }
-    }
-
-    fn namespaces(names: &[&str]) -> Vec<Namespace> {
-        names.iter().map(|name| name.parse().unwrap()).collect()
     }
 
     #[test]

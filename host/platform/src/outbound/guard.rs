@@ -71,7 +71,8 @@ pub struct Guard {
 pub enum AddressDenied {
     /// The address is in a non-public network that the operator has not allowed.
     #[error(
-        "the address {address} is in {network}, which is not a public network: allow it with `publish.allow_networks`"
+        "the address {address} is in {network}, which is not a public network: allow it with `publish.allow_networks` \
+         (for a tenant's own URL, `publish.tenant_networks`)"
     )]
     Network {
         /// The denied address.

@@ -39,6 +39,7 @@ pub struct PoolLimits {
 pub struct Pool<B> {
     connector: Connector,
     limits: PoolLimits,
+    hosts_max: usize,
     hosts: Mutex<HashMap<Option<Authority>, HostPool<B>>>,
 }
 
@@ -53,7 +54,12 @@ where
 {
     /// Creates an empty pool.
     pub fn new(dialer: Dialer, tls: ClientConfig, limits: PoolLimits) -> Self {
-        Self { connector: Connector::new(dialer, tls), limits, hosts: Mutex::default() }
+        Self { connector: Connector::new(dialer, tls), limits, hosts_max: usize::MAX, hosts: Mutex::default() }
+    }
+
+    /// Keeps connections to at most `hosts_max` hosts, by retiring the oldest early.
+    pub fn with_hosts_max(self, hosts_max: usize) -> Self {
+        Self { hosts_max, ..self }
     }
 
     /// Sends a request. If there is no response, the caller should [retire](Self::retire) the host's connections.
@@ -65,6 +71,10 @@ where
         }
         // Bounds the table to the hosts that were called within one lifetime.
         hosts.retain(|_, host| !env::has_passed(host.retire_at));
+        if hosts.len() >= self.hosts_max {
+            let oldest = hosts.values().map(|host| host.retire_at).min();
+            hosts.retain(|_, host| Some(host.retire_at) != oldest);
+        }
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(self.limits.connection_lifetime)

@@ -3,6 +3,8 @@
 //! `DIR/{namespace}/{name}` holds a namespace's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
+//! A namespace's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence.
+//!
 //! Credentials for a pack's readers are in `DIR/{namespace}/{pack}.pack/{name}` or `DIR/{pack}.pack/{name}`. A manifest
 //! chooses both the secret and the host that receives it, so a pack can access only its own directory.
 //!
@@ -27,6 +29,9 @@ use crate::env::Env;
 
 /// Time for which a secret file is cached.
 pub const RECHECK_AFTER: Duration = Duration::from_secs(2);
+
+/// Time after which an unused file makes room before the cache grows.
+const EVICT_AFTER: Duration = Duration::from_secs(600);
 
 /// Maximum size of a secret file, in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -77,6 +82,14 @@ pub enum SecretError {
         /// Relative path of the shared file.
         file: String,
     },
+    /// The secret must be in the database, but is not.
+    #[error("missing secret `{name}`: run `forebay secret set {name} --namespace {namespace}`")]
+    NotStored {
+        /// Namespace that needs the secret.
+        namespace: Namespace,
+        /// Name of the secret.
+        name: SecretName,
+    },
     /// The file or directory is unreadable or invalid.
     #[error("secret {location}: {reason}")]
     Invalid {
@@ -91,12 +104,17 @@ pub enum SecretError {
 #[derive(Clone)]
 pub struct Secrets {
     shared: Arc<Shared>,
+    stored: Option<StoredSecrets>,
 }
+
+/// Looks up a secret in the database's in-memory copy. Returns `None` if it is not stored there.
+pub type StoredSecrets =
+    Arc<dyn Fn(&Namespace, &SecretName) -> Option<Result<Arc<[Secret]>, SecretError>> + Send + Sync>;
 
 struct Shared {
     directory: Dir,
     env: Env,
-    /// Bounded by the configuration: keys come from routes, readers and destinations, never from request data.
+    /// Keys come from namespaces, routes, readers and destinations, never from request data.
     files: Mutex<HashMap<CacheKey, CachedFile>>,
 }
 
@@ -143,7 +161,7 @@ impl Secrets {
             let location = format!("directory `{}`", directory.display());
             SecretError::Invalid { location, reason: format!("cannot be opened: {error}") }
         })?;
-        Ok(Self { shared: Arc::new(Shared { directory: dir, env, files: Mutex::new(HashMap::new()) }) })
+        Ok(Self { shared: Arc::new(Shared { directory: dir, env, files: Mutex::new(HashMap::new()) }), stored: None })
     }
 
     /// Creates an instance without any secrets, for use when the directory does not exist yet.
@@ -156,12 +174,24 @@ impl Secrets {
         Self::open(empty.path(), env)
     }
 
+    /// Adds the secrets that are stored in the database.
+    pub fn with_stored(self, stored: StoredSecrets) -> Self {
+        Self { stored: Some(stored), ..self }
+    }
+
+    /// Like [`Secrets::get`], but never reads a file. For names that a tenant has chosen.
+    pub fn get_stored(&self, namespace: &Namespace, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        let stored = self.stored.as_ref().and_then(|stored| stored(namespace, name));
+        stored.unwrap_or_else(|| Err(SecretError::NotStored { namespace: namespace.clone(), name: name.clone() }))
+    }
+
     /// Returns the values of a secret, newest first. The list is never empty.
     ///
     /// Reads a small local file at most once per [`RECHECK_AFTER`] and otherwise uses the cache, so it may be called
     /// from async code.
     pub fn get(&self, namespace: &Namespace, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
-        self.lookup(CacheKey { namespace: namespace.clone(), pack: None, name: name.clone() })
+        let stored = self.stored.as_ref().and_then(|stored| stored(namespace, name));
+        stored.unwrap_or_else(|| self.lookup(CacheKey { namespace: namespace.clone(), pack: None, name: name.clone() }))
     }
 
     /// Like [`Secrets::get`], but for the credentials of a pack's readers.
@@ -205,6 +235,9 @@ impl Secrets {
             tracing::warn!(%namespace, %name, "secret file is world-readable; set its mode to 0600");
         }
         let result = file.result.clone();
+        if files.len() == files.capacity() {
+            files.retain(|_, file| now.saturating_sub(file.read_at) < EVICT_AFTER);
+        }
         files.insert(key, file);
         result
     }

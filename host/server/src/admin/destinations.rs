@@ -18,11 +18,12 @@ type Document = Map<String, Value>;
 
 pub(super) async fn list(
     State(deps): State<AdminDeps>,
-    parameters: Parameters,
+    mut parameters: Parameters,
 ) -> Result<Json<wire::Destinations>, ApiError> {
+    let owner = parameters.take("namespace")?;
     parameters.finish()?;
     let (registry, _) = services(&deps)?;
-    let items = registry.entries().await?.into_iter().map(wire::DestinationStatus::from).collect();
+    let items = registry.entries(owner.as_ref()).await?.into_iter().map(wire::DestinationStatus::from).collect();
     Ok(Json(wire::Destinations { items }))
 }
 
@@ -82,14 +83,16 @@ async fn set(
     if registry.is_configured(&name) {
         return Err(ApiError::Configured(name.to_string()));
     }
+    // The secret may just have been stored through another host.
+    registry.tenants().mirror().sync().await?;
     let row = find_row(&registry, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
     let document = Value::Object(merge(current, update)).to_string();
     let to_error = |problems: Vec<String>| ApiError::Invalid(problems.join("; "));
     let (destination, notes) = registry.check(&name, &document).map_err(to_error)?;
-    publisher
-        .check(&destination.url)
+    let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
+    url_check(&publisher, &destination.url)
         .map_err(|reason| ApiError::Invalid(format!("`destinations.{name}.url`: {reason}")))?;
     if let Some(row) = &row
         && !reorder
@@ -153,7 +156,7 @@ fn services(deps: &AdminDeps) -> Result<(DestinationRegistry, Publisher), ApiErr
 }
 
 async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<Option<DestinationEntry>, ApiError> {
-    Ok(registry.entries().await?.into_iter().find(|entry| entry.name == *name))
+    Ok(registry.entries(name.owner().as_ref()).await?.into_iter().find(|entry| entry.name == *name))
 }
 
 /// Returns the destination's database row, if it has one.
@@ -169,7 +172,14 @@ async fn change(
 ) -> Result<u64, ApiError> {
     let change = DestinationChange { name: name.clone(), op: operation, expected: Some(expected), now: deps.env.now() };
     match deps.store.change_destination(change).await? {
-        ResourceOutcome::Applied(version) => Ok(version),
+        ResourceOutcome::Applied(version) => {
+            // The next message that this host fans out must see the change.
+            services(deps)?.0.tenants().mirror().sync().await?;
+            Ok(version)
+        }
+        ResourceOutcome::NoNamespace => {
+            Err(ApiError::NotFound { resource: format!("the namespace of destination `{name}`") })
+        }
         ResourceOutcome::Stale(0) => Err(ApiError::VersionConflict(format!("destination `{name}` is not set"))),
         ResourceOutcome::Stale(version) => {
             Err(ApiError::VersionConflict(format!("destination `{name}` is now at version {version}")))

@@ -58,6 +58,16 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         let advice = Some(format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
+    let namespace = &entry.namespace;
+    if let Stage::Serving { destinations, .. } = &*deps.stage.borrow()
+        && destinations.tenants().mirror().namespaces().is_held(namespace)
+    {
+        return Ok(Diagnosis {
+            explanation: "The tenant is suspended or being deleted.".to_owned(),
+            advice: Some(format!("To end a suspension: forebay tenant resume {namespace}")),
+            ..diagnose_blocked(BlockReason::LanePaused, entry)
+        });
+    }
     let block_reason = match timeline(deps) {
         Some(timeline) => timeline.block_reason(shard, entry.clone()).await,
         None => None,

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use forebay_core::model::destination::API_DESTINATIONS_MAX;
+use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::message::{MessageState, TooLate};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::work_item::WorkState;
@@ -108,7 +108,10 @@ pub(super) enum ApiError {
     #[error("update rejected: {0}")]
     VersionConflict(String),
     /// The limit on destinations has been reached.
-    #[error("the limit of {API_DESTINATIONS_MAX} destinations has been reached: remove an unused one first")]
+    #[error(
+        "the limit of {API_DESTINATIONS_MAX} shared destinations, or {OWNED_DESTINATIONS_MAX} per tenant, has been \
+         reached: remove an unused one first"
+    )]
     TooManyDestinations,
     /// The destination is defined in the configuration file and is read-only through the API.
     #[error("destination `{0}` is defined in this host's configuration file: edit the file and restart")]

@@ -35,6 +35,7 @@ mod health;
 mod lanes;
 mod listener;
 mod messages;
+mod namespaces;
 mod openapi;
 mod operations;
 mod packs;

@@ -336,7 +336,10 @@ fn message_routes() -> Vec<Operation> {
 }
 
 fn destination_routes() -> Vec<Operation> {
-    let with_name = |operation: Operation| operation.path_param("name", "Destination name.", name_schema());
+    let name = json!({"type": "string", "pattern": "^([a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$"});
+    let with_name = |operation: Operation| {
+        operation.path_param("name", "Destination name, or `NAMESPACE.NAME` for a tenant's own.", name.clone())
+    };
     let version = json!({"type": "integer", "minimum": 0});
     let upsert = |operation: Operation| {
         with_name(operation)
@@ -359,8 +362,9 @@ fn destination_routes() -> Vec<Operation> {
     };
     vec![
         get("/api/v1/destinations", "list_destinations", destinations::list)
-            .requires(Role::Read, Scope::Host)
-            .summary("Lists the destinations known to this host")
+            .requires(Role::Read, Scope::Namespace)
+            .summary("Lists the shared destinations, or a tenant's own")
+            .query_param("namespace", "List the destinations that this namespace owns.", name_schema())
             .response::<wire::Destinations>("All destinations, sorted by name.")
             .errors(&[codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
@@ -603,9 +607,9 @@ pub(super) fn name_schema() -> Value {
     json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"})
 }
 
-/// Returns the schema for a destination name, including the `flow:PACK` form.
+/// Returns the schema for a destination name, including the `flow:PACK` and `NAMESPACE.NAME` forms.
 fn destination_schema() -> Value {
-    json!({"type": "string", "pattern": "^(flow:)?[a-z0-9][a-z0-9_-]{0,62}$"})
+    json!({"type": "string", "pattern": "^(flow:|[a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$"})
 }
 
 fn state_schema<T: Copy>(variants: &[T], as_str: fn(T) -> &'static str) -> Value {

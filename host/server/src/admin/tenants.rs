@@ -14,7 +14,6 @@ use forebay_delivery::destinations::DestinationRegistry;
 use forebay_delivery::publish::Publisher;
 use forebay_store::PageRequest;
 use forebay_tenants::{Binding, CredentialId, Tenants};
-use http::Uri;
 use http::request::Parts;
 use serde_json::json;
 
@@ -26,15 +25,20 @@ use super::scope::{Caller, Role, Scope};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 use crate::supervise::Supervisor;
 
-type Body = Result<Bytes, BytesRejection>;
-type Reply<T> = Result<Json<T>, ApiError>;
+pub(super) type Body = Result<Bytes, BytesRejection>;
+pub(super) type Reply<T> = Result<Json<T>, ApiError>;
 
 pub(super) fn operations() -> Vec<Operation> {
     let add_errors = |operation: Operation| {
         let operation = if operation.body.is_some() { operation.errors(&[codes::TOO_LARGE]) } else { operation };
         operation.errors(&[codes::NOT_FOUND, codes::CONFLICT, codes::NOT_SERVING]).errors(codes::STORE_ERRORS)
     };
-    credential_operations().into_iter().chain(override_operations()).map(add_errors).collect()
+    credential_operations()
+        .into_iter()
+        .chain(override_operations())
+        .chain(super::namespaces::operations())
+        .map(add_errors)
+        .collect()
 }
 
 fn credential_operations() -> Vec<Operation> {
@@ -77,7 +81,7 @@ fn credential_operations() -> Vec<Operation> {
             .summary("Exchanges an authorization code for tokens")
             .json_body::<wire::FinishAuthorization>(),
         mutation::<wire::Rekeyed>(post("/api/v1/rekey", "rekey", rekey), "Progress of the rotation.")
-            .summary("Re-encrypts up to 100 credentials with the current key"),
+            .summary("Re-encrypts up to 100 credentials and secrets with the current key"),
     ]
 }
 
@@ -115,15 +119,15 @@ fn override_operations() -> Vec<Operation> {
 }
 
 /// The running components, after catching up with the changes of other hosts.
-struct Services {
-    tenants: Tenants,
+pub(super) struct Services {
+    pub(super) tenants: Tenants,
     supervisor: Supervisor,
     publisher: Publisher,
     destinations: DestinationRegistry,
 }
 
 impl Services {
-    async fn synced(deps: &AdminDeps) -> Result<Self, ApiError> {
+    pub(super) async fn synced(deps: &AdminDeps) -> Result<Self, ApiError> {
         let stage = deps.stage.borrow().clone();
         let Stage::Serving { supervisor, publisher, destinations, .. } = stage else {
             return Err(ApiError::NotServing);
@@ -132,14 +136,9 @@ impl Services {
         Ok(Self { tenants: destinations.tenants().clone(), supervisor, publisher, destinations })
     }
 
-    fn check_namespace(&self, namespace: &Namespace) -> Result<(), ApiError> {
+    pub(super) fn check_namespace(&self, namespace: &Namespace) -> Result<(), ApiError> {
         let not_found = || ApiError::NotFound { resource: format!("namespace `{namespace}`") };
         self.supervisor.serves(namespace).then_some(()).ok_or_else(not_found)
-    }
-
-    fn check_url(&self, key: &str, url: Option<&Uri>) -> Result<(), ApiError> {
-        url.map_or(Ok(()), |url| self.publisher.check(url))
-            .map_err(|reason| ApiError::Invalid(format!("`{key}`: {reason}")))
     }
 
     fn credential(&self, id: &CredentialId) -> Reply<wire::Credential> {
@@ -189,7 +188,7 @@ impl<S: Send + Sync, Name: FromStr<Err: Display>> FromRequestParts<S> for Scoped
     }
 }
 
-fn invalid(error: impl Display) -> ApiError {
+pub(super) fn invalid(error: impl Display) -> ApiError {
     ApiError::Invalid(error.to_string())
 }
 
@@ -228,7 +227,11 @@ async fn set_credential(State(deps): State<AdminDeps>, Target(id): Target, body:
     let (spec, services) = (parse_json(body)?, Services::synced(&deps).await?);
     id.namespace.iter().try_for_each(|namespace| services.check_namespace(namespace))?;
     if let wire::CredentialSpec::Oauth2(client) = &spec {
-        services.check_url("token_url", url::parse(&client.token_url).ok().as_ref())?;
+        let is_trusted = id.namespace.iter().all(|name| services.tenants.mirror().namespaces().is_configured(name));
+        let check = if is_trusted { Publisher::check } else { Publisher::check_for_tenant };
+        url::parse(&client.token_url)
+            .map_or(Ok(()), |url| check(&services.publisher, &url))
+            .map_err(|reason| invalid(format!("`token_url`: {reason}")))?;
     }
     services.tenants.credentials().set(&id, &spec).await?;
     tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential set by operator");
@@ -264,7 +267,7 @@ async fn finish_authorization(
 }
 
 async fn rekey(State(deps): State<AdminDeps>) -> Reply<wire::Rekeyed> {
-    let progress = Services::synced(&deps).await?.tenants.credentials().rekey().await?;
+    let progress = Services::synced(&deps).await?.tenants.rekey().await?;
     Ok(Json(wire::Rekeyed { key_id: progress.key_id, rekeyed: progress.rekeyed, remaining: progress.remaining }))
 }
 
@@ -291,9 +294,11 @@ async fn bind(
     let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
     let services = Services::synced(&deps).await?;
     services.check_namespace(&namespace)?;
-    services.check_url("url", binding.url.as_ref())?;
+    if let Some(url) = &binding.url {
+        services.publisher.check(url).map_err(|reason| invalid(format!("`url`: {reason}")))?;
+    }
     if !services.destinations.is_configured(&name)
-        && deps.store.destinations().await?.iter().all(|row| row.name != name)
+        && deps.store.destinations(None).await?.iter().all(|row| row.name != name)
     {
         return Err(ApiError::NotFound { resource: format!("destination `{name}`") });
     }

@@ -45,7 +45,7 @@ use forebay_platform::listener::{self, Certificate, Listener};
 use forebay_platform::outbound::{Client, ClientError};
 use forebay_platform::secrets::{SecretError, Secrets};
 use forebay_store::{self as store, Store, StoreError};
-use forebay_tenants::Tenants;
+use forebay_tenants::{Tenants, TokenClients};
 use forebay_wasm::{GuestHost, LoadError};
 pub use running::{RunningApp, ShutdownError};
 use tokio::net::{TcpListener, TcpSocket};
@@ -223,22 +223,34 @@ async fn start_services(
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
     let client = Client::new(&options::outbound(config, running.addresses()))?;
-    let tenants = Tenants::new(running.store().clone(), secrets.clone(), client.clone(), env.clone());
+    let clients = TokenClients {
+        operator: client.clone(),
+        tenant: Client::new(&options::tenant_outbound(config, running.addresses()))?,
+    };
+    let namespaces = options::namespaces(config);
+    let tenants = Tenants::new(running.store().clone(), namespaces.clone(), secrets.clone(), clients, env.clone());
+    let secrets = tenants.overlay(secrets);
     let registry =
         DestinationRegistry::open(options::destinations(config, &secrets, running.store(), &tenants)).await?;
     let destinations = registry.subscribe();
     running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
-    running.start_timeline(options::timeline(config, directories), node_id).await?;
+    running.start_timeline(options::timeline(config, &namespaces, directories), node_id).await?;
     let routes = RouteTable::empty();
     let manifests: Vec<Manifest> = packs.iter().map(|pack| pack.manifest.clone()).collect();
     let http = HttpReadTransport::new(client, secrets.clone(), config.readers.clone());
     let transport = Arc::new(DestinationTransport { http, destinations, tenants });
     running
-        .start_supervisor(options::supervise(config, directories, &guests), packs, guests, transport, routes.clone())
+        .start_supervisor(
+            options::supervise(config, &namespaces, directories, &guests),
+            packs,
+            guests,
+            transport,
+            routes.clone(),
+        )
         .await?;
     required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
-    running.serve_intake(intake, options::intake(config), config.send.backlog_max, routes, secrets);
-    running.start_retention();
+    running.serve_intake(intake, options::intake(config, &namespaces), config.send.backlog_max, routes, secrets);
+    running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {
         running.start_operational_events(options.clone());
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use forebay_core::lanes::Profile;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_delivery::destinations::DestinationDeps;
 use forebay_delivery::publish::PublishOptions;
 use forebay_delivery::timeline::{
@@ -42,8 +43,26 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         writers: config.store.writers,
         readers: config.store.readers,
         read_timeout: config.store.read_timeout,
-        timeouts: TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease)),
+        timeouts: transaction_timeouts(config),
     })
+}
+
+fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
+    TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease))
+}
+
+/// Returns the time after a deletion by which the server has ended all transactions that still saw the namespace.
+pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
+    if store.is_shared() { 2 * transaction_timeouts(config).total } else { Duration::ZERO }
+}
+
+/// Returns a new set of tenants that has only the configured ones.
+pub(super) fn namespaces(config: &Config) -> Namespaces {
+    config
+        .namespaces
+        .iter()
+        .map(|name| (name.clone(), config.namespace_weights.get(name).copied().unwrap_or(1)))
+        .collect()
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
@@ -80,6 +99,7 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> Publi
         in_flight_bytes_max: config.publish.in_flight_bytes_max as u64,
         response_bytes_max: config.publish.response_bytes_max,
         allow_networks: config.publish.allow_networks.clone(),
+        tenant_networks: config.publish.tenant_networks.clone(),
         ca_file: config.publish.ca_file.clone(),
         deny_addresses: deny_addresses.into(),
         idle_connections_max: config.publish.idle_connections_max,
@@ -114,7 +134,16 @@ pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> Clie
     }
 }
 
-pub(super) fn timeline(config: &Config, directories: &Directories) -> TimelineOptions {
+/// Like [`outbound`], for the token endpoints that tenants choose. Those are many, and rarely called.
+pub(super) fn tenant_outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
+    ClientOptions {
+        allow_networks: config.publish.tenant_networks.clone(),
+        idle_connections_max: 0,
+        ..outbound(config, deny_addresses)
+    }
+}
+
+pub(super) fn timeline(config: &Config, namespaces: &Namespaces, directories: &Directories) -> TimelineOptions {
     TimelineOptions {
         directory: directories.timeline.clone(),
         lease: config.timeline.lease,
@@ -123,7 +152,7 @@ pub(super) fn timeline(config: &Config, directories: &Directories) -> TimelineOp
         memory_bytes: config.timeline.memory_bytes,
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
-        namespace_weights: config.namespace_weights.clone(),
+        namespaces: namespaces.clone(),
         shard_weights: config
             .shard_weights
             .iter()
@@ -156,21 +185,26 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
     }
 }
 
-pub(super) fn intake(config: &Config) -> IntakeOptions {
+pub(super) fn intake(config: &Config, namespaces: &Namespaces) -> IntakeOptions {
     IntakeOptions {
         connections_max: super::descriptors::intake_connections(config),
         upload_bytes_max: config.intake.bytes_max,
         // The store's queue has no per-namespace shares, so it must not be the tighter limit.
         requests_max: config.intake.requests_max.min(config.store.queue_requests_max),
         bytes_max: config.intake.bytes_max.min(config.store.queue_bytes_max),
-        namespaces: config.namespaces.len(),
+        namespaces: namespaces.clone(),
         body_bytes_max: config.intake.body_bytes_max,
         deadline: config.intake.deadline,
         public_url: config.intake.public_url.clone(),
     }
 }
 
-pub(super) fn supervise(config: &Config, directories: &Directories, guests: &GuestHost) -> SuperviseOptions {
+pub(super) fn supervise(
+    config: &Config,
+    namespaces: &Namespaces,
+    directories: &Directories,
+    guests: &GuestHost,
+) -> SuperviseOptions {
     let defaults = SuperviseOptions::default();
     let claim = ClaimOptions {
         max_processing_rows: config.inbound.max_processing_rows.and_then(NonZeroU32::new),
@@ -180,12 +214,12 @@ pub(super) fn supervise(config: &Config, directories: &Directories, guests: &Gue
     // A healthy pool reports progress at least once per poll interval, and whenever a flow finishes.
     let progress_interval = claim.poll.max(config.flow.deadline);
     SuperviseOptions {
-        namespaces: config.namespaces.clone(),
+        namespaces: namespaces.clone(),
         directory: directories.data.clone(),
         execute: ExecuteOptions {
             slots: config.inbound.workers_per_pack,
             profile: profile(config.inbound.queue_profile),
-            namespace_weights: config.namespace_weights.clone().into(),
+            namespaces: namespaces.clone(),
             bodies_bytes_max: config.inbound.bodies_bytes_max,
             deadline_max: config.flow.deadline,
             lease: config.inbound.lease,

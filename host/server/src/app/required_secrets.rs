@@ -106,7 +106,7 @@ pub(super) fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteT
         })
         .collect();
     let routes = RouteTable::empty();
-    routes.replace(&config.namespaces, &active).map_err(|conflict| conflict.to_string())?;
+    routes.replace(&super::options::namespaces(config), &active).map_err(|conflict| conflict.to_string())?;
     Ok(routes)
 }
 

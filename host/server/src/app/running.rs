@@ -243,9 +243,15 @@ impl RunningApp {
         self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
     }
 
-    pub(super) fn start_retention(&mut self) {
+    /// Starts the deletion of expired rows and the erasure of deleted tenants.
+    pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let stop = CancellationToken::new();
-        let task = env::spawn("retention", self.retention.clone().run(stop.clone()));
+        let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
+        let erasure = Arc::clone(registry.tenants().mirror()).run_erasure(erasure_grace, stop.clone());
+        let retention = self.retention.clone().run(stop.clone());
+        let task = env::spawn("retention", async {
+            tokio::join!(retention, erasure);
+        });
         self.retention_service = Some(Service { task, stop });
     }
 

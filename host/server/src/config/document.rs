@@ -206,6 +206,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         }
     }
     check_networks("publish.allow_networks", &raw.publish.allow_networks, &mut report);
+    check_networks("publish.tenant_networks", &raw.publish.tenant_networks, &mut report);
     let proxy = check_proxy(&raw.proxy, &mut report);
     let namespaces = check_namespaces(raw.namespaces, &mut report);
     let namespace_weights = check_weights(

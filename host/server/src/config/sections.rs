@@ -206,6 +206,9 @@ section! {
         /// Non-public networks that outbound requests may reach, in CIDR notation (`10.20.0.0/16`). All other private,
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),
+        /// Replaces `allow_networks` for the URLs that tenants choose: their own destinations, and the OAuth2 token
+        /// endpoints of namespaces created at runtime. Every tenant can reach these networks.
+        pub tenant_networks: Vec<String> = Vec::new(),
         /// PEM file of CA certificates to trust for destinations, in addition to the public roots.
         #[schemars(length(min = 1))]
         pub ca_file: Option<PathBuf> = None,

@@ -48,6 +48,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::tenant::Namespaces;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
 use forebay_inbound::intake::{RouteConflict, RouteTable};
@@ -101,7 +102,7 @@ pub fn describe() {
 #[derive(Debug, Clone)]
 pub struct SuperviseOptions {
     /// Namespaces (tenants) that this node serves.
-    pub namespaces: Vec<Namespace>,
+    pub namespaces: Namespaces,
     /// Data directory, monitored for free disk space.
     pub directory: PathBuf,
     /// Claim scheduler options.
@@ -122,7 +123,7 @@ pub struct SuperviseOptions {
 impl Default for SuperviseOptions {
     fn default() -> Self {
         Self {
-            namespaces: Vec::new(),
+            namespaces: Namespaces::default(),
             directory: PathBuf::from("."),
             claim: ClaimOptions::default(),
             execute: ExecuteOptions::default(),
@@ -216,7 +217,7 @@ impl Supervisor {
     ) -> Result<Self, SuperviseError> {
         let supervisor = Self::new(options, deps);
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
-        deps.store.ensure_namespaces(&options.namespaces, deps.env.now()).await?;
+        deps.store.ensure_namespaces(&options.namespaces.configured(), deps.env.now()).await?;
         let staged = start::install_packs(&deps.store, routes, rollouts, packs).await?;
         supervisor.check_gates().await;
         reconciler.reconcile().await?;
@@ -456,7 +457,7 @@ impl Supervisor {
 
     /// Returns `true` if this node processes events for `namespace`.
     pub fn serves(&self, namespace: &Namespace) -> bool {
-        self.shared.options.namespaces.contains(namespace)
+        self.shared.options.namespaces.serves(namespace)
     }
 
     /// Returns whether this node is ready, with the reasons if it is not.

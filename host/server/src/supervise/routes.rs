@@ -1,7 +1,7 @@
 //! Keeps the intake route table in sync with the active generations.
 
 use super::loader::GenerationKey;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::tenant::Namespaces;
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_store::{ServingGeneration, Store, StoreError};
 use forebay_wasm::parse_manifest;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub(super) struct Routes {
     store: Store,
     table: RouteTable,
-    namespaces: Vec<Namespace>,
+    namespaces: Namespaces,
     state: Mutex<State>,
 }
 
@@ -27,7 +27,7 @@ struct State {
 }
 
 impl Routes {
-    pub(super) fn new(store: Store, table: RouteTable, namespaces: Vec<Namespace>) -> Self {
+    pub(super) fn new(store: Store, table: RouteTable, namespaces: Namespaces) -> Self {
         Self { store, table, namespaces, state: Mutex::default() }
     }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::flow::tick_body;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::tenant::{Namespaces, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
@@ -37,7 +38,12 @@ pub(super) struct ScheduleRunner {
     env: Env,
     /// The latest tick of each schedule that is known to be handled, and the generation that declared it.
     handled: HashMap<ScheduleId, (GenerationNumber, Timestamp)>,
+    /// The state in which nothing was due. While it lasts, a poll does not visit the tenants.
+    settled: Option<Inputs>,
 }
+
+/// The revision of the tenants, and the latest tick of each schedule.
+type Inputs = (u64, Vec<(PackName, GenerationNumber, Option<Timestamp>)>);
 
 struct Tick {
     schedule: ScheduleId,
@@ -62,16 +68,30 @@ impl Tick {
 
 impl ScheduleRunner {
     pub(super) fn new(store: Store, env: Env) -> Self {
-        Self { store, env, handled: HashMap::new() }
+        Self { store, env, handled: HashMap::new(), settled: None }
     }
 
     /// Enqueues the latest tick of each schedule in each namespace, unless some host already has.
     pub(super) async fn poll(
         &mut self,
         active: &[ActiveGeneration],
-        namespaces: &[Namespace],
+        namespaces: &Namespaces,
     ) -> Result<(), StoreError> {
-        let mut due = self.due_ticks(active, namespaces, self.env.now());
+        let (now, mut inputs) = (self.env.now(), (namespaces.revision(), Vec::new()));
+        for ActiveGeneration { pack, number, manifest } in active {
+            inputs.1.extend(
+                manifest
+                    .schedules
+                    .iter()
+                    .map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
+            );
+        }
+        if self.settled.as_ref() == Some(&inputs) {
+            return Ok(());
+        }
+        self.handled.retain(|schedule, _| namespaces.serves(&schedule.namespace));
+        let mut due = self.due_ticks(active, namespaces, now);
+        self.settled = due.is_empty().then_some(inputs);
         if !due.is_empty() && self.store.uses_database_clock() {
             // A host whose clock is ahead must not fire early.
             let now = self.store.database_time(&*self.env.clock).await?.now;
@@ -84,14 +104,13 @@ impl ScheduleRunner {
         Ok(())
     }
 
-    fn due_ticks(&self, active: &[ActiveGeneration], namespaces: &[Namespace], now: Timestamp) -> Vec<Tick> {
+    fn due_ticks(&self, active: &[ActiveGeneration], namespaces: &Namespaces, now: Timestamp) -> Vec<Tick> {
         let mut due = Vec::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for declared in &manifest.schedules {
                 let Some(at) = latest_tick(&declared.cadence, now) else { continue };
-                for namespace in namespaces {
-                    let schedule =
-                        ScheduleId { namespace: namespace.clone(), pack: pack.clone(), name: declared.name.clone() };
+                for namespace in namespaces.select(|tenant| tenant.state == TenantState::Active && tenant.uses(pack)) {
+                    let schedule = ScheduleId { namespace, pack: pack.clone(), name: declared.name.clone() };
                     if self.handled.get(&schedule) != Some(&(*number, at)) {
                         due.push(Tick { schedule, generation: *number, cadence: declared.cadence.to_string(), at });
                     }
@@ -172,8 +191,8 @@ mod tests {
         let manifest = "name = 'github'\nversion = '1'\n[[schedules]]\nname = 'poll'\nevery_seconds = 3600";
         let manifest = Arc::new(parse_manifest(manifest).unwrap());
         let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
-        let namespaces = ["acme", "other"].map(|name| name.parse().unwrap());
-        fixture.store.ensure_namespaces(&namespaces, fixture.now()).await.unwrap();
+        let namespaces = Namespaces::from_iter(["acme", "other"].map(|name| (name.parse().unwrap(), 1)));
+        fixture.store.ensure_namespaces(&namespaces.configured(), fixture.now()).await.unwrap();
         let mut hosts = [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone()));
         try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &namespaces))).await.unwrap();
         fixture.store.stats().await.unwrap().work_items.values().sum()

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use super::{SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
 
 fn options() -> SuperviseOptions {
-    SuperviseOptions { namespaces: vec![namespace()], ..SuperviseOptions::default() }
+    SuperviseOptions { namespaces: [(namespace(), 1)].into_iter().collect(), ..SuperviseOptions::default() }
 }
 
 fn deps(harness: &Harness) -> SupervisorDeps {

@@ -95,9 +95,25 @@ impl Sequences {
                     (SELECT max(0, (15 - min(ordinal)) / 16) FROM work_item)";
         let range_after = |last: Option<i64>| Range { last: last.unwrap_or(0), end: i64::MAX };
         let ((receipt, event, lane), (message, replay)) = connection.read_one(sql, values![]).await?;
+        let mut ranges = [receipt, event, lane, message, replay].map(range_after);
+        for (name, range) in NAMES.into_iter().zip(&mut ranges) {
+            range.last =
+                range.last.max(connection.read_one("SELECT last FROM sequence WHERE name = ?", values![name]).await?);
+        }
         let sequences = Self::default();
-        sequences.0.state.lock().ranges = [receipt, event, lane, message, replay].map(range_after);
+        sequences.0.state.lock().ranges = ranges;
         Ok(sequences)
+    }
+
+    /// Keeps the ordinals allocated so far from being reused, even if the newest rows are deleted.
+    pub(crate) async fn persist(&self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+        if !connection.engine().is_server() {
+            let ranges = self.0.state.lock().ranges;
+            for (name, range) in NAMES.into_iter().zip(ranges) {
+                connection.write("UPDATE sequence SET last = ? WHERE name = ?", values![range.last, name]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.

@@ -14,6 +14,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::transaction::Transaction;
+use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
 
 /// Identifies a pack's schedule in one namespace.
@@ -83,7 +84,8 @@ impl Store {
     }
 }
 
-async fn record(tx: &mut Transaction<'_>, ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), sqlx::Error> {
+async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), sqlx::Error> {
+    retain_existing(&mut tx.connection, &mut ticks, |(id, _)| &id.namespace).await?;
     SET.write(&mut tx.connection, ticks, |values, (id, tick)| {
         ScheduleId::bind(values, id);
         values.push(tick.at).push(tick.cadence);

@@ -104,7 +104,7 @@ async fn delete_expired(
 }
 
 /// Stores or deletes the state of each source.
-pub(super) async fn write(
+pub(crate) async fn write(
     tx: &mut Transaction<'_>,
     states: BTreeMap<SourceId, Option<SourceState>>,
 ) -> Result<(), sqlx::Error> {

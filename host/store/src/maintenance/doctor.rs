@@ -62,7 +62,7 @@ async fn contents(connection: &mut Connection<'_>, schema: &MigrationReport) -> 
     }
     let shards = connection.read_one("SELECT count(*) FROM shard", values![]).await?;
     let coverage = coverage::gap(connection).await?;
-    let destinations = destinations::load_all(connection).await?;
+    let destinations = destinations::load_all(connection, None).await?;
     Ok(DatabaseContents {
         shards,
         coverage,

@@ -126,7 +126,11 @@ pub(crate) async fn apply(
         return Ok(Vec::new());
     }
     let mut state = SendState::load(tx, &requests).await?;
-    Ok(requests.into_iter().map(|request| Ok(state.decide(request, &mut tx.sent_messages))).collect())
+    let decide = |request: SendRequest| {
+        tx.authority.check_namespace(&request.namespace)?;
+        Ok(state.decide(request, &mut tx.sent_messages))
+    };
+    Ok(requests.into_iter().map(decide).collect())
 }
 
 /// Records keys, each with its position and its message's ordinal.
@@ -150,7 +154,10 @@ impl SendState {
         let mut reads = ReadBatch::new(tx.connection.engine());
         let rows = reads.push(&SELECT_KEYS, ids.into_iter().collect(), Values::bind_one);
         let backlog = reads.push_sql(BACKLOG, values![]);
+        let namespaces =
+            tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.namespace));
         let results = reads.fetch(&mut tx.connection).await?;
+        tx.authority.receive(&results, namespaces)?;
         let mut rows: Vec<(u32, _, _, _)> = results.decode(rows, FromColumns::read)?;
         rows.sort_unstable_by_key(|(number, ..)| *number);
         let mut keys = HashMap::new();

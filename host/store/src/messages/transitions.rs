@@ -10,6 +10,7 @@
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
+//! | any that is not terminal | `cancelled` | erasure of the namespace |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
@@ -53,6 +54,14 @@ pub(crate) struct OwnerRequest<T> {
 #[derive(Debug, Clone)]
 pub(crate) struct Cancel {
     pub(crate) id: MessageId,
+    pub(crate) now: Timestamp,
+}
+
+/// A request to cancel messages of a deleted namespace, even if they have been admitted.
+#[derive(Debug, Clone)]
+pub(crate) struct Discard {
+    /// Ordinals and ids.
+    pub(crate) messages: Vec<(i64, MessageId)>,
     pub(crate) now: Timestamp,
 }
 
@@ -337,6 +346,20 @@ impl<'s> MessageSet<'s> {
         }
         entry.change = Change::Resequenced;
         Ok(CancelOutcome::Cancelled)
+    }
+
+    pub(crate) fn discard(&mut self, request: Discard) -> Result<(), StoreError> {
+        let now = self.time(request.now);
+        for (ordinal, id) in request.messages {
+            if let Some(entry) = self.entries.get_mut(&id)
+                && entry.ordinal == ordinal
+                && !entry.lifecycle.state.is_terminal()
+            {
+                entry.lifecycle.finish(MessageState::Cancelled, now);
+                entry.change = Change::Resequenced;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn reschedule(&mut self, request: Reschedule) -> Result<RescheduleOutcome, StoreError> {

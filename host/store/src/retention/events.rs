@@ -95,6 +95,19 @@ pub(super) async fn remove(
     cutoffs: &RetentionCutoffs,
 ) -> Result<DeletedRows, sqlx::Error> {
     let candidates = load_eligible(&mut tx.connection, ordinals, cutoffs, ReadMode::Lock).await?;
+    delete(tx, candidates).await
+}
+
+/// Deletes Events whatever their state.
+pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, sqlx::Error> {
+    let mut events =
+        LOCK_EVENTS.fetch(&mut tx.connection, sorted_unique(ordinals), Values::bind_one, decode_event).await?;
+    let mut items = load_items(&mut tx.connection, &events, ReadMode::Lock).await?;
+    events.iter_mut().for_each(|event| event.items = items.remove(&event.ordinal).unwrap_or_default());
+    delete(tx, events).await
+}
+
+async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, sqlx::Error> {
     let ordinals: Vec<i64> = candidates.iter().map(|event| event.ordinal).collect();
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();

@@ -2,7 +2,6 @@
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
-use forebay_core::model::work_item::WorkState;
 
 use crate::engine::connection::Connection;
 use crate::engine::row::Columns;
@@ -78,11 +77,8 @@ pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, 
 /// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
 pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, sqlx::Error> {
     items.sort_unstable_by_key(|item| item.ordinal);
-    for item in &items {
-        let (scope, WorkItemRetentionInfo { state, .. }) =
-            item.details.as_ref().expect("only WorkItems of a known type are deleted");
-        assert!(matches!(state, WorkState::Done | WorkState::Dead), "only terminal WorkItems are deleted");
-        tx.uncount_work_item(scope, *state);
+    for (scope, status) in items.iter().filter_map(|item| item.details.as_ref()) {
+        tx.uncount_work_item(scope, status.state);
     }
     let ordinals: Vec<i64> = items.iter().map(|item| item.ordinal).collect();
     let expected = ordinals.len();

@@ -120,6 +120,19 @@ pub(super) async fn remove(
     let ordinals = keys.messages.into_iter().chain(keys.actions).collect();
     let mut candidates = load_expired(&mut tx.connection, ordinals, cutoffs, ReadMode::Lock).await?;
     candidates.retain_mut(|message| chains.attach(message, cutoffs, min_ordinal));
+    delete(tx, candidates).await
+}
+
+/// Deletes those messages that are terminal, whatever their age and the state of the WorkItems that apply them.
+pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, sqlx::Error> {
+    let mut chains = ReplayChains::load(&mut tx.connection, ordinals.clone(), ReadMode::Lock).await?;
+    let mut messages = LOCK_MESSAGES.fetch(&mut tx.connection, ordinals, Values::bind_one, decode_message).await?;
+    messages.retain(|message| message.status.state.is_terminal());
+    messages.iter_mut().for_each(|message| message.items = chains.items.remove(&message.ordinal).unwrap_or_default());
+    delete(tx, messages).await
+}
+
+async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, sqlx::Error> {
     let mut watermarks: BTreeMap<i64, i64> = BTreeMap::new();
     for message in &candidates {
         tx.uncount_message(message.status.state);

@@ -16,6 +16,7 @@
 //!   reused.
 //! - The scan reads an index range no longer than the page.
 
+pub(crate) mod erasure;
 mod events;
 mod items;
 mod messages;

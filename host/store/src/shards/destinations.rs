@@ -1,7 +1,7 @@
 //! Destinations managed at run time, which are stored as resources. Removing one does not delete its messages.
 
-use forebay_core::model::destination::API_DESTINATIONS_MAX;
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
+use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::codes::sql;
@@ -65,14 +65,15 @@ impl Store {
     /// Changes a destination. Other hosts see the change within a second.
     pub async fn change_destination(&self, change: DestinationChange) -> Result<ResourceOutcome, StoreError> {
         let DestinationChange { name, op, expected, now } = change;
-        let key = ResourceKey::new(DESTINATION_KIND, None, name.as_str());
-        self.change_resource(ResourceChange { key, op, expected, count_max: Some(API_DESTINATIONS_MAX), now }).await
+        let key = ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name());
+        let count_max = Some(if name.is_owned() { OWNED_DESTINATIONS_MAX } else { API_DESTINATIONS_MAX });
+        self.change_resource(ResourceChange { key, op, expected, count_max, now }).await
     }
 
-    /// Returns all destinations, including tombstones.
-    pub async fn destinations(&self) -> Result<Vec<DestinationRow>, StoreError> {
+    /// Returns the destinations of `owner`, or the shared ones, including tombstones.
+    pub async fn destinations(&self, owner: Option<&Namespace>) -> Result<Vec<DestinationRow>, StoreError> {
         // These settings cause external side effects, so they must be durable before they are used.
-        self.read_durable("destinations", async |connection| Ok(load_all(connection).await?)).await
+        self.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
     /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal
@@ -109,8 +110,8 @@ impl Store {
     }
 }
 
-const ALL: &str = "SELECT name, document, version, removed, created_at, changed_at FROM resource \
-    WHERE kind = ? AND namespace = '' ORDER BY name";
+const ALL: &str = "SELECT kind, namespace, name, document, version, removed, created_at, changed_at FROM resource \
+    WHERE kind = ? AND namespace = ? ORDER BY name";
 
 /// The `state` predicate must match the partial index `message_open`.
 const OPEN_SQLITE: &str = sql!(
@@ -120,15 +121,20 @@ const OPEN_SQLITE: &str = sql!(
 const OPEN_MYSQL: &str =
     "SELECT open_seq, destination FROM message WHERE shard = ? AND open_seq > ? ORDER BY open_seq {limit}";
 
-/// Loads all destinations, including tombstones. Their number is limited on insert.
-pub(crate) async fn load_all(connection: &mut Connection<'_>) -> Result<Vec<DestinationRow>, sqlx::Error> {
-    connection.read_all(ALL, values![DESTINATION_KIND]).await
+/// Loads the destinations of `owner`, or the shared ones, including tombstones. Their number is limited on insert.
+pub(crate) async fn load_all(
+    connection: &mut Connection<'_>,
+    owner: Option<&Namespace>,
+) -> Result<Vec<DestinationRow>, sqlx::Error> {
+    connection.read_all(ALL, values![DESTINATION_KIND, owner.map_or("", Namespace::as_str)]).await
 }
 
 impl FromColumns for DestinationRow {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
+        let ResourceKey { namespace, name, .. } = columns.next()?;
         Ok(Self {
-            name: columns.next()?,
+            name: DestinationName::within(namespace.as_ref(), &name)
+                .map_err(|error| sqlx::Error::Decode(error.into()))?,
             document: columns.next()?,
             version: columns.next()?,
             removed: columns.next::<i64>()? != 0,

@@ -8,11 +8,12 @@ use crate::engine::dialect::Conflict;
 use crate::engine::row::{Column, Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Value, Values, values};
+use crate::transaction::authority::retain_existing;
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
 /// Row limit when reading gates. Exceeds the number of namespace and destination pairs.
-const GATES_MAX: u32 = 65_536;
+const GATES_MAX: u32 = 1 << 20;
 
 /// A paused or closed gate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,6 +133,13 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, changes: Vec<GateChange>) ->
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::Error> {
+    if let (GateOrigin::Destination, Some(namespace)) = (change.origin, &change.namespace) {
+        let mut senders = vec![namespace.clone()];
+        retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
+        if senders.is_empty() {
+            return Ok(());
+        }
+    }
     tx.gates_changed = true;
     let destination = &change.destination;
     let namespace = change.namespace.as_ref().map_or("", |namespace| namespace.as_str());

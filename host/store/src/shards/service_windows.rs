@@ -11,6 +11,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
 use crate::transaction::Transaction;
+use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
 
 /// Age, relative to a shard's newest window, at which a window is deleted.
@@ -53,7 +54,8 @@ impl Store {
     }
 }
 
-pub(crate) async fn apply(tx: &mut Transaction<'_>, windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
+pub(crate) async fn apply(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
+    retain_existing(&mut tx.connection, &mut windows, |window| &window.namespace).await?;
     for window in &windows {
         tx.connection.write(PRUNE, values![window.shard, window.started_at - RETENTION]).await?;
     }

@@ -28,7 +28,8 @@ use super::engine::readers::Reader;
 pub use super::writer::faults::CommitFault;
 use super::{
     ClaimRequest, Delivery, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome,
-    LeaseClock, NamespaceShares, NewEvent, PeekRequest, Store, StoreOptions, TransactionTimeouts,
+    LeaseClock, NamespaceShares, NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome,
+    Store, StoreOptions, TENANT_KIND, TransactionTimeouts,
 };
 
 /// Initial time of the manual clock.
@@ -268,6 +269,15 @@ impl Fixture {
         let ids = events.iter().map(|event| event.work_item_id).collect();
         self.store.enqueue(Delivery { namespace, ..self.delivery(events) }).await.unwrap();
         ids
+    }
+
+    /// Applies `op` to the tenant `acme`. Removing it marks the namespace as deleted.
+    pub async fn change_tenant(&self, op: ResourceOp) -> ResourceOutcome {
+        let key = ResourceKey::new(TENANT_KIND, Some(&namespace()), namespace().as_str());
+        self.store
+            .change_resource(ResourceChange { key, op, expected: None, count_max: None, now: self.now() })
+            .await
+            .unwrap()
     }
 
     pub fn claim_request(&self, rows_max: u32) -> ClaimRequest {

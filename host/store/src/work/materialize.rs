@@ -122,9 +122,8 @@ pub(crate) async fn apply(
         return Ok(Vec::new());
     }
     let deliveries: Vec<&Delivery> = group.iter().map(|encoded| &encoded.delivery).collect();
-    let keys: Vec<_> =
-        deliveries.iter().map(|delivery| (&delivery.namespace, &delivery.pack, delivery.generation)).collect();
-    tx.authority.refresh(&mut tx.connection, &keys).await?;
+    let generations = deliveries.iter().map(|delivery| (delivery.pack.clone(), delivery.generation)).collect();
+    tx.authority.refresh(&mut tx.connection, generations).await?;
     let lane_keys: Vec<Vec<LaneKey>> = deliveries.iter().copied().map(lane_keys).collect();
     // If all deliveries need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
@@ -156,7 +155,7 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-/// Reads the owners of the delivery keys, the lanes and the packs' modes.
+/// Reads the namespaces, the owners of the delivery keys, the lanes and the packs' modes.
 async fn look_up(
     tx: &mut Transaction<'_>,
     deliveries: &[&Delivery],
@@ -164,6 +163,8 @@ async fn look_up(
     on_busy: OnBusy,
 ) -> Result<(Owners, Lanes, Offers), sqlx::Error> {
     let (mut reads, mut lanes) = (ReadBatch::new(tx.connection.engine()), Lanes::default());
+    let namespaces =
+        tx.authority.look_up(tx.connection.engine(), &mut reads, deliveries.iter().map(|delivery| &delivery.namespace));
     let modes = Offers::look_up(&mut reads, deliveries);
     let lane_lookup = lanes.look_up(tx, &mut reads, lane_keys, on_busy);
     let mut keys = Vec::new();
@@ -172,6 +173,7 @@ async fn look_up(
     }
     let owners = Owners::look_up(&mut reads, keys);
     let results = reads.fetch(&mut tx.connection).await?;
+    tx.authority.receive(&results, namespaces)?;
     lanes.receive(&results, lane_lookup)?;
     Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?))
 }

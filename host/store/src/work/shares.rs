@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::lanes::{FairShare, NamespaceWeights};
+use forebay_core::lanes::FairShare;
 use forebay_core::model::names::Namespace;
+use forebay_core::model::tenant::Namespaces;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 /// Tracks which namespace is next for one group of interchangeable executors (CLM-10). Clones share state.
@@ -40,8 +41,8 @@ pub(super) struct TierState {
 
 impl NamespaceShares {
     /// Creates the state for a claimer that has not claimed yet.
-    pub fn new(weights: &NamespaceWeights) -> Self {
-        let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(Arc::clone(weights)), cursor: None });
+    pub fn new(namespaces: &Namespaces) -> Self {
+        let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(namespaces.clone()), cursor: None });
         Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), outrun: false })))
     }
 
@@ -72,12 +73,18 @@ impl NamespaceShares {
         let mut state = self.0.lock();
         let selected: Vec<_> = std::iter::from_fn(|| state.tiers[tier as usize].share.select()).take(rows).collect();
         state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|run| (run[0].clone(), tier)));
+        let State { tiers, served_by, .. } = &mut *state;
+        if served_by.len() > tiers.iter().map(|tier| tier.share.tracked().len()).sum() {
+            // Namespaces were deleted.
+            let tracked = tiers.iter().flat_map(|tier| tier.share.tracked());
+            *served_by = tracked.filter_map(|namespace| served_by.remove_entry(namespace)).collect();
+        }
         selected
     }
 }
 
 impl Default for NamespaceShares {
     fn default() -> Self {
-        Self::new(&NamespaceWeights::default())
+        Self::new(&Namespaces::default())
     }
 }

@@ -15,7 +15,7 @@ use crate::messages::feed::FeedSegment;
 use crate::messages::outbox;
 use crate::messages::send::{self, SendOutcome, SendRequest};
 use crate::messages::sequencer::{self, Sequence};
-use crate::messages::transitions::{Cancel, MessageSet, OwnerRequest, Redrive, Reschedule, Resolve};
+use crate::messages::transitions::{Cancel, Discard, MessageSet, OwnerRequest, Redrive, Reschedule, Resolve};
 use crate::messages::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
@@ -225,6 +225,7 @@ requests! {
     // A page is rarely full, and all shards should fit in one group.
     sequencings: Sequence(Sequence) => Option<FeedSegment>, rows |request| request.rows_max as usize / 8;
     cancels: Cancel(Cancel) => CancelOutcome;
+    discards: Discard(Discard) => (), rows |request| request.messages.len();
     reschedules: Reschedule(Reschedule) => RescheduleOutcome;
     redrives: Redrive(Redrive) => Vec<RedriveOutcome>, rows |request| request.ids.len();
     resolutions: Resolve(Resolve) => ResolveOutcome;
@@ -299,6 +300,7 @@ impl Batches {
         self.outcomes.decide(retry, |request| messages.record(request));
         self.cancels.decide(retry, |request| messages.cancel(request));
         tx.obsolete_messages.drain(..).for_each(|(id, now)| _ = messages.cancel(Cancel { id, now }));
+        self.discards.decide(retry, |request| messages.discard(request));
         self.reschedules.decide(retry, |request| messages.reschedule(request));
         self.redrives.decide(retry, |request| messages.redrive(request));
         self.resolutions.decide(retry, |request| messages.resolve(request));
@@ -322,6 +324,7 @@ impl Batches {
         let redrives = self.redrives.requests.iter().flat_map(|redrive| redrive.ids.iter().copied());
         let resolutions = self.resolutions.requests.iter().map(|resolve| resolve.id);
         let action_ids = self.action_drains.requests.iter().flat_map(|drain| drain.ids.iter().copied());
-        cancels.chain(reschedules).chain(redrives).chain(resolutions).chain(action_ids)
+        let discards = self.discards.requests.iter().flat_map(|discard| discard.messages.iter().map(|(_, id)| *id));
+        cancels.chain(discards).chain(reschedules).chain(redrives).chain(resolutions).chain(action_ids)
     }
 }

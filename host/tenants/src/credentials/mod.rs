@@ -22,17 +22,15 @@ use self::oauth::{Grant, PendingAuthorization};
 pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
 pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
-use crate::keyring::{Keyring, Sealed};
+use crate::keyring::{Keyring, key_id};
 use crate::mirror::{Entry, Mirror, not_found};
 use crate::{TenantError, random_token};
 
-const KIND: &str = "credential";
+pub(crate) const KIND: &str = "credential";
 /// Maximum concurrent token refreshes per host.
 const REFRESHES_MAX: usize = 64;
 /// Time that a user has to give consent.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Maximum credentials re-encrypted per call.
-const REKEY_BATCH_MAX: usize = 100;
 
 /// Identity of a credential.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,15 +87,18 @@ pub struct CredentialStatus {
     pub changed_at: Timestamp,
 }
 
-/// Result of [`Credentials::rekey`].
-#[derive(Debug, Clone)]
-pub struct RekeyProgress {
-    /// ID of the current key.
-    pub key_id: String,
-    /// Number of credentials that this call re-encrypted.
-    pub rekeyed: usize,
-    /// Number of credentials that still use another key.
-    pub remaining: usize,
+/// The HTTP clients that call token endpoints.
+pub struct TokenClients {
+    /// For shared credentials and those of configured namespaces.
+    pub operator: Client,
+    /// For namespaces created at runtime, which must not reach the operator's networks.
+    pub tenant: Client,
+}
+
+impl From<Client> for TokenClients {
+    fn from(client: Client) -> Self {
+        Self { operator: client.clone(), tenant: client }
+    }
 }
 
 /// The plaintext of a credential resource.
@@ -144,8 +145,8 @@ impl Document {
 /// The credentials of all namespaces.
 pub struct Credentials {
     mirror: Arc<Mirror>,
-    keyring: Keyring,
-    client: Client,
+    keyring: Arc<Keyring>,
+    clients: TokenClients,
     env: Env,
     runtime: Handle,
     /// Limits concurrent refreshes. Closed at shutdown.
@@ -154,9 +155,9 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn new(mirror: Arc<Mirror>, keyring: Keyring, client: Client, env: Env) -> Self {
+    pub(crate) fn new(mirror: Arc<Mirror>, keyring: Arc<Keyring>, clients: TokenClients, env: Env) -> Self {
         let (permits, tasks) = (Semaphore::new(REFRESHES_MAX), TaskTracker::new());
-        Self { mirror, keyring, client, env, runtime: Handle::current(), permits, tasks }
+        Self { mirror, keyring, clients, env, runtime: Handle::current(), permits, tasks }
     }
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {
@@ -245,7 +246,8 @@ impl Credentials {
         self.modify(&key, take).await?;
         let (spec, pending) = claimed.expect("a successful update has run the closure");
         let tokens =
-            oauth::exchange(&self.client, &spec, Grant::Code(code, &pending), env::deadline(REQUEST_TIMEOUT)).await;
+            oauth::exchange(self.client(&key), &spec, Grant::Code(code, &pending), env::deadline(REQUEST_TIMEOUT))
+                .await;
         let tokens = tokens.map_err(|error| TenantError::Conflict(error.to_string()))?;
         // The old refresh token is not kept, because it may belong to another user.
         let session = self.next_session(Session::default(), Ok(tokens), now);
@@ -257,17 +259,10 @@ impl Credentials {
         self.modify(&key, save).await
     }
 
-    /// Re-encrypts a batch of credentials with the current key. Skips those that this host cannot decrypt.
-    pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
-        let current = self.keyring.reload()?;
-        let mut outdated = self.mirror.list(KIND);
-        outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
-        let readable = outdated.iter().filter(|entry| self.keyring.open::<Document>(entry).is_ok());
-        let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
-        for entry in &batch {
-            self.modify(&entry.resource.key, |_| Ok(())).await?;
-        }
-        Ok(RekeyProgress { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
+    fn client(&self, key: &ResourceKey) -> &Client {
+        let is_trusted =
+            key.namespace.as_ref().is_none_or(|namespace| self.mirror.namespaces().is_configured(namespace));
+        if is_trusted { &self.clients.operator } else { &self.clients.tenant }
     }
 
     fn entry(&self, id: &CredentialId) -> Result<Arc<Entry>, TenantError> {
@@ -287,8 +282,4 @@ impl Credentials {
         };
         self.mirror.update(key, reseal).await
     }
-}
-
-fn key_id(entry: &Entry) -> Option<String> {
-    Some(entry.parse::<Sealed>().ok()?.key_id)
 }

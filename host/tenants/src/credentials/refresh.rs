@@ -224,9 +224,13 @@ impl Credentials {
         }
         let grant = session.refresh_token.as_deref().filter(|_| spec.needs_grant());
         let requested_at = self.env.now();
-        let mut result =
-            oauth::exchange(&self.client, spec, grant.map_or(Grant::ClientCredentials, Grant::RefreshToken), deadline)
-                .await;
+        let mut result = oauth::exchange(
+            self.client(key),
+            spec,
+            grant.map_or(Grant::ClientCredentials, Grant::RefreshToken),
+            deadline,
+        )
+        .await;
         if let Err(error) = &mut result {
             // Client credentials have no grant that could be authorized again.
             error.is_revoked &= grant.is_some();

@@ -308,6 +308,13 @@ impl RawManifest {
         if let Some(name) = destinations.iter().find(|name| name.is_flow()) {
             return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
+        let read = self.readers.iter().filter_map(|reader| reader.destination.as_ref());
+        if let Some(name) = self.destinations.iter().chain(read).map(|name| &name.0).find(|name| name.is_owned()) {
+            return invalid(
+                "destinations",
+                format!("must not name `{name}`, which one tenant owns: emit to `type:TYPE` instead"),
+            );
+        }
         let bytes: usize = self.settings.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > SETTING_BYTES_MAX {
             return invalid("settings", format!("is too large: {bytes} bytes (maximum {SETTING_BYTES_MAX})"));

@@ -20,7 +20,7 @@ pub(super) struct RawReader {
     #[schemars(example = &"contacts")]
     pub(super) name: Parsed<ReaderName>,
     /// Destination to read from, sharing its base URL, credential and rate limits with steps and messages.
-    destination: Option<Parsed<DestinationName>>,
+    pub(super) destination: Option<Parsed<DestinationName>>,
     /// Instead of `destination`: allowed hosts, as `name` or `name:port`. The scheme is always HTTPS.
     #[schemars(length(min = 1, max = 16), example = ["api.example.com"])]
     hosts: Option<Vec<String>>,

@@ -237,12 +237,33 @@ fn random_operations_neither_exceed_limits_nor_leak() {
                 2..5 => _ = in_flight.pop_front().map(|(id, bytes)| host.allocator.release(id, bytes)),
                 _ => in_flight.extend(host.acquire(id, bytes, 3).then_some((id, bytes))),
             }
-            for pool in &host.allocator.pools {
+            for (_, pool) in &host.allocator.pools {
                 assert!(pool.messages <= pool.limits.messages && pool.bytes <= pool.limits.bytes);
             }
         }
         (0..2).for_each(|shard| host.allocator.cancel_shard(shard));
         assert!(in_flight.into_iter().all(|(id, bytes)| !host.allocator.release(id, bytes)));
-        assert!(host.allocator.pools.iter().all(|pool| (pool.messages, pool.bytes) == (0, 0) && pool.drr.is_idle()));
+        assert!(host.allocator.pools.iter().all(|(_, pool)| (pool.messages, pool.bytes) == (0, 0) && pool.drr.is_idle()));
     });
+}
+
+// TEN-7
+#[test]
+fn unregistered_flows_free_their_pools() {
+    let mut allocator = PermitAllocator::new(InFlightLimits { messages: 2, bytes: 1 << 20 });
+    for number in 0..100 {
+        let namespace = format!("t{number}").parse().unwrap();
+        let destination = format!("{namespace}.hooks").parse().unwrap();
+        let spec = FlowSpec { namespace, namespace_weight: 1, destination, destination_weight: 1, destination_max: 1 };
+        let [holder, waiter] = [0, 1].map(|shard| allocator.register(shard, 1, &spec));
+        assert!(allocator.try_acquire(holder, 1, 1) && !allocator.try_acquire(waiter, 1, 1));
+        allocator.unregister(0, &spec);
+        assert_eq!(allocator.poll(1, Duration::ZERO), [], "the outstanding permit still counts");
+        allocator.release(holder, 1);
+        assert_eq!(allocator.poll(1, Duration::ZERO), [waiter]);
+        allocator.unregister_shard(1);
+    }
+    assert!(allocator.flows.is_empty() && allocator.flow_ids.is_empty() && allocator.namespaces.is_empty());
+    assert_eq!((allocator.pools.len(), allocator.pool_ids.len(), allocator.in_flight()), (3, 3, 0));
+    assert!(allocator.pools.iter().all(|(_, pool)| pool.drr.is_empty() && pool.messages_by_destination.is_empty()));
 }

@@ -6,7 +6,7 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
 use rocksdb::WriteBatch;
 
-use super::lanes::{Lane, Lanes, OVERFLOW_DOMAINS};
+use super::lanes::{Lane, Lanes, OVERFLOW_DOMAINS, RELEASED};
 use super::queue::CACHED_MAX;
 use crate::timeline::database::{Database, IndexError, Scan};
 use crate::timeline::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
@@ -64,12 +64,15 @@ impl<'a> IndexBatch<'a> {
             {
                 return *number;
             }
-            if let Some(number) = self.reuse_vacant(name) {
+            if let Some(number) = self.reuse_vacant(name, name).or_else(|| self.reuse_vacant(name, &RELEASED)) {
                 return number;
             }
             if self.lanes.lanes.len() >= self.lanes.exact_max {
                 return self.get_or_create_lane(&overflow, is_busy);
             }
+        }
+        if let Some(number) = self.reuse_vacant(name, &RELEASED) {
+            return number;
         }
         let number = self.lanes.lanes.push(Lane::new(name.clone()));
         self.lanes.numbers.insert(name.clone(), number);
@@ -77,14 +80,30 @@ impl<'a> IndexBatch<'a> {
         number
     }
 
-    /// Assigns a vacant lane number to `name`, if one is available.
-    fn reuse_vacant(&mut self, name: &LaneName) -> Option<LaneNumber> {
-        let endpoint = (name.namespace.clone(), name.destination.clone());
+    /// Assigns a vacant lane number of `donor`'s endpoint to `name`, if one is available.
+    fn reuse_vacant(&mut self, name: &LaneName, donor: &LaneName) -> Option<LaneNumber> {
+        let endpoint = (donor.namespace.clone(), donor.destination.clone());
         let number = self.lanes.vacant.get_mut(&endpoint)?.pop()?;
         self.lanes.numbers.insert(name.clone(), number);
         *self.lanes.get_mut(number) = Lane::new(name.clone());
         self.mark_dirty(number);
         Some(number)
+    }
+
+    /// Erases an empty lane's name, and makes its number available to all endpoints.
+    pub(in crate::timeline) fn release(&mut self, number: LaneNumber) {
+        let name = std::mem::replace(&mut self.lanes.get_mut(number).name, RELEASED.clone());
+        if !self.lane(number).is_vacant {
+            self.lanes.numbers.remove(&name);
+        }
+        let endpoint = (name.namespace, name.destination);
+        if let Some(vacant) = self.lanes.vacant.get_mut(&endpoint) {
+            vacant.retain(|other| *other != number);
+            if vacant.is_empty() {
+                self.lanes.vacant.remove(&endpoint);
+            }
+        }
+        self.vacate(number);
     }
 
     /// Unmaps a lane's name and makes its number available for reuse.
@@ -196,11 +215,11 @@ impl<'a> IndexBatch<'a> {
         }
     }
 
-    /// Records the ordering mode used to assign a destination's messages to lanes.
+    /// Records the ordering mode used to assign a destination's messages to lanes, unless the mode is fixed.
     ///
     /// The mode must be consistent with the lanes of all messages already in the index.
     pub(in crate::timeline) fn set_ordering(&mut self, destination: &DestinationName, ordering: Ordering) {
-        if self.lanes.orderings.get(destination) != Some(&ordering) {
+        if !destination.is_owned() && self.lanes.orderings.get(destination) != Some(&ordering) {
             self.lanes.orderings.insert(destination.clone(), ordering);
             self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::order(destination), &encode_order(ordering));
         }

@@ -1,6 +1,7 @@
 //! In-memory state of the lanes in an index.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::LazyLock;
 
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::names::{DestinationName, Namespace};
@@ -15,6 +16,14 @@ use crate::timeline::values::{Backlog, Entry};
 const EXACT_LANES_MAX: usize = 16_384;
 
 pub(super) const OVERFLOW_DOMAINS: u16 = 64;
+
+/// Name of every released lane. It is vacant, and its number can be reused by any endpoint. No real lane has this name,
+/// because actions have no ordering key.
+pub(in crate::timeline) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
+    namespace: "released".parse().expect("a valid name"),
+    destination: "flow:released".parse().expect("a valid name"),
+    ordering: OrderingDomain::Key(String::new()),
+});
 
 /// In-memory index state of a lane.
 #[derive(Debug)]
@@ -64,7 +73,12 @@ impl Lane {
     /// Returns `true` for an empty per-key lane with no pending changes.
     pub(super) fn can_vacate(&self) -> bool {
         let is_per_key = matches!(self.name.ordering, OrderingDomain::Key(_));
-        is_per_key && !self.is_vacant && self.queue.is_empty() && self.ready_at.is_none() && !self.is_dirty
+        is_per_key && !self.is_vacant && self.is_empty()
+    }
+
+    /// Returns `true` if the lane has neither queued messages nor pending changes.
+    pub(in crate::timeline) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.ready_at.is_none() && !self.is_dirty
     }
 }
 
@@ -81,7 +95,7 @@ pub(super) struct Lanes {
     pub(super) ready: BTreeSet<(Timestamp, LaneNumber)>,
     /// Ordering mode of each destination when a message was last enqueued for it.
     pub(super) orderings: BTreeMap<DestinationName, Ordering>,
-    /// Reusable lane numbers. A number is reused only within its namespace and destination.
+    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its namespace and destination.
     pub(super) vacant: HashMap<(Namespace, DestinationName), Vec<LaneNumber>>,
 }
 

@@ -85,7 +85,11 @@ impl LaneTotals {
         if let Some(since) = schedule.failing_since(number) {
             self.failing_for = self.failing_for.max(now.since(since));
         }
-        let counts = self.counts_mut(schedule.lane_endpoint(number), lane);
+        let counts = if schedule.is_transient(&lane.name) {
+            self.other.get_or_insert_default()
+        } else {
+            self.counts_mut(schedule.lane_endpoint(number), lane)
+        };
         counts.pending += lane.pending();
         counts.pending_bytes += lane.pending_bytes();
         counts.in_flight_bytes += schedule.lane(number).in_flight_bytes();

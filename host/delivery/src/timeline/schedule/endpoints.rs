@@ -8,24 +8,14 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, FlowId, FlowSpec, MESSAGE_DRR_OPTIONS};
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::time::Timestamp;
+use slab::Slab;
 
 use crate::publish::{InFlightPermit, ShardPermits};
-use crate::timeline::index_vec::{Idx, IndexVec};
 use crate::timeline::keys::LaneNumber;
 
 /// Shard-local endpoint identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(in crate::timeline) struct EndpointNumber(usize);
-
-impl Idx for EndpointNumber {
-    fn from_index(index: usize) -> Self {
-        Self(index)
-    }
-
-    fn index(self) -> usize {
-        self.0
-    }
-}
 
 /// The levels of a shard's round robin, from the top down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -56,8 +46,9 @@ struct ScheduledEndpoint {
 /// All endpoints of a shard.
 pub(super) struct Endpoints {
     pub drr: Drr<Key>,
-    endpoints: IndexVec<EndpointNumber, ScheduledEndpoint>,
+    endpoints: Slab<ScheduledEndpoint>,
     namespaces: HashMap<Namespace, usize>,
+    next_namespace: usize,
     numbers: HashMap<(usize, DestinationName), EndpointNumber>,
     by_destination: HashMap<DestinationName, Vec<EndpointNumber>>,
     /// Destinations for which claiming has stopped for the rest of the session.
@@ -76,8 +67,9 @@ impl Endpoints {
     pub(super) fn new() -> Self {
         Self {
             drr: Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass),
-            endpoints: IndexVec::new(),
+            endpoints: Slab::new(),
             namespaces: HashMap::new(),
+            next_namespace: 0,
             numbers: HashMap::new(),
             by_destination: HashMap::new(),
             closed: HashSet::new(),
@@ -90,8 +82,9 @@ impl Endpoints {
 
     /// Adds a lane to its endpoint, creating the endpoint if necessary.
     pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: FlowSpec, policy: CircuitPolicy) -> EndpointNumber {
-        let (next_namespace, next) = (self.namespaces.len(), self.endpoints.next_number());
-        let namespace = *self.namespaces.entry(spec.namespace.clone()).or_insert(next_namespace);
+        let next = EndpointNumber(self.endpoints.vacant_key());
+        self.next_namespace += 1;
+        let namespace = *self.namespaces.entry(spec.namespace.clone()).or_insert(self.next_namespace);
         let number = *self.numbers.entry((namespace, spec.destination.clone())).or_insert(next);
         self.drr.insert(&[
             (Key::Namespace(namespace), spec.namespace_weight),
@@ -100,7 +93,7 @@ impl Endpoints {
         ]);
         if number == next {
             self.by_destination.entry(spec.destination.clone()).or_default().push(number);
-            self.endpoints.push(ScheduledEndpoint {
+            self.endpoints.insert(ScheduledEndpoint {
                 endpoint: Endpoint::new(policy),
                 spec,
                 flow: None,
@@ -112,29 +105,65 @@ impl Endpoints {
                 nonempty_lanes: 0,
             });
         }
-        self.endpoints[number].lanes.push(lane);
+        self.endpoints[number.0].lanes.push(lane);
         number
     }
 
+    /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the flow to unregister.
+    pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<FlowSpec> {
+        self.drr.remove(Key::Lane(lane));
+        let lanes = &mut self.endpoints[number.0].lanes;
+        lanes.swap_remove(lanes.iter().rposition(|other| *other == lane).expect("the lane belongs to the endpoint"));
+        if !lanes.is_empty() {
+            return None;
+        }
+        let ScheduledEndpoint { spec, requested, .. } = self.endpoints.remove(number.0);
+        if let Some(flow) = requested {
+            self.requesters.remove(&flow);
+            self.withdrawn.remove(&flow);
+        }
+        self.resume_times.retain(|(_, other)| *other != number);
+        self.pending_recalls.retain(|other| *other != number);
+        let namespace = self.namespaces[&spec.namespace];
+        self.numbers.remove(&(namespace, spec.destination.clone()));
+        if !self.drr.contains(Key::Namespace(namespace)) {
+            self.namespaces.remove(&spec.namespace);
+        }
+        let siblings = self.by_destination.entry(spec.destination.clone()).or_default();
+        siblings.retain(|other| *other != number);
+        if siblings.is_empty() {
+            self.by_destination.remove(&spec.destination);
+        }
+        Some(spec)
+    }
+
+    pub(super) fn set_namespace_weight(&mut self, number: EndpointNumber, weight: u32) {
+        let state = &mut self.endpoints[number.0];
+        if std::mem::replace(&mut state.spec.namespace_weight, weight) != weight {
+            state.flow = None;
+            self.drr.set_weight(Key::Namespace(self.namespaces[&state.spec.namespace]), weight);
+        }
+    }
+
     pub(super) fn set_weight(&mut self, number: EndpointNumber, weight: u32) {
-        let state = &mut self.endpoints[number];
+        let state = &mut self.endpoints[number.0];
         (state.spec.destination_weight, state.flow) = (weight, None);
         self.drr.set_weight(Key::Endpoint(number), weight);
     }
 
     pub(super) fn lanes(&self, number: EndpointNumber) -> &[LaneNumber] {
-        &self.endpoints[number].lanes
+        &self.endpoints[number.0].lanes
     }
 
     /// Records that one of the endpoint's lanes gained its first message or lost its last one.
     pub(super) fn track_lane_occupancy(&mut self, number: EndpointNumber, has_messages: bool) {
-        let nonempty_lanes = &mut self.endpoints[number].nonempty_lanes;
+        let nonempty_lanes = &mut self.endpoints[number.0].nonempty_lanes;
         *nonempty_lanes = if has_messages { *nonempty_lanes + 1 } else { *nonempty_lanes - 1 };
     }
 
     /// Returns whether a destination has queued or in-flight messages, or `None` if it has no lanes.
     pub(super) fn destination_has_messages(&self, destination: &DestinationName) -> Option<bool> {
-        Some(self.by_destination.get(destination)?.iter().any(|number| self.endpoints[*number].nonempty_lanes > 0))
+        Some(self.by_destination.get(destination)?.iter().any(|number| self.endpoints[number.0].nonempty_lanes > 0))
     }
 
     /// Iterates over all destinations and their endpoints.
@@ -143,18 +172,18 @@ impl Endpoints {
     }
 
     pub(super) fn endpoint(&self, number: EndpointNumber) -> &Endpoint {
-        &self.endpoints[number].endpoint
+        &self.endpoints[number.0].endpoint
     }
 
     /// Mutates an endpoint and updates its suspension state.
     pub(super) fn update(&mut self, number: EndpointNumber, now: Timestamp, update: impl FnOnce(&mut Endpoint)) {
-        update(&mut self.endpoints[number].endpoint);
+        update(&mut self.endpoints[number.0].endpoint);
         self.update_suspension(number, now);
     }
 
     /// The caller must follow up with [`Self::update_suspension`].
     pub(super) fn endpoint_mut(&mut self, number: EndpointNumber) -> &mut Endpoint {
-        &mut self.endpoints[number].endpoint
+        &mut self.endpoints[number.0].endpoint
     }
 
     /// Acquires an in-flight permit, or parks the endpoint until one is granted.
@@ -167,7 +196,7 @@ impl Endpoints {
         bytes: u32,
         lane_backlog: usize,
     ) -> Option<InFlightPermit> {
-        let state = &mut self.endpoints[number];
+        let state = &mut self.endpoints[number.0];
         let flow = *state.flow.get_or_insert_with(|| permits.register(&state.spec));
         let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
         let permit = permits.try_acquire(flow, bytes, backlog);
@@ -187,34 +216,34 @@ impl Endpoints {
         let withdrawn = Vec::from_iter(std::mem::take(&mut self.withdrawn));
         for flow in &withdrawn {
             let number = self.requesters.remove(flow).expect("only requesters withdraw");
-            let state = &mut self.endpoints[number];
+            let state = &mut self.endpoints[number.0];
             (state.requested, state.is_waiting_for_permit) = (None, false);
             self.sync_parking(number);
         }
         for flow in permits.poll(&withdrawn) {
             if let Some(&number) = self.requesters.get(&flow) {
-                self.endpoints[number].is_waiting_for_permit = false;
+                self.endpoints[number.0].is_waiting_for_permit = false;
                 self.sync_parking(number);
             }
         }
     }
 
     pub(super) fn destination(&self, number: EndpointNumber) -> &DestinationName {
-        &self.endpoints[number].spec.destination
+        &self.endpoints[number.0].spec.destination
     }
 
     /// Returns the end of the endpoint's last suspension.
     pub(super) fn resumed_at(&self, number: EndpointNumber) -> Timestamp {
-        self.endpoints[number].resumed_at
+        self.endpoints[number.0].resumed_at
     }
 
     pub(super) fn is_waiting_for_permit(&self, number: EndpointNumber) -> bool {
-        self.endpoints[number].is_waiting_for_permit
+        self.endpoints[number.0].is_waiting_for_permit
     }
 
     /// Recomputes whether the endpoint is suspended, and parks or unparks it accordingly.
     pub(super) fn update_suspension(&mut self, number: EndpointNumber, now: Timestamp) {
-        let state = &mut self.endpoints[number];
+        let state = &mut self.endpoints[number.0];
         let is_suspended = state.endpoint.available(now) == 0;
         let was_suspended = std::mem::replace(&mut state.is_suspended, is_suspended);
         if is_suspended {
@@ -276,20 +305,20 @@ impl Endpoints {
         pending_recalls.sort_unstable();
         pending_recalls.dedup();
         let name = |number: EndpointNumber| {
-            let FlowSpec { namespace, destination, .. } = &self.endpoints[number].spec;
+            let FlowSpec { namespace, destination, .. } = &self.endpoints[number.0].spec;
             (namespace.clone(), destination.clone())
         };
         pending_recalls.into_iter().map(name).collect()
     }
 
     pub(super) fn is_parked(&self, number: EndpointNumber) -> bool {
-        let state = &self.endpoints[number];
+        let state = &self.endpoints[number.0];
         state.is_waiting_for_permit || state.is_suspended || self.is_closed(number)
     }
 
     /// Parks or unparks the endpoint to match its state, and tracks whether it still needs permits.
     pub(super) fn sync_parking(&mut self, number: EndpointNumber) {
-        let (key, state) = (Key::Endpoint(number), &self.endpoints[number]);
+        let (key, state) = (Key::Endpoint(number), &self.endpoints[number.0]);
         self.drr.set_parked(key, self.is_parked(number));
         let Some(flow) = state.requested else { return };
         if state.is_suspended || self.is_closed(number) || self.drr.active_children(key) == 0 {

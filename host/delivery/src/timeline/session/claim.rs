@@ -146,6 +146,10 @@ impl<'s> Claimer<'s> {
         self.permits.cancel_waits();
     }
 
+    pub(super) fn permits(&self) -> &ShardPermits {
+        &self.permits
+    }
+
     /// Returns `true` if the shard, the node or the store cannot accept another claim.
     pub(super) fn is_at_capacity(&self, claims: &Claims, pressure: &ResourcePressure, monotonic: Duration) -> bool {
         let can_claim = claims.has_capacity(0) && self.backpressure_headroom(claims, pressure) > 0;

@@ -1,17 +1,18 @@
 //! The message state that all of a session's components work on.
 
-use std::sync::Arc;
+use std::collections::HashSet;
 
 use forebay_core::model::destination::{DESTINATION_SHARE_DIVISOR, Destinations};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
 
-use crate::publish::{ClaimedMessage, InFlightPermit};
+use crate::publish::{ClaimedMessage, InFlightPermit, ShardPermits};
 use crate::timeline::claims::{Claims, PendingClaim};
+use crate::timeline::clock::Interval;
 use crate::timeline::context::TimelineOptions;
 use crate::timeline::database::IndexError;
-use crate::timeline::index::{Index, IndexBatch, ScanPage};
+use crate::timeline::index::{Index, IndexBatch, ScanPage, VACATE_THRESHOLD};
 use crate::timeline::keys::{ClaimKey, LaneNumber};
 use crate::timeline::metrics::ShardMetrics;
 use crate::timeline::schedule::{Discovery, Schedule};
@@ -33,8 +34,7 @@ impl Queues {
         destinations: &Destinations,
         now: Timestamp,
     ) -> Result<Self, IndexError> {
-        let weights = Arc::new(options.namespace_weights.clone());
-        let schedule = Schedule::new(weights, options.claimed_max / DESTINATION_SHARE_DIVISOR);
+        let schedule = Schedule::new(options.namespaces.clone(), options.claimed_max / DESTINATION_SHARE_DIVISOR);
         let numbers = index.lane_numbers();
         let mut queues = Self { index, schedule, claims: Claims::new(options.claimed_max) };
         queues.update(now, |batch, schedule, _| {
@@ -138,9 +138,34 @@ impl Queues {
         Ok(self.index.head(lane)?.map(|head| head.id))
     }
 
+    /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].
+    pub(super) fn release(
+        &mut self,
+        from: LaneNumber,
+        lanes_max: usize,
+        destinations: &Destinations,
+        permits: &ShardPermits,
+        now: Interval,
+    ) -> Result<(), IndexError> {
+        // Expiring entries have left their queues, but still refer to their lanes.
+        let (expiring, mut referenced) = (self.index.expiring(now.latest, lanes_max)?, HashSet::new());
+        if expiring.has_more {
+            return Ok(());
+        }
+        for (_, id) in expiring.items {
+            referenced.extend(self.index.entry(id)?.map(|entry| entry.lane));
+        }
+        let numbers = self.index.lane_numbers_from(from).take(lanes_max).filter(|number| !referenced.contains(number));
+        self.update(now.earliest, |batch, schedule, _| {
+            numbers.for_each(|number| schedule.release_if_unused(batch, number, destinations, permits, now.earliest));
+            Ok(())
+        })
+    }
+
     /// Vacates idle lanes. See [`Index::vacate`].
     pub(super) fn vacate(&mut self, from: LaneNumber, lanes_max: usize) -> Result<(usize, LaneNumber), IndexError> {
-        self.index.vacate(from, lanes_max, |number| self.schedule.is_idle_lane(number))
+        let is_crowded = self.index.lanes().len() > VACATE_THRESHOLD;
+        self.index.vacate(from, lanes_max, |number| is_crowded && self.schedule.is_idle_lane(number))
     }
 
     /// See [`Index::set_epoch`].

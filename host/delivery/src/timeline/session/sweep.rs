@@ -1,10 +1,14 @@
-//! Periodically vacates the lanes of idle ordering keys, so that their numbers can be reused.
+//! Periodically frees the lanes of idle ordering keys, idle tenants and removed destinations, so that their numbers can be reused.
 
 use std::time::Duration;
 
+use forebay_core::model::destination::Destinations;
+
 use super::queues::Queues;
+use crate::publish::ShardPermits;
+use crate::timeline::clock::Interval;
 use crate::timeline::database::IndexError;
-use crate::timeline::index::{Index, VACATE_THRESHOLD};
+use crate::timeline::index::Index;
 use crate::timeline::keys::LaneNumber;
 
 /// Maximum number of lanes visited per turn.
@@ -23,11 +27,19 @@ pub(super) struct Sweep {
 
 impl Sweep {
     pub(super) fn is_due(&self, index: &Index, monotonic: Duration) -> bool {
-        index.lanes().len() > VACATE_THRESHOLD && monotonic >= self.due_at
+        !index.lanes().is_empty() && monotonic >= self.due_at
     }
 
     /// Sweeps the next batch of lanes and returns the number visited.
-    pub(super) fn turn(&mut self, queues: &mut Queues, monotonic: Duration) -> Result<usize, IndexError> {
+    pub(super) fn turn(
+        &mut self,
+        queues: &mut Queues,
+        destinations: &Destinations,
+        permits: &ShardPermits,
+        now: Interval,
+        monotonic: Duration,
+    ) -> Result<usize, IndexError> {
+        queues.release(self.cursor, SWEEP_BATCH_MAX, destinations, permits, now)?;
         let (visited, next) = queues.vacate(self.cursor, SWEEP_BATCH_MAX)?;
         self.cursor = next;
         if next == LaneNumber(0) {

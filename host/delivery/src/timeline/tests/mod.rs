@@ -21,6 +21,7 @@ mod placement;
 mod receiver;
 mod recovery;
 mod resizing;
+mod tenants;
 mod trimming;
 mod work;
 
@@ -33,8 +34,8 @@ use forebay_core::model::destination::{Destination, LaneLimits};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, UncertainPolicy};
-use forebay_core::model::names::Namespace;
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Clock, ManualClock};
 use forebay_platform::outbound::Client;
@@ -61,7 +62,7 @@ struct Harness {
     store: Store,
     receiver: Receiver,
     destinations: Destinations,
-    weights: BTreeMap<Namespace, u32>,
+    namespaces: Namespaces,
     checkpoint_dir: PathBuf,
     checkpoint_interval: Option<Duration>,
     floors: ResourceFloors,
@@ -92,14 +93,14 @@ impl Harness {
         let (clock, store) = (Arc::clone(&fixture.clock), fixture.store.clone());
         let receiver = Receiver::start(Arc::clone(&clock)).await;
         let checkpoint_dir = fixture.directory.path().join("checkpoints");
-        let (destinations, weights) = (Destinations::new(), BTreeMap::new());
+        let (destinations, namespaces) = (Destinations::new(), Namespaces::default());
         let mut harness = Self {
             fixture,
             clock,
             store,
             receiver,
             destinations,
-            weights,
+            namespaces,
             checkpoint_dir,
             checkpoint_interval: None,
             floors: ResourceFloors::default(),
@@ -131,7 +132,13 @@ impl Harness {
             namespaces: vec![forebay_store::testing::namespace()],
             in_flight_max: InFlightMax { messages: 1_024, bytes: 64 << 20 },
             check_capacity: Arc::new(|_| None),
-            tenants: Tenants::new(self.store.clone(), secrets.clone(), Client::allowing(&[]), env_of(&self.clock)),
+            tenants: Tenants::new(
+                self.store.clone(),
+                self.namespaces.clone(),
+                secrets.clone(),
+                Client::allowing(&[]).into(),
+                env_of(&self.clock),
+            ),
             secrets,
             store: self.store.clone(),
         };
@@ -175,6 +182,7 @@ impl Harness {
             in_flight_bytes_max: 64 << 20,
             response_bytes_max: 1_024,
             allow_networks: vec!["127.0.0.0/8".to_owned()],
+            tenant_networks: vec!["127.0.0.0/8".to_owned()],
             ca_file: None,
             deny_addresses: Vec::new(),
             idle_connections_max: 8,
@@ -205,7 +213,7 @@ impl Harness {
                 max: SECOND / 20,
                 failures_max: PANICS_MAX,
             },
-            namespace_weights: self.weights.clone(),
+            namespaces: self.namespaces.clone(),
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_millis(100),
             checkpoints: CheckpointOptions {

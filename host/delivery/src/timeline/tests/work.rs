@@ -90,7 +90,7 @@ async fn infeasible_work_plan_is_rejected() {
         memory_bytes,
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
-        namespace_weights: BTreeMap::new(),
+        namespaces: Namespaces::default(),
         shard_weights: BTreeMap::new(),
         clock_uncertainty_max: SECOND,
         checkpoints: CheckpointOptions {

@@ -15,8 +15,8 @@ async fn execution_order(weight_of_b: u32, duration_of_a: Duration) -> String {
     });
     harness.enqueue_for("a", 6).await;
     harness.enqueue_for("b", 6).await;
-    let namespace_weights = Arc::new([("b".parse().unwrap(), weight_of_b)].into());
-    let options = ExecuteOptions { slots: 1, namespace_weights, ..ExecuteOptions::default() };
+    let namespaces = [("b".parse().unwrap(), weight_of_b)].into_iter().collect();
+    let options = ExecuteOptions { slots: 1, namespaces, ..ExecuteOptions::default() };
     let executors = Executors::new(harness.deps(options));
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
     let mut order = String::new();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{Namespace, ReaderName};
 use forebay_core::model::pack::GenerationNumber;
@@ -151,7 +152,7 @@ pub async fn read_all(
     env: Env,
     deadline: Instant,
 ) -> Vec<EventReadResult> {
-    let batch_reader = BatchReader::new(&flow.manifest().name, transport, Arc::default(), env);
+    let batch_reader = BatchReader::new(&flow.manifest().name, transport, Namespaces::default(), env);
     let mut receivers = Vec::with_capacity(events.len());
     let mut waiters = Vec::with_capacity(events.len());
     for (namespace, received_at, specs) in events {

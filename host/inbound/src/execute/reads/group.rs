@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::lanes::NamespaceWeights;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{Namespace, PackName, ReaderName};
 use forebay_core::model::pack::Reader;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::{self, Env};
 use forebay_wasm::{DecodedRecords, ReadContext};
 use futures_util::stream::{Stream, unfold};
@@ -34,7 +34,7 @@ pub(in crate::execute) struct BatchReader {
     pub(super) transport: Arc<dyn ReadTransport>,
     pub(super) env: Env,
     pub(super) metrics: ReadMetrics,
-    weights: NamespaceWeights,
+    namespaces: Namespaces,
     semaphores: Mutex<HashMap<ReaderName, Arc<FairSemaphore>>>,
 }
 
@@ -57,10 +57,10 @@ impl BatchReader {
     pub(in crate::execute) fn new(
         pack: &PackName,
         transport: Arc<dyn ReadTransport>,
-        weights: NamespaceWeights,
+        namespaces: Namespaces,
         env: Env,
     ) -> Self {
-        Self { transport, env, metrics: ReadMetrics { pack: pack.clone() }, weights, semaphores: Mutex::default() }
+        Self { transport, env, metrics: ReadMetrics { pack: pack.clone() }, namespaces, semaphores: Mutex::default() }
     }
 
     /// Returns the reader's concurrency limiter. Each reader has its own, so a slow one delays no other.
@@ -69,7 +69,7 @@ impl BatchReader {
         if semaphores.len() >= CACHED_SEMAPHORES_MAX {
             semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         }
-        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, Arc::clone(&self.weights), self.env.clone());
+        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, self.namespaces.clone(), self.env.clone());
         Arc::clone(semaphores.entry(reader.clone()).or_insert_with(create))
     }
 

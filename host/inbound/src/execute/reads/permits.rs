@@ -6,8 +6,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::lanes::{FairShare, NamespaceWeights};
+use forebay_core::lanes::FairShare;
 use forebay_core::model::names::Namespace;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -32,8 +33,8 @@ pub(super) struct CallPermit {
 }
 
 impl FairSemaphore {
-    pub(super) fn new(permits: usize, weights: NamespaceWeights, env: Env) -> Arc<Self> {
-        let state = State { free: permits, share: FairShare::new(weights), waiters: HashMap::new() };
+    pub(super) fn new(permits: usize, namespaces: Namespaces, env: Env) -> Arc<Self> {
+        let state = State { free: permits, share: FairShare::new(namespaces), waiters: HashMap::new() };
         Arc::new(Self { env, state: Mutex::new(state) })
     }
 
@@ -65,6 +66,9 @@ impl State {
         loop {
             let namespace = self.share.select()?;
             let waiter = self.waiters.get_mut(&namespace).and_then(VecDeque::pop_front);
+            if self.waiters.get(&namespace).is_some_and(VecDeque::is_empty) {
+                self.waiters.remove(&namespace);
+            }
             if let Some(waiter) = waiter.filter(|waiter| !waiter.is_closed()) {
                 self.free = remaining;
                 return Some((namespace, waiter));
@@ -96,7 +100,7 @@ mod tests {
         let [a, b, other]: [Namespace; 3] = ["a", "b", "other"].map(|name| name.parse().unwrap());
         let clock = Arc::new(ManualClock::at(START));
         let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..Env::system() };
-        let semaphore = FairSemaphore::new(1, Arc::new([(b.clone(), weight_of_b)].into()), env);
+        let semaphore = FairSemaphore::new(1, Namespaces::from_iter([(b.clone(), weight_of_b)]), env);
         let held = semaphore.acquire(&other);
         let mut calls: Vec<_> = [[&a; 6], [&b; 6]].concat().into_iter().map(|name| semaphore.acquire(name)).collect();
         drop(held);
@@ -121,7 +125,7 @@ mod tests {
     // CLM-10
     #[test]
     fn one_namespace_uses_all_permits_and_cancellation_leaks_none() {
-        let semaphore = FairSemaphore::new(2, NamespaceWeights::default(), Env::system());
+        let semaphore = FairSemaphore::new(2, Namespaces::default(), Env::system());
         let namespace = "a".parse().unwrap();
         let [granted, mut running, cancelled, mut last] = std::array::from_fn(|_| semaphore.acquire(&namespace));
         let _permit = running.try_recv().unwrap();

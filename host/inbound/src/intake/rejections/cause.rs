@@ -11,7 +11,7 @@ pub(super) fn for_unknown_path(path: &str) -> String {
     let names = path.strip_prefix("/in/").and_then(|rest| rest.split_once('/'));
     match names.map(|(namespace, route)| (namespace.parse::<Namespace>(), route.parse::<RouteName>())) {
         Some((Ok(namespace), Ok(route))) => format!(
-            "Either `{namespace}` is not listed in `namespaces`, or no active pack declares the route `{route}`. Check \
+            "Either `{namespace}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
              the provider's URL and `forebay pack list`."
         ),
         _ => "The path is not /in/NAMESPACE/ROUTE. This is a scanner, or a proxy rewrites the path.".to_owned(),

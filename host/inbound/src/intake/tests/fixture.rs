@@ -12,11 +12,12 @@ use forebay_core::model::pack::{
     AckResponse, Coalescing, FailedHeadPolicy, GuestLimits, Manifest, Ordering, QueueClassRule, ReusedKey, Route,
 };
 use forebay_core::model::queue::{QueueClass, QueueClasses};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env;
 use forebay_platform::secrets::Secrets;
-use forebay_store::testing::{Fixture, GENERATION, START, namespace, pack};
+use forebay_store::testing::{Fixture, GENERATION, START, pack};
 use forebay_store::{CLAIM_ROWS_MAX, ClaimRequest, EventFilter, PageRequest, Store};
 use hmac::{Hmac, KeyInit, Mac};
 use http::HeaderName;
@@ -94,7 +95,7 @@ pub(in crate::intake) fn options() -> IntakeOptions {
         upload_bytes_max: 64 * 1024 * 1024,
         requests_max: 256,
         bytes_max: 64 * 1024 * 1024,
-        namespaces: 1,
+        namespaces: namespaces(&["acme"]),
         body_bytes_max: 1024 * 1024,
         deadline: Duration::from_secs(60),
         public_url: None,
@@ -150,7 +151,7 @@ impl Harness {
         let manifest = Arc::new(manifest(pack().as_str(), setup.routes));
         let active = ActiveGeneration { pack: pack(), number: GENERATION, manifest };
         let routes = RouteTable::empty();
-        routes.replace(&[namespace()], &[active]).unwrap();
+        routes.replace(&namespaces(&["acme"]), &[active]).unwrap();
         let secrets = Secrets::open(&secrets_dir, env.clone()).unwrap();
 
         let recorder = PrometheusBuilder::new().build_recorder();
@@ -234,4 +235,8 @@ pub(super) fn delivery(id: &str, body: &[u8]) -> Vec<u8> {
 
 pub(super) fn header_name(name: &'static str) -> HeaderName {
     HeaderName::from_static(name)
+}
+
+pub(in crate::intake) fn namespaces(names: &[&str]) -> Namespaces {
+    names.iter().map(|name| (name.parse().unwrap(), 1)).collect()
 }

@@ -65,7 +65,8 @@ async fn byte_limit_returns_503() {
 // ADM-2, ADM-8
 #[tokio::test]
 async fn burst_is_limited_to_its_namespace() {
-    let options = IntakeOptions { namespaces: 2, ..Setup::default().options };
+    let options =
+        IntakeOptions { namespaces: super::fixture::namespaces(&["acme", "other"]), ..Setup::default().options };
     let harness = Harness::start(Setup { options, ..Setup::default() }).await;
     for (noisy, status) in [("other".parse().unwrap(), 202), (namespace(), 503)] {
         let _burst: Vec<_> = std::iter::from_fn(|| harness.intake.budget.admit(&noisy, 1).ok()).collect();

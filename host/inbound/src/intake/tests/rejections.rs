@@ -39,7 +39,12 @@ fn floods_are_bounded_and_do_not_hide_other_reasons() {
     let namespaces: Vec<Namespace> = (0..1_100).map(|number| format!("n{number}").parse().unwrap()).collect();
     let manifest = Arc::new(manifest("pack", vec![plain_route("hook")]));
     let (routes, log) = (RouteTable::empty(), RejectionLog::default());
-    routes.replace(&namespaces, &[ActiveGeneration { pack: pack(), number: GENERATION, manifest }]).unwrap();
+    routes
+        .replace(
+            &namespaces.iter().map(|name| (name.clone(), 1)).collect(),
+            &[ActiveGeneration { pack: pack(), number: GENERATION, manifest }],
+        )
+        .unwrap();
     let record = |rejection, path: &str, second: i64| {
         let (parts, ()) = http::Request::post(path).body(()).unwrap().into_parts();
         log.record(rejection, &parts, &routes, Timestamp::from_millis(second * 1_000));

@@ -54,6 +54,9 @@ pub struct DestinationSettings {
     /// Name of the signing secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// Message types that the destination receives.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscribe: Vec<String>,
     /// Name of the credential to send.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential: Option<String>,
@@ -102,6 +105,8 @@ pub struct DestinationUpdate {
     pub url: Option<String>,
     /// Name of the signing secret.
     pub secret: Option<String>,
+    /// Message types to receive, such as `invoice.paid`, `user.*` or `*`. Only for a tenant's own destination.
+    pub subscribe: Option<Vec<String>>,
     /// Name of the credential to send.
     pub credential: Option<String>,
     /// Whether a namespace without that credential uses the shared one.
@@ -228,6 +233,7 @@ impl From<&Destination> for DestinationSettings {
         Self {
             url: redact_url(&destination.url),
             secret: destination.secret.as_ref().map(ToString::to_string),
+            subscribe: destination.subscribe.iter().map(ToString::to_string).collect(),
             credential: destination.access.credential.as_ref().map(ToString::to_string),
             allow_shared_credential: destination.access.allow_shared_credential.then_some(true),
             rate_limit: destination.access.rate_limit.as_ref().map(ToString::to_string),

@@ -15,7 +15,7 @@ fn set(document: &str) -> ResourceOp {
 }
 
 async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
-    fixture.store.destinations().await.unwrap().into_iter().find(|row| row.name.as_str() == name)
+    fixture.store.destinations(None).await.unwrap().into_iter().find(|row| row.name.as_str() == name)
 }
 
 // LAN-6
@@ -63,7 +63,7 @@ async fn destination_count_is_limited() {
     }
     assert_eq!(change(&fixture, "one-more", set("{}"), None).await, ResourceOutcome::TooMany);
     assert!(matches!(change(&fixture, "to-7", set("{}"), None).await, ResourceOutcome::Applied(_)));
-    assert_eq!(fixture.store.destinations().await.unwrap().len(), API_DESTINATIONS_MAX);
+    assert_eq!(fixture.store.destinations(None).await.unwrap().len(), API_DESTINATIONS_MAX);
 }
 
 // LAN-6

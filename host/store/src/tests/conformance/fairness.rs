@@ -45,7 +45,7 @@ async fn shares_follow_weights_at_any_claim_size() {
     }
     fixture.enqueue_for("b", QueueClass::Default, 100).await;
     fixture.enqueue_for("c", QueueClass::Default, 100).await;
-    let shares = NamespaceShares::new(&Arc::new([(name("b"), 3), (name("c"), 2)].into()));
+    let shares = NamespaceShares::new(&[(name("b"), 3), (name("c"), 2)].into_iter().collect());
     for rows_max in [1, 5, 30] {
         let mut claimed = Vec::new();
         for _ in 0..30 / rows_max {
@@ -87,7 +87,7 @@ async fn random_claims_are_full_and_ordered_within_each_namespace() {
     let fixture = start().await;
     let rng = &mut StdRng::seed_from_u64(1);
     let names = ["a", "a-b", "a0", "a_b", "ab", "b", "c", "d"];
-    let heavy = Arc::new(names.map(|text| (name(text), 1_000)).into());
+    let heavy = names.into_iter().map(|text| (name(text), 1_000)).collect();
     let claimers = [NamespaceShares::default(), NamespaceShares::new(&heavy)];
     let bulk = QueueClasses::from_slice(&[QueueClass::Bulk]);
     let shapes = [(QueueClasses::ALL, QueueClasses::NONE), (QueueClasses::ALL, bulk), (bulk, QueueClasses::NONE)];

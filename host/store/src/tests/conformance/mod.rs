@@ -16,6 +16,7 @@ mod costs;
 mod coverage_repair;
 mod destination_lanes;
 mod destinations;
+mod erasure;
 mod fairness;
 mod finishing;
 mod flows;

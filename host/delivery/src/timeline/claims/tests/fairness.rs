@@ -100,7 +100,7 @@ impl Simulation {
 fn capped(destination: Destination, destination_limit: usize, weights: &[(&str, u32)]) -> Harness {
     let mut harness = Harness::with_destinations([destination], 4 * destination_limit);
     let weights = weights.iter().map(|(name, weight)| (name.parse().unwrap(), *weight)).collect();
-    harness.schedule = Schedule::new(Arc::new(weights), destination_limit);
+    harness.schedule = Schedule::new(weights, destination_limit);
     harness
 }
 
@@ -171,7 +171,7 @@ fn weights_apply_when_permits_are_scarce() {
             };
             let mut harness = Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
             let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
-            harness.schedule = Schedule::new(Arc::new(weights.into_iter().collect()), 512);
+            harness.schedule = Schedule::new(weights.into_iter().collect(), 512);
             // The lane limits add up to ten times the available permits.
             harness.set_limits(InFlightLimits { messages: 64, bytes: 64 << 20 });
             let mut sim = Simulation::new(harness, 2);
@@ -198,7 +198,7 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
             let names = (0..tarpits).map(|number| format!("tarpit-{number}")).chain(["sink".to_owned()]);
             let destinations = names.map(|name| Destination { limits, ..destination(&name) });
             let mut harness = Harness::with_destinations(destinations, claims_max);
-            harness.schedule = Schedule::new(Arc::default(), claims_max / 2);
+            harness.schedule = Schedule::new(Namespaces::default(), claims_max / 2);
             harness.set_limits(permits);
             let mut sim = Simulation::new(harness, 2);
             for number in 0..tarpits {
@@ -231,7 +231,7 @@ fn byte_waiter_blocks_only_its_own_destination() {
     let limits = LaneLimits { messages: 100, bytes: 1 << 30 };
     let names = ["tarpit", "other", "large", "small"];
     let mut harness = Harness::with_destinations(names.map(|name| Destination { limits, ..destination(name) }), 1_024);
-    harness.schedule = Schedule::new(Arc::default(), 512);
+    harness.schedule = Schedule::new(Namespaces::default(), 512);
     harness.set_limits(InFlightLimits { messages: 400, bytes: 80 << 20 });
     let mut sim = Simulation::new(harness, 3);
     sim.emit(0, "acme", "tarpit", None, 40, 1 << 20);

@@ -8,7 +8,7 @@ fn destination_limit_spans_lanes_and_spares_others() {
     const CLAIM_LIMIT: usize = 64;
     let ordered = Destination { ordering: Ordering::Exact, ..destination("tarpit") };
     let mut harness = Harness::with_destinations([ordered, destination("sink")], CLAIM_LIMIT);
-    harness.schedule = Schedule::new(Arc::default(), CLAIM_LIMIT / 2);
+    harness.schedule = Schedule::new(Namespaces::default(), CLAIM_LIMIT / 2);
     let rows: Vec<MessageEntry> = (1..=200)
         .map(|number| MessageEntry {
             destination: "tarpit".parse().unwrap(),

@@ -248,7 +248,7 @@ fn reset_clears_all_shard_gauges() {
 #[test]
 fn records_lateness_discovery_and_service_gap() {
     let mut harness = Harness::with_destinations([destination("sink")], 1);
-    harness.schedule = Schedule::new(Arc::default(), 2);
+    harness.schedule = Schedule::new(Namespaces::default(), 2);
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
     let output = render(|metrics| {

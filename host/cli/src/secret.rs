@@ -1,0 +1,77 @@
+//! `forebay secret`: stores a tenant's secrets. They are never taken as arguments.
+
+use clap::{Args, Subcommand};
+use forebay_core::model::names::{Namespace, SecretName};
+use forebay_server::admin::wire::{SecretValues, StoredSecret};
+
+use crate::client::{Client, HostArguments, Query};
+use crate::credential::read_secret;
+use crate::exit::CliError;
+use crate::output::{NONE, Table, print, print_json};
+
+pub(super) const HELP: &str = "\
+Stored secrets are encrypted, cannot be read back, and take precedence over files of the same name.
+
+Examples:
+  forebay secret set github --namespace acme
+  forebay secret list --namespace acme
+  forebay secret remove github --namespace acme";
+
+/// Subcommands of `forebay secret`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List a tenant's stored secrets
+    List(Owner),
+    /// Create or replace a secret from standard input: one value per line, newest first
+    Set(Target),
+    /// Delete a stored secret
+    Remove(Target),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Owner {
+    /// Namespace that owns the secrets
+    #[arg(long, value_name = "NAME")]
+    namespace: Namespace,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Secret name
+    name: SecretName,
+    #[command(flatten)]
+    owner: Owner,
+}
+
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    let (Command::List(owner) | Command::Set(Target { owner, .. }) | Command::Remove(Target { owner, .. })) = &command;
+    let Owner { namespace, host } = owner;
+    let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{namespace}/secrets"));
+    match &command {
+        Command::List(_) => {
+            let list = client.get_all(Query::new(path)).await?;
+            Ok(if host.json { print_json(&list) } else { print(&secret_table(&list.items)) }?)
+        }
+        Command::Set(Target { name, .. }) => {
+            let values = read_secret("secret")?.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
+            client
+                .put(&format!("{path}/{name}"), &SecretValues { values })
+                .await?
+                .print(host, |secret| secret_table(&[secret]))
+        }
+        Command::Remove(Target { name, .. }) => {
+            client.delete(&format!("{path}/{name}")).await?.print(host, |_: StoredSecret| format!("removed {name}\n"))
+        }
+    }
+}
+
+fn secret_table(secrets: &[StoredSecret]) -> String {
+    let mut table = Table::new(["SECRET", "VALUES", "KEY", "CHANGED"]);
+    for StoredSecret { name, values, key_id, changed_at } in secrets {
+        let values = if *values == 0 { "unreadable".to_owned() } else { values.to_string() };
+        table.row([name, &values, key_id.as_deref().unwrap_or(NONE), changed_at]);
+    }
+    table.render()
+}

@@ -1,0 +1,183 @@
+//! `forebay tenant`: creates, changes, suspends and deletes namespaces at runtime.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use forebay_core::model::names::Namespace;
+use forebay_platform::env;
+use forebay_server::admin::wire::{Erasure, Tenant, TenantSettings};
+
+use crate::client::{Client, HostArguments, Query};
+use crate::exit::CliError;
+use crate::output::{NONE, Table, format_fields, print, print_json};
+
+pub(super) const HELP: &str = "\
+Examples:
+  forebay tenant create acme --packs github,dunning
+  forebay tenant set acme --weight 4
+  forebay tenant list --state suspended
+  forebay tenant show acme
+  forebay tenant suspend acme
+  forebay tenant resume acme
+  forebay tenant delete acme --yes";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Subcommands of `forebay tenant`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List tenants
+    List {
+        /// Filter by state
+        #[arg(long, value_parser = ["active", "suspended", "deleting"])]
+        state: Option<String>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
+    /// Show a tenant, and the progress of its deletion
+    Show(Target),
+    /// Create a tenant on all hosts
+    Create(SetArguments),
+    /// Change a tenant's weight or packs
+    Set(SetArguments),
+    /// Hold a tenant's deliveries, timers and schedules; its webhooks are still accepted
+    Suspend(Target),
+    /// Resume a suspended tenant
+    Resume(Target),
+    /// Delete a tenant and erase all of its data, including undelivered messages
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// Confirm the deletion, which cannot be undone
+        #[arg(long, required = true)]
+        yes: bool,
+        /// Return at once instead of following the erasure
+        #[arg(long)]
+        no_wait: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Namespace name
+    name: Namespace,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SetArguments {
+    #[command(flatten)]
+    target: Target,
+    /// Share of the workers and deliveries while tenants compete, from 1 to 1000
+    #[arg(long, value_name = "N")]
+    weight: Option<u32>,
+    /// Serve only the routes and schedules of these packs, separated by commas; '' for none
+    #[arg(long, value_name = "NAMES")]
+    packs: Option<String>,
+    /// Serve all packs, including future ones; the default for a new tenant
+    #[arg(long, conflicts_with = "packs")]
+    all_packs: bool,
+}
+
+impl Target {
+    fn path(&self, suffix: &str) -> String {
+        format!("/api/v1/tenants/{}{suffix}", self.name)
+    }
+
+    fn client(&self) -> Result<Client, CliError> {
+        Client::new(&self.host)
+    }
+
+    async fn find(&self) -> Result<Option<Tenant>, CliError> {
+        match self.client()?.get(&self.path("")).await {
+            Err(CliError::NotFound(_)) => Ok(None),
+            response => response?.json().map(Some),
+        }
+    }
+}
+
+impl SetArguments {
+    fn settings(&self) -> TenantSettings {
+        let packs = self.packs.as_ref().map(|names| Some(names.split_terminator(',').map(str::to_owned).collect()));
+        TenantSettings { weight: self.weight.map(Some), packs: packs.or(self.all_packs.then_some(None)) }
+    }
+}
+
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    let (target, response) = match &command {
+        Command::List { state, host } => {
+            let list = Client::new(host)?.get_all(Query::new("/api/v1/tenants").param("state", state.as_ref())).await?;
+            return Ok(if host.json { print_json(&list) } else { print(&tenant_table(&list.items)) }?);
+        }
+        Command::Show(target) => (target, target.client()?.get(&target.path("")).await?),
+        Command::Create(args @ SetArguments { target, .. }) => {
+            if let Some(Tenant { name, state, .. }) = target.find().await? {
+                return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
+            }
+            (target, target.client()?.put(&target.path(""), &args.settings()).await?)
+        }
+        Command::Set(args @ SetArguments { target, .. }) => {
+            (target, target.client()?.patch(&target.path(""), &args.settings()).await?)
+        }
+        Command::Suspend(target) => (target, target.client()?.post(&target.path("/suspend")).await?),
+        Command::Resume(target) => (target, target.client()?.post(&target.path("/resume")).await?),
+        Command::Delete { target, no_wait, .. } => {
+            let response = target.client()?.delete(&target.path("")).await?;
+            if !no_wait {
+                return follow_erasure(target).await;
+            }
+            (target, response)
+        }
+    };
+    response.print(&target.host, |tenant| format_tenant(&tenant))
+}
+
+async fn follow_erasure(target: &Target) -> Result<(), CliError> {
+    let (name, mut shown) = (&target.name, String::new());
+    eprintln!("erasing {name}; this continues if you stop waiting");
+    while let Some(Tenant { erasure: Some(erasure), .. }) = target.find().await? {
+        if std::mem::replace(&mut shown, format_erasure(&erasure)) != shown {
+            eprintln!("erased {shown}");
+        }
+        env::sleep(POLL_INTERVAL).await;
+    }
+    let result = serde_json::json!({"name": name.as_str(), "state": "erased"});
+    Ok(if target.host.json { print_json(&result) } else { print(&format!("erased {name}\n")) }?)
+}
+
+fn tenant_table(tenants: &[Tenant]) -> String {
+    let mut table = Table::new(["TENANT", "STATE", "ORIGIN", "WEIGHT", "PACKS"]);
+    for tenant in tenants {
+        table.row([&tenant.name, &tenant.state, origin(tenant), &tenant.weight.to_string(), &format_packs(tenant)]);
+    }
+    table.render()
+}
+
+fn format_tenant(tenant: &Tenant) -> String {
+    format_fields(&[
+        ("tenant", Some(&tenant.name)),
+        ("state", Some(&tenant.state)),
+        ("origin", Some(origin(tenant))),
+        ("weight", Some(&tenant.weight.to_string())),
+        ("packs", Some(&format_packs(tenant))),
+        ("deleted", tenant.erasure.as_ref().map(|erasure| erasure.started_at.as_str())),
+        ("erased", tenant.erasure.as_ref().map(format_erasure).as_deref()),
+    ])
+}
+
+fn origin(tenant: &Tenant) -> &'static str {
+    if tenant.configured { "configuration" } else { "created" }
+}
+
+fn format_packs(tenant: &Tenant) -> String {
+    match tenant.packs.as_deref() {
+        None => "(all)".to_owned(),
+        Some([]) => NONE.to_owned(),
+        Some(packs) => packs.join(", "),
+    }
+}
+
+fn format_erasure(Erasure { events, messages, .. }: &Erasure) -> String {
+    format!("{events} events and {messages} messages so far")
+}

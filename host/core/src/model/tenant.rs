@@ -1,0 +1,138 @@
+//! Tenants: the namespaces that a host serves, from its configuration or created at runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use strum::{IntoStaticStr, VariantArray};
+
+use super::names::{Namespace, PackName};
+
+/// Lifecycle state of a tenant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum TenantState {
+    /// Fully served.
+    Active,
+    /// Input is accepted and processed, but messages, steps, timers and schedules are held.
+    Suspended,
+    /// Input is refused, and the tenant's data is being erased.
+    Deleting,
+}
+
+/// The settings of a namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tenant {
+    /// Lifecycle state.
+    pub state: TenantState,
+    /// Scheduling weight, from 1 to [`WEIGHT_MAX`](crate::lanes::WEIGHT_MAX).
+    pub weight: u32,
+    /// The packs whose routes and schedules apply to the tenant, or `None` for all.
+    pub packs: Option<Arc<BTreeSet<PackName>>>,
+}
+
+impl Tenant {
+    fn with_weight(weight: u32) -> Self {
+        Self { state: TenantState::Active, weight, packs: None }
+    }
+
+    /// Returns `true` if the tenant accepts new events for `pack`.
+    pub fn uses(&self, pack: &PackName) -> bool {
+        self.state != TenantState::Deleting && self.packs.as_ref().is_none_or(|packs| packs.contains(pack))
+    }
+}
+
+/// The live set of a host's tenants. Clones share state.
+///
+/// Collect it from the configured namespaces and their weights. The default is for components that run without a
+/// configuration: it lists no tenant, and treats every namespace as configured.
+#[derive(Debug, Clone, Default)]
+pub struct Namespaces(Arc<RwLock<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    configured: Option<BTreeMap<Namespace, u32>>,
+    tenants: BTreeMap<Namespace, Tenant>,
+    revision: u64,
+}
+
+impl Namespaces {
+    /// Returns a tenant in any state.
+    pub fn get(&self, namespace: &Namespace) -> Option<Tenant> {
+        self.0.read().tenants.get(namespace).cloned()
+    }
+
+    /// Returns `true` if the namespace exists and is not being deleted.
+    pub fn serves(&self, namespace: &Namespace) -> bool {
+        self.get(namespace).is_some_and(|tenant| tenant.state != TenantState::Deleting)
+    }
+
+    /// Returns `true` if the namespace is suspended or being deleted. An unknown one may be configured on another host.
+    pub fn is_held(&self, namespace: &Namespace) -> bool {
+        self.get(namespace).is_some_and(|tenant| tenant.state != TenantState::Active)
+    }
+
+    /// Returns the scheduling weight, which is 1 for an unknown namespace.
+    pub fn weight(&self, namespace: &Namespace) -> u32 {
+        self.get(namespace).map_or(1, |tenant| tenant.weight)
+    }
+
+    /// Returns `true` if the namespace is in the configuration file.
+    pub fn is_configured(&self, namespace: &Namespace) -> bool {
+        self.0.read().configured.as_ref().is_none_or(|configured| configured.contains_key(namespace))
+    }
+
+    /// Returns the weight from the configuration file, or 1.
+    pub fn default_weight(&self, namespace: &Namespace) -> u32 {
+        self.0.read().configured_weight(namespace).unwrap_or(1)
+    }
+
+    /// Returns the namespaces in the configuration file, in order.
+    pub fn configured(&self) -> Vec<Namespace> {
+        self.0.read().configured.iter().flat_map(BTreeMap::keys).cloned().collect()
+    }
+
+    /// Returns the names of the tenants that match `filter`, in order.
+    pub fn select(&self, filter: impl Fn(&Tenant) -> bool) -> Vec<Namespace> {
+        self.0.read().tenants.iter().filter(|(_, tenant)| filter(tenant)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the number of tenants.
+    pub fn count(&self) -> usize {
+        self.0.read().tenants.len()
+    }
+
+    /// Returns the number of tenants in `state`.
+    pub fn count_in(&self, state: TenantState) -> usize {
+        self.0.read().tenants.values().filter(|tenant| tenant.state == state).count()
+    }
+
+    /// Returns a number that changes whenever a tenant does.
+    pub fn revision(&self) -> u64 {
+        self.0.read().revision
+    }
+
+    /// Sets or removes a tenant's runtime settings. Without them, a configured namespace reverts to its defaults.
+    pub fn set(&self, namespace: &Namespace, tenant: Option<Tenant>) {
+        let mut state = self.0.write();
+        match tenant.or_else(|| state.configured_weight(namespace).map(Tenant::with_weight)) {
+            Some(tenant) => state.tenants.insert(namespace.clone(), tenant),
+            None => state.tenants.remove(namespace),
+        };
+        state.revision += 1;
+    }
+}
+
+impl State {
+    fn configured_weight(&self, namespace: &Namespace) -> Option<u32> {
+        self.configured.as_ref()?.get(namespace).copied()
+    }
+}
+
+impl FromIterator<(Namespace, u32)> for Namespaces {
+    fn from_iter<T: IntoIterator<Item = (Namespace, u32)>>(weights: T) -> Self {
+        let configured = BTreeMap::from_iter(weights);
+        let tenants = configured.iter().map(|(name, weight)| (name.clone(), Tenant::with_weight(*weight))).collect();
+        Self(Arc::new(RwLock::new(State { configured: Some(configured), tenants, revision: 0 })))
+    }
+}

@@ -1,0 +1,92 @@
+//! Request and response types for tenants and their secrets.
+
+use forebay_store::ErasureProgress;
+use forebay_tenants::SecretStatus;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::ToSchema;
+
+use super::rfc3339;
+
+/// A namespace and its settings.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Tenant {
+    /// Namespace name.
+    pub name: String,
+    /// `active`, `suspended` or `deleting`.
+    pub state: String,
+    /// Whether the namespace is in this host's configuration file, and so cannot be deleted.
+    pub configured: bool,
+    /// Scheduling weight.
+    pub weight: u32,
+    /// The packs whose routes and schedules apply, or null for all.
+    #[schema(required = true)]
+    pub packs: Option<Vec<String>>,
+    /// Progress of the deletion, if there is one.
+    #[schema(required = true)]
+    pub erasure: Option<Erasure>,
+}
+
+/// Progress of a tenant's deletion.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Erasure {
+    /// When the tenant was deleted.
+    pub started_at: String,
+    /// Number of events erased so far.
+    pub events: u64,
+    /// Number of messages erased so far.
+    pub messages: u64,
+}
+
+/// Request body for `PUT` and `PATCH`. Null selects a key's default.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TenantSettings {
+    /// Scheduling weight. Defaults to the entry in `namespace_weights`, or 1.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>, minimum = 1, maximum = 1000)]
+    pub weight: Option<Option<u32>>,
+    /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<String>>)]
+    pub packs: Option<Option<Vec<String>>>,
+}
+
+/// Distinguishes a null from an omitted key.
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// A stored secret, without its values.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct StoredSecret {
+    /// Secret name.
+    pub name: String,
+    /// Number of values, or 0 if this host cannot decrypt them.
+    pub values: usize,
+    /// ID of the key that encrypts them.
+    #[schema(required = true)]
+    pub key_id: Option<String>,
+    /// When the secret was last changed.
+    pub changed_at: String,
+}
+
+/// The values of a secret. The API accepts them but never returns them.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SecretValues {
+    /// Newest first. Each verifies webhooks, and each signs messages.
+    #[schema(min_items = 1, max_items = 8)]
+    pub values: Vec<String>,
+}
+
+impl From<ErasureProgress> for Erasure {
+    fn from(ErasureProgress { started_at, events, messages }: ErasureProgress) -> Self {
+        Self { started_at: rfc3339(started_at), events, messages }
+    }
+}
+
+impl From<SecretStatus> for StoredSecret {
+    fn from(SecretStatus { name, values, key_id, changed_at }: SecretStatus) -> Self {
+        Self { name, values, key_id, changed_at: rfc3339(changed_at) }
+    }
+}

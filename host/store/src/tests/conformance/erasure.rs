@@ -1,0 +1,206 @@
+//! Deletion and erasure of namespaces.
+
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
+use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_core::model::names::Namespace;
+use forebay_core::model::reading::RunRecord;
+use forebay_core::model::retention::DAY;
+
+use super::flows::next_step;
+use super::publishing::{admit, outcome};
+use super::*;
+use crate::engine::values::Values;
+
+/// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
+const HOST_TABLES: &str = "audit_entry claim_budget component_chunk coverage_mark cutover generation message_counter \
+    node pack resource_head scheduler_lease schema_migration sequence shard shard_checkpoint shard_layout shard_trim \
+    shard_withdrawal store_identity traffic_history work_item_counter";
+
+/// Returns the row count of every table in the schema, except for the host's.
+async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
+    let (mut raw, mut counts) = (RawConnection::open(fixture).await, BTreeMap::new());
+    let list_tables = raw.connection().engine().select(
+        "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%'",
+        "SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()",
+        "SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()",
+    );
+    let tables: Vec<String> = raw.connection().read_all(list_tables, Values::default()).await.unwrap();
+    for table in tables.into_iter().filter(|table| HOST_TABLES.split(' ').all(|host| host != table)) {
+        let count = raw.count(&format!("SELECT count(*) FROM {table}")).await;
+        counts.insert(table, count);
+    }
+    counts
+}
+
+fn send_request(fixture: &Fixture, namespace: &Namespace, messages: Vec<NewMessage>) -> SendRequest {
+    let items = vec![SendItem { key: Some(SendKey::new(namespace, "key", [0; 32])), messages }];
+    SendRequest { namespace: namespace.clone(), items, backlog_max: None, now: fixture.now() }
+}
+
+/// Makes the writes that a host can still attempt long after a deletion.
+async fn write_stragglers(fixture: &Fixture, namespace: &Namespace) {
+    let (store, now, destination) = (&fixture.store, fixture.now(), || "api".parse().unwrap());
+    let schedule = ScheduleId { namespace: namespace.clone(), pack: pack(), name: "poll".parse().unwrap() };
+    store.record_ticks(vec![(schedule, RecordedTick { at: now, cadence: String::new() })]).await.unwrap();
+    let window = ServiceWindow {
+        shard: ShardId(0),
+        started_at: now,
+        ended_at: now,
+        claims: 1,
+        gap_max_ms: 1,
+        namespace: namespace.clone(),
+        destination: destination(),
+    };
+    store.record_service_windows(vec![window]).await.unwrap();
+    let (gate, origin) = (Gate::Paused, GateOrigin::Destination);
+    store
+        .set_gate(GateChange {
+            destination: destination(),
+            namespace: Some(namespace.clone()),
+            gate,
+            reason: None,
+            origin,
+            now,
+        })
+        .await
+        .unwrap();
+    let (name, op) = (format!("{namespace}.hooks").parse().unwrap(), ResourceOp::Set("{}".to_owned()));
+    store.change_destination(DestinationChange { name, op, expected: None, now }).await.unwrap();
+}
+
+async fn use_rate_limit(fixture: &Fixture, namespace: &Namespace) {
+    let (destination, limit) = ("api".parse().unwrap(), "1/s".parse().unwrap());
+    let reservation =
+        RateReservation { destination, namespace: Some(namespace.clone()), limit, requests: 1, now: fixture.now() };
+    fixture.store.reserve_rates(vec![reservation]).await.unwrap();
+}
+
+/// Gives `namespace` rows in every table and in many states. Returns a WorkItem that is still running.
+async fn populate(fixture: &Fixture, namespace: &Namespace, lease: ShardLease) -> ClaimedWorkItem {
+    fixture.advance(Duration::from_secs(1));
+    let (store, now) = (&fixture.store, fixture.now());
+    store.ensure_namespaces(std::slice::from_ref(namespace), now).await.unwrap();
+    for (key, source) in [("a", "a"), ("a", "a"), ("b", "b"), ("c", "c"), ("blocked", "c")] {
+        let events = vec![fixture.event(key, Some(source), key)];
+        store.enqueue(Delivery { namespace: namespace.clone(), ..fixture.delivery(events) }).await.unwrap();
+    }
+    let [finished, waiting, running] = <[_; 3]>::try_from(fixture.claim(3).await).unwrap();
+    fixture.finish(&waiting, next_step(fixture, &waiting).await.0).await;
+
+    let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
+    let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
+    let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
+    let source = SourceId { namespace: namespace.clone(), pack: pack(), key: "a".to_owned() };
+    let changes = FlowChanges {
+        input: Some(RecordedInput { started_at: now, state: None, settings: None }),
+        state: Some((source, Some(SourceState { value: "1".into(), updated_at: now, expire_at: None }))),
+        timers: vec![(TimerKey(digest(namespace.as_str().as_bytes())), Some(ids[0]))],
+        ..FlowChanges::default()
+    };
+    let (run, changes) = (RunRecord::empty(), changes.boxed());
+    fixture.finish(&finished, Disposition::Done { note: None, ignored: false, messages, record: run, changes }).await;
+    for id in &ids {
+        admit(fixture, lease, *id, 1).await;
+    }
+    let outcomes = vec![outcome(ids[0], 1, 1, AfterAttempt::HandedOff), outcome(ids[1], 1, 1, AfterAttempt::Uncertain)];
+    assert_eq!(store.record_outcomes(lease, outcomes, now).await.unwrap(), [true, true]);
+    fixture.replay(finished.id).await;
+    // The next namespace must not claim the replay.
+    fixture.claim(1).await;
+    store
+        .send(send_request(fixture, namespace, (0..150).map(|_| fixture.message("api", now + DAY)).collect()))
+        .await
+        .unwrap();
+    write_stragglers(fixture, namespace).await;
+    use_rate_limit(fixture, namespace).await;
+
+    let mut raw = RawConnection::open(fixture).await;
+    for insert in [
+        "destination_gate (destination, namespace, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
+        "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
+        "legacy_event (ordinal, id, pack, namespace, route, delivery_key, received_at, mirror, queue_class, \
+         delivery_lane, content_type, headers, body) SELECT ordinal, '', '', namespace, '', '', 0, 'none', 1, 0, '', '', id",
+    ] {
+        let sql = format!("INSERT INTO {insert} FROM event WHERE namespace = 'NAME' AND delivery_key = 'a'");
+        raw.execute(&sql.replace("NAME", namespace.as_str())).await;
+    }
+    running
+}
+
+async fn create(fixture: &Fixture) -> ResourceOutcome {
+    fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await
+}
+
+async fn erase(fixture: &Fixture) -> bool {
+    let erased = fixture.store.erase(&[namespace(), "acme-2".parse().unwrap()], &fixture.env).await.unwrap();
+    fixture.store.sequence_all().await;
+    fixture.assert_counters_match().await;
+    erased == [namespace()]
+}
+
+// TEN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn erasure_covers_every_table_and_resumes_after_a_restart() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let lease = fixture.store.acquire_shard(ShardId(0), fixture.node_id(), LEASE, START).await.unwrap().unwrap();
+    for neighbour in ["acme-2", "acme0"] {
+        populate(&fixture, &neighbour.parse().unwrap(), lease).await;
+    }
+    fixture.store.sequence_all().await;
+    let mut before = row_counts(&fixture).await;
+    *before.get_mut("namespace").unwrap() -= 1;
+    create(&fixture).await;
+    let running = populate(&fixture, &namespace(), lease).await;
+    let backlog = (0..300).map(|number| number.to_string()).map(|key| fixture.event(&key, Some(&key), ""));
+    fixture.enqueue(backlog.collect()).await;
+    let mut untested = row_counts(&fixture).await;
+    untested.retain(|table, count| *count == before[table] && (fixture.store.is_shared() || table != "message_outbox"));
+    assert!(untested.is_empty(), "erase and populate these tables, or list them in HOST_TABLES: {untested:?}");
+    let newest = RawConnection::open(&fixture).await.count("SELECT max(ordinal) FROM event").await;
+
+    fixture.change_tenant(ResourceOp::Remove).await;
+    assert!(!erase(&fixture).await, "live messages must first leave the index");
+    assert_eq!(fixture.store.erasures(&[namespace()]).await.unwrap()[&namespace()].events, 304);
+    assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::LeaseLost);
+    assert_eq!(create(&fixture).await, ResourceOutcome::NoNamespace);
+    let fixture = fixture.into_reopened().await;
+    fixture.advance(LEASE);
+    assert!(erase(&fixture).await);
+    write_stragglers(&fixture, &namespace()).await;
+    assert_eq!(row_counts(&fixture).await, before);
+
+    create(&fixture).await;
+    fixture.deliver("a", None).await;
+    assert!(!erase(&fixture).await, "a host that is behind must not erase the new tenant");
+    assert!(RawConnection::open(&fixture).await.count("SELECT max(ordinal) FROM event").await > newest);
+}
+
+// TEN-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn deleted_namespace_refuses_hosts_that_have_not_noticed() {
+    let fixture = start().await;
+    let peer = if fixture.store.is_shared() { Some(fixture.peer(0).await) } else { None };
+    let host = peer.as_ref().unwrap_or(&fixture);
+    create(&fixture).await;
+    host.deliver("before", None).await;
+    fixture.change_tenant(ResourceOp::Remove).await;
+    host.store.ensure_namespaces(&[namespace()], START).await.unwrap();
+    let enqueued = host.store.enqueue(host.delivery(vec![host.event("after", None, "")])).await;
+    assert!(matches!(enqueued, Err(StoreError::Rejected(_))), "{enqueued:?}");
+    let sent = host.store.send(send_request(host, &namespace(), vec![host.message("api", START)])).await;
+    assert!(matches!(sent, Err(StoreError::Rejected(_))), "{sent:?}");
+}
+
+// TEN-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn unused_rate_buckets_are_deleted() {
+    let fixture = start().await;
+    use_rate_limit(&fixture, &namespace()).await;
+    for (days, purged) in [(6, 0), (8, 1), (9, 0)] {
+        assert_eq!(fixture.store.purge_rate_buckets(START + days * DAY).await.unwrap(), purged);
+    }
+}

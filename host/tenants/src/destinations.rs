@@ -1,0 +1,64 @@
+//! The destinations that tenants own, and their subscriptions to message types.
+
+use std::sync::{Arc, OnceLock};
+
+use forebay_core::model::destination::Destination;
+use forebay_core::model::names::{DestinationName, MessageType, Namespace, TypePattern};
+use forebay_store::{DESTINATION_KIND, ResourceKey};
+use serde::Deserialize;
+
+use crate::mirror::{Entry, Mirror};
+
+struct Owned {
+    name: DestinationName,
+    /// Parsed separately, so that a destination that is invalid on this host still gets its messages queued.
+    subscribe: Vec<TypePattern>,
+    settings: OnceLock<Option<Arc<Destination>>>,
+}
+
+#[derive(Deserialize)]
+struct Document {
+    subscribe: Option<Vec<String>>,
+}
+
+/// Returns `None` for a shared, removed or damaged destination.
+fn load(entry: &Entry) -> Option<Arc<Owned>> {
+    let owner = entry.resource.key.namespace.as_ref().filter(|_| !entry.resource.removed)?;
+    let parse = |entry: &Entry| {
+        let Document { subscribe } = entry.parse()?;
+        Ok(Owned {
+            name: DestinationName::within(Some(owner), &entry.resource.key.name).map_err(|_| entry.unsupported())?,
+            subscribe: subscribe.iter().flatten().filter_map(|pattern| pattern.parse().ok()).collect(),
+            settings: OnceLock::new(),
+        })
+    };
+    entry.derived(parse).ok()
+}
+
+impl Mirror {
+    /// Returns the destinations of `namespace` that subscribe to `message_type`, in name order.
+    pub fn subscribers(&self, namespace: &Namespace, message_type: &MessageType) -> Vec<DestinationName> {
+        let owned = self.list_in(DESTINATION_KIND, namespace).into_iter().filter_map(|entry| load(&entry));
+        let subscribed =
+            owned.filter(|owned| owned.subscribe.iter().any(|pattern| pattern.matches(message_type.as_str())));
+        subscribed.map(|owned| owned.name.clone()).collect()
+    }
+
+    /// Returns `true` if the destination, shared or owned, is stored and has not been removed.
+    pub fn has_destination(&self, name: &DestinationName) -> bool {
+        let entry = self.get(&ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name()));
+        entry.is_some_and(|entry| !entry.resource.removed)
+    }
+
+    /// Returns the valid destinations of all tenants. Calls `parse` only for documents that have changed.
+    pub fn owned_destinations(
+        &self,
+        parse: impl Fn(&DestinationName, &str) -> Option<Destination>,
+    ) -> Vec<Arc<Destination>> {
+        let settings = |entry: Arc<Entry>| {
+            let owned = load(&entry)?;
+            owned.settings.get_or_init(|| parse(&owned.name, &entry.resource.document).map(Arc::new)).clone()
+        };
+        self.list(DESTINATION_KIND).into_iter().filter_map(settings).collect()
+    }
+}

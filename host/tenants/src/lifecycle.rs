@@ -1,0 +1,103 @@
+//! Creating, changing, suspending and deleting tenants. A tenant that is being deleted is a resource's tombstone.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use forebay_core::lanes::WEIGHT_MAX;
+use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::tenant::{Tenant, TenantState};
+use forebay_store::{Resource, ResourceKey, ResourceOp, TENANT_KIND};
+use serde::{Deserialize, Serialize};
+
+use crate::TenantError;
+use crate::mirror::{Entry, Mirror};
+
+/// A change to a tenant. `None` keeps a setting, and `Some(None)` restores its default.
+#[derive(Debug, Clone, Default)]
+pub struct TenantUpdate {
+    /// Whether to create the tenant if it does not exist.
+    pub create: bool,
+    /// Whether its deliveries are held.
+    pub suspended: Option<bool>,
+    /// Scheduling weight.
+    pub weight: Option<Option<u32>>,
+    /// The packs that it uses.
+    pub packs: Option<Option<BTreeSet<PackName>>>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Document {
+    suspended: bool,
+    weight: Option<u32>,
+    packs: Option<Vec<String>>,
+}
+
+impl Document {
+    /// A damaged document suspends its tenant, which neither loses nor sends anything.
+    fn decode(resource: &Resource) -> Self {
+        serde_json::from_str(&resource.document).unwrap_or(Self { suspended: true, ..Self::default() })
+    }
+}
+
+pub(crate) fn key(namespace: &Namespace) -> ResourceKey {
+    ResourceKey::new(TENANT_KIND, Some(namespace), namespace.as_str())
+}
+
+fn not_found(namespace: &Namespace) -> TenantError {
+    TenantError::NotFound(format!("namespace `{namespace}`"))
+}
+
+impl Mirror {
+    pub(crate) fn decode_tenant(&self, namespace: &Namespace, resource: &Resource) -> Tenant {
+        let Document { suspended, weight, packs } = Document::decode(resource);
+        Tenant {
+            state: match (resource.removed, suspended) {
+                (true, _) => TenantState::Deleting,
+                (false, true) => TenantState::Suspended,
+                (false, false) => TenantState::Active,
+            },
+            weight: weight.unwrap_or_else(|| self.namespaces().default_weight(namespace)).clamp(1, WEIGHT_MAX),
+            packs: packs.map(|packs| Arc::new(packs.iter().filter_map(|pack| pack.parse().ok()).collect())),
+        }
+    }
+
+    /// Creates or changes a tenant. Fails with [`TenantError::Conflict`] while it is being deleted.
+    pub async fn update_tenant(&self, namespace: &Namespace, update: &TenantUpdate) -> Result<(), TenantError> {
+        if update.weight.flatten().is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
+            return Err(TenantError::Invalid(format!("`weight` must be from 1 to {WEIGHT_MAX}")));
+        }
+        let merge = |entry: Option<&Entry>| {
+            let mut document = match entry {
+                Some(entry) if entry.resource.removed => {
+                    let message = format!("namespace `{namespace}` is being deleted: wait until it is erased");
+                    return Err(TenantError::Conflict(message));
+                }
+                Some(entry) => Document::decode(&entry.resource),
+                None if update.create || self.namespaces().serves(namespace) => Document::default(),
+                None => return Err(not_found(namespace)),
+            };
+            document.suspended = update.suspended.unwrap_or(document.suspended);
+            document.weight = update.weight.unwrap_or(document.weight);
+            if let Some(packs) = &update.packs {
+                document.packs = packs.as_ref().map(|packs| packs.iter().map(PackName::to_string).collect());
+            }
+            Ok(Some(ResourceOp::Set(serde_json::json!(document).to_string())))
+        };
+        self.update(&key(namespace), merge).await
+    }
+
+    /// Irrevocably closes a namespace, which [`Mirror::run_erasure`] then erases. Idempotent until that is complete.
+    pub async fn delete_tenant(&self, namespace: &Namespace) -> Result<(), TenantError> {
+        if self.namespaces().is_configured(namespace) {
+            return Err(TenantError::Conflict(format!(
+                "namespace `{namespace}` is in the configuration: run `forebay tenant suspend {namespace}`, remove it \
+                 from `namespaces`, restart all hosts, and delete it then"
+            )));
+        }
+        let remove = |entry: Option<&Entry>| {
+            Ok((!entry.ok_or_else(|| not_found(namespace))?.resource.removed).then_some(ResourceOp::Remove))
+        };
+        self.update(&key(namespace), remove).await
+    }
+}

@@ -1,0 +1,124 @@
+//! A namespace's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
+
+use std::sync::Arc;
+
+use forebay_core::model::names::{Namespace, SecretName};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
+use forebay_store::ResourceKey;
+use serde_json::Value;
+
+use crate::keyring::key_id;
+use crate::mirror::{Entry, not_found};
+use crate::{TenantError, Tenants, credentials};
+
+const KIND: &str = "secret";
+/// Maximum resources re-encrypted per call.
+const REKEY_BATCH_MAX: usize = 100;
+
+/// The attributes of a stored secret that may be shown.
+#[derive(Debug, Clone)]
+pub struct SecretStatus {
+    /// Name within the namespace.
+    pub name: String,
+    /// Number of values, or 0 if this host cannot decrypt them.
+    pub values: usize,
+    /// ID of the key that encrypts them.
+    pub key_id: Option<String>,
+    /// Time of the last change.
+    pub changed_at: Timestamp,
+}
+
+/// Result of [`Tenants::rekey`].
+#[derive(Debug, Clone)]
+pub struct RekeyProgress {
+    /// ID of the current key.
+    pub key_id: String,
+    /// Number of credentials and secrets that this call dealt with.
+    pub rekeyed: usize,
+    /// Number of those that still use another key.
+    pub remaining: usize,
+}
+
+fn key(namespace: &Namespace, name: &SecretName) -> ResourceKey {
+    ResourceKey::new(KIND, Some(namespace), name.as_str())
+}
+
+impl Tenants {
+    /// Adds the stored secrets to those in `files`. One that cannot be decrypted does not fall back to a file.
+    pub fn overlay(&self, files: Secrets) -> Secrets {
+        let tenants = self.clone();
+        files.with_stored(Arc::new(move |namespace: &Namespace, name: &SecretName| {
+            let entry = tenants.mirror.get(&key(namespace, name))?;
+            Some(tenants.open_secret(&entry).map_err(|error| SecretError::Invalid {
+                location: format!("of namespace `{namespace}`"),
+                reason: error.to_string(),
+            }))
+        }))
+    }
+
+    /// Describes the secrets of a namespace, in name order.
+    pub fn secrets(&self, namespace: &Namespace) -> Vec<SecretStatus> {
+        self.mirror.list_in(KIND, namespace).iter().map(|entry| self.describe_secret(entry)).collect()
+    }
+
+    /// Describes one secret.
+    pub fn secret(&self, namespace: &Namespace, name: &SecretName) -> Result<SecretStatus, TenantError> {
+        let key = key(namespace, name);
+        self.mirror.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
+    }
+
+    /// Creates or replaces a secret. It has several `values` during a rotation, newest first.
+    pub async fn set_secret(
+        &self,
+        namespace: &Namespace,
+        name: &SecretName,
+        values: &[String],
+    ) -> Result<(), TenantError> {
+        let is_line = |value: &String| !value.is_empty() && !value.contains(['\r', '\n']);
+        if !(1..=SECRETS_PER_FILE_MAX).contains(&values.len()) || !values.iter().all(is_line) {
+            return Err(TenantError::Invalid(format!(
+                "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
+            )));
+        }
+        self.keyring.generate_if_missing();
+        let key = key(namespace, name);
+        self.mirror.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
+    }
+
+    /// Deletes a secret.
+    pub async fn remove_secret(&self, namespace: &Namespace, name: &SecretName) -> Result<(), TenantError> {
+        self.mirror.purge(&key(namespace, name)).await
+    }
+
+    /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
+    pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
+        let current = self.keyring.reload()?;
+        let mut outdated = [credentials::KIND, KIND].map(|kind| self.mirror.list(kind)).concat();
+        outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
+        let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
+        let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
+        let reseal = |entry: &Entry| self.keyring.seal(&entry.resource.key, &self.keyring.open::<Value>(entry)?);
+        for entry in &batch {
+            // A resource that was removed in the meantime needs no new key.
+            self.mirror.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
+        }
+        Ok(RekeyProgress { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
+    }
+
+    fn open_secret(&self, entry: &Entry) -> Result<Arc<[Secret]>, TenantError> {
+        let values = entry.derived::<Arc<[Secret]>>(|entry| {
+            Ok(self.keyring.open::<Vec<String>>(entry)?.iter().map(|value| Secret::new(value.as_bytes())).collect())
+        });
+        values.map(Arc::unwrap_or_clone)
+    }
+
+    fn describe_secret(&self, entry: &Entry) -> SecretStatus {
+        SecretStatus {
+            name: entry.resource.key.name.clone(),
+            values: self.open_secret(entry).map_or(0, |values| values.len()),
+            key_id: key_id(entry),
+            changed_at: entry.resource.changed_at,
+        }
+    }
+}
