@@ -37,7 +37,7 @@ const CHROMIUM_ARGS: [&str; 10] = [
     "--remote-debugging-pipe",
 ];
 /// Window size in pixels.
-const WIDTH: u32 = 1_360;
+const WIDTH: u32 = 1_300;
 const HEIGHT: u32 = 900;
 /// Phone viewport size in pixels.
 const PHONE: (u32, u32) = (390, 844);
@@ -188,6 +188,8 @@ impl Browser {
                 urls.push(url.context("request has no URL")?.to_owned());
             }
         }
+        // Chromium draws its own form controls from `data:` URLs.
+        urls.retain(|url| !url.starts_with("data:"));
         Ok(urls)
     }
 

@@ -12,6 +12,7 @@ pub mod cases;
 pub mod fixture;
 pub mod harness;
 pub mod hubspot;
+pub mod nginx;
 pub mod partial_request;
 pub mod paths;
 pub mod programs;

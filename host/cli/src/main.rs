@@ -26,6 +26,7 @@ mod pack;
 mod queue;
 mod rejections;
 mod retention;
+mod routes;
 mod search;
 mod secret;
 mod serve;
@@ -81,6 +82,8 @@ enum Command {
     /// Inspect, replay and verify events
     #[command(subcommand, after_help = event::HELP)]
     Event(event::Command),
+    /// List the URLs at which a namespace receives webhooks
+    Routes(routes::Arguments),
     /// List recently rejected webhooks and their likely cause
     Rejections(rejections::Arguments),
     /// Inspect, skip and replay work items
@@ -167,6 +170,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Dev(args) => dev::run(args).await,
         Command::Pack(command) => pack::run(command).await,
         Command::Event(command) => event::run(command).await,
+        Command::Routes(args) => routes::run(args).await,
         Command::Rejections(args) => rejections::run(args).await,
         Command::WorkItem(command) => work_item::run(command).await,
         Command::State(command) => state::run(command).await,

@@ -7,6 +7,7 @@ use forebay_testkit::github::{Delivery, push_body};
 use forebay_testkit::receiver::Reply;
 use forebay_tests::browser::Browser;
 use forebay_tests::harness::{Harness, event_ids, signed};
+use forebay_tests::nginx::Nginx;
 use forebay_tests::wait;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -14,8 +15,25 @@ use serde_json::{Value, json};
 /// Markup that must always be rendered as plain text.
 const XSS_PAYLOAD: &str = r#"<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>'"></td>{{7*7}}"#;
 const TOKEN: &str = "a-token-of-20-letters";
-/// All views that take no ID.
-const VIEWS: [&str; 8] = ["#/", "#/events", "#/rejections", "#/queue", "#/messages", "#/lanes", "#/shards", "#/packs"];
+/// Views that exist without any traffic.
+const VIEWS: [&str; 16] = [
+    "#/",
+    "#/events",
+    "#/rejections",
+    "#/queue",
+    "#/messages",
+    "#/lanes",
+    "#/shards",
+    "#/packs",
+    "#/routes",
+    "#/destinations",
+    "#/destinations/notifications",
+    "#/credentials",
+    "#/tenants",
+    "#/tenants/demo",
+    "#/tokens",
+    "#/audit",
+];
 
 /// Script that lists the text nodes whose contrast ratio is below WCAG level AA.
 const FIND_LOW_CONTRAST: &str = r#"
@@ -47,6 +65,10 @@ const FIND_LOW_CONTRAST: &str = r#"
     }
     return violations;
 "#;
+
+/// Script that lists the tables that are wider than the page.
+const FIND_OVERFLOW: &str = "return [...document.querySelectorAll('.table-container')] \
+    .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.firstChild.ariaLabel)";
 
 fn console_url(harness: &Harness) -> String {
     format!("http://{}/console/", harness.deployment.host.admin)
@@ -249,7 +271,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
         event_ids(&harness.deliver(&signed("delivery-1", "pull_request", opened.to_string())).await?)?.remove(0);
 
     browser.open(&console_url(&harness)).await?;
-    browser.wait_for_text("Admin token").await?;
+    browser.wait_for_text("API token").await?;
     browser.screenshot("sign-in").await?;
     browser.send_keys(&format!("wrong{}", Key::Enter)).await?;
     browser.wait_for_text("missing or invalid admin token").await?;
@@ -284,10 +306,12 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
 
     let mut views: BTreeSet<String> = VIEWS.map(str::to_owned).into();
     views.insert(format!("#/events/{event}"));
-    for scheme in ["light", "dark"] {
-        browser.set_color_scheme(scheme).await?;
-        for view in &views {
-            open_view(&browser, &harness, view).await?;
+    for view in &views {
+        open_view(&browser, view).await?;
+        assert_eq!(browser.run(FIND_OVERFLOW).await?, json!([]), "{view}");
+        for scheme in ["light", "dark"] {
+            browser.set_color_scheme(scheme).await?;
+            browser.wait_until("transitions end", "return document.getAnimations().length === 0").await?;
             let violations = browser.run(FIND_LOW_CONTRAST).await?;
             assert_eq!(violations, json!([]), "{view} in {scheme}");
             browser.screenshot(&format!("{scheme}-{}", view.replace(['#', '/'], "-"))).await?;
@@ -295,7 +319,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     }
     browser.emulate_phone().await?;
     for view in &views {
-        open_view(&browser, &harness, view).await?;
+        open_view(&browser, view).await?;
         let widths = browser.run("return [document.documentElement.scrollWidth, window.innerWidth]").await?;
         assert!(widths[0].as_u64() <= widths[1].as_u64() && widths[1] == 390, "{view}: {widths}");
         browser.screenshot(&format!("phone-{}", view.replace(['#', '/'], "-"))).await?;
@@ -305,8 +329,124 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.close().await
 }
 
-async fn open_view(browser: &Browser, harness: &Harness, view: &str) -> anyhow::Result<()> {
-    browser.open("about:blank").await?;
-    browser.open(&format!("{}{view}", console_url(harness))).await?;
+#[tokio::test(flavor = "multi_thread")]
+async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow::Result<()> {
+    let mut harness = Harness::start(&["github"]).await?;
+    for round in 0..2 {
+        harness.deliver(&Delivery::signed(b"wrong", "forged", "ping", "{}")).await?;
+        harness.deliver(&signed(format!("good-{round}"), "push", push_body(1, 2_000))).await?;
+        harness.deliver(&signed(format!("bad-{round}"), "push", "{}")).await?;
+        harness.settle_all().await?;
+        harness.stop().await?;
+        harness.restart().await?;
+    }
+    for (range, intervals) in [("hour", 60), ("day", 96), ("week", 84)] {
+        let history = harness.admin().get(&format!("/api/v1/stats/history?range={range}")).await?;
+        let total = &history["total"];
+        let counts = ["accepted", "rejected", "processed", "failed_runs", "delivered", "failed_attempts"];
+        assert_eq!(counts.map(|name| total[name].clone()), [4, 2, 2, 2, 2, 0], "{total}");
+        for latency in ["intake_latency", "queue_latency", "delivery_latency"] {
+            assert!(total[latency]["p50"].is_number(), "{total}");
+        }
+        assert_eq!(history["items"].as_array().map(Vec::len), Some(intervals));
+    }
+
+    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    browser.open(&console_url(&harness)).await?;
+    browser.wait_for_text("2 failed runs").await?;
+    assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
+    browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
+    browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
+    browser.click("//td/input[@type='checkbox']").await?;
+    submit(&browser, "Replay 1 event…", &[], "1 work item replayed").await?;
+    let events = harness.admin().events().await?;
+    let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
+    assert_eq!(Vec::from_iter(replayed.map(|event| event["delivery_key"].clone())), ["good-1"]);
+    assert_page_clean(&browser, &harness).await?;
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyhow::Result<()> {
+    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
+    let Some(proxy) = Nginx::start("/ops/forebay", harness.deployment.host.admin).await? else { return Ok(()) };
+    harness.deliver(&signed("other", "push", push_body(1, 2_000))).await?;
+    browser.open(&proxy.url).await?;
+    sign_in(&browser, TOKEN).await?;
+
+    open_view(&browser, "#/tenants").await?;
+    submit(&browser, "New tenant…", &[("name", "acme")], "acme is active").await?;
+    browser.click("//a[.='acme']").await?;
+    browser.wait_for_text(&format!("http://{}/in/acme/github", harness.deployment.host.intake)).await?;
+    submit(&browser, "New secret…", &[("name", "github"), ("value", "hunter2")], "saved").await?;
+    let destination = [("name", "hooks"), ("url", "https://acme.example/in"), ("subscribe", "a.*, b")];
+    submit(&browser, "New destination…", &destination, "acme.hooks is saved").await?;
+    open_view(&browser, "#/destinations/acme.hooks").await?;
+    submit(&browser, "Edit…", &[("credential", "crm")], "saved").await?;
+    open_view(&browser, "#/credentials?namespace=acme").await?;
+    submit(&browser, "New credential…", &[("name", "crm"), ("token", "hunter2")], "saved").await?;
+    open_view(&browser, "#/tokens?namespace=acme").await?;
+    let outcome = submit(&browser, "New token…", &[("name", "viewer")], "Copy the token").await?;
+    let token = outcome.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
+    open_view(&browser, "#/audit").await?;
+    browser.wait_for_text("patch_destination").await?;
+
+    // Every page offered to the tenant's read-only token loads, and has no actions.
+    browser.click_button("Sign out").await?;
+    sign_in(&browser, token).await?;
+    let links = browser.run("return [...document.querySelectorAll('.sidebar > a')].map((link) => link.hash)").await?;
+    let mut text = String::new();
+    for view in links
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .chain(["#/destinations/acme.hooks", "#/shards"])
+    {
+        open_view(&browser, view).await?;
+        text += &browser.text().await?;
+    }
+    for expected in ["/in/acme/github", "a.*, b", "bearer", "No access"] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    for hidden in ["demo", "hunter2", "…", "Audit log"] {
+        assert!(!text.contains(hidden), "{hidden}: {text}");
+    }
+
+    browser.click_button("Sign out").await?;
+    sign_in(&browser, TOKEN).await?;
+    open_view(&browser, "#/tenants/acme").await?;
+    submit(&browser, "Suspend…", &[], "acme is suspended").await?;
+    assert_eq!(browser.take_errors().await?, [""; 0]);
+    submit(&browser, "Delete…", &[("confirmation", "acme")], "Erasure has started").await?;
+    let requests = browser.take_requests().await?;
+    assert!(requests.iter().all(|url| url.starts_with(&proxy.url)), "{requests:?}");
+    browser.close().await
+}
+
+async fn sign_in(browser: &Browser, token: &str) -> anyhow::Result<()> {
+    browser.fill("token", token).await?;
+    browser.click_button("Sign in").await?;
+    browser.wait_until("signed in", "return document.querySelector('.content h1') !== null").await
+}
+
+/// Opens the dialog of `button`, submits `fields` and closes it. Returns its outcome, which must contain `expected`.
+async fn submit(browser: &Browser, button: &str, fields: &[(&str, &str)], expected: &str) -> anyhow::Result<String> {
+    browser.click_button(button).await?;
+    for (name, value) in fields {
+        browser.fill(name, value).await?;
+    }
+    browser.click("//dialog//button[@type='submit' and not(@disabled)]").await?;
+    let read = async || browser.run("return document.querySelector('.outcome .notice')?.innerText").await;
+    let outcome = wait::until(button, read, Value::is_string).await?.as_str().unwrap_or_default().to_owned();
+    assert!(outcome.contains(expected), "{button} {outcome}");
+    browser.click_dialog_button("Close").await?;
+    Ok(outcome)
+}
+
+/// Navigates within the loaded console, and waits for the view.
+async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
+    browser.run(&format!("location.hash = '{view}'; dispatchEvent(new Event('hashchange'))")).await?;
     browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
 }

@@ -56,7 +56,7 @@ pub use form::payload as form_payload;
 pub use metrics::describe;
 pub use rejections::{RejectedRequest, RejectionLog};
 pub use response::retry_after;
-pub use routes::{ActiveGeneration, RouteConflict, RouteSecret, RouteTable};
+pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteSecret, RouteTable};
 pub use sample::Sample;
 pub use send::{SendAdmission, SendPermit, SendRejection};
 use server::ServerLimits;

@@ -71,11 +71,15 @@ pub struct ActiveGeneration {
 
 /// An active route in one namespace.
 #[derive(Debug)]
-pub(super) struct RouteEntry {
-    pub(super) namespace: Namespace,
-    pub(super) pack: PackName,
-    pub(super) generation: GenerationNumber,
-    pub(super) route: Arc<Route>,
+pub struct RouteEntry {
+    /// The namespace that receives the events.
+    pub namespace: Namespace,
+    /// The pack that declares the route.
+    pub pack: PackName,
+    /// The generation that admits deliveries.
+    pub generation: GenerationNumber,
+    /// The declaration.
+    pub route: Arc<Route>,
 }
 
 /// A reference to a secret that an active route needs.
@@ -94,7 +98,7 @@ pub struct RouteSecret {
 
 impl RouteSecret {
     /// Returns the route's verification secret and handshake token, if it has them.
-    fn for_route(entry: &RouteEntry) -> impl Iterator<Item = Self> {
+    pub fn for_route(entry: &RouteEntry) -> impl Iterator<Item = Self> {
         let secret_ref = |name: &SecretName, verification: Option<&Verification>| Self {
             namespace: entry.namespace.clone(),
             pack: entry.pack.clone(),
@@ -178,6 +182,13 @@ impl RouteTable {
         }
         secrets.sort_by(|a, b| (&a.pack, &a.route, &a.namespace).cmp(&(&b.pack, &b.route, &b.namespace)));
         secrets
+    }
+
+    /// Returns the routes of one namespace, sorted by path.
+    pub fn list(&self, namespace: &Namespace) -> Vec<RouteEntry> {
+        let mut entries: Vec<RouteEntry> = self.entries.read().entries(namespace).collect();
+        entries.sort_by(|a, b| a.route.path.cmp(&b.route.path));
+        entries
     }
 
     /// Looks up the route for a request path.

@@ -40,6 +40,11 @@ impl Listener {
         Self { socket, tls: certificate.map(Certificate::watch) }
     }
 
+    /// Returns `https` if the listener uses TLS, and `http` otherwise.
+    pub fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
+    }
+
     /// Accepts a connection without waiting for its handshake. Cancel safe.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         let (socket, peer) = self.socket.accept().await?;

@@ -3,7 +3,10 @@
 import { syncClock } from "./format.js";
 import { clearToken, token } from "./session.js";
 
-/** Timeouts for GET and POST. The latter is longer because a POST may compile or run packs. */
+/** Root of the admin listener as the browser sees it, including the path prefix of any reverse proxy. */
+const ROOT = new URL("..", location.origin + location.pathname);
+
+/** Timeouts for reads and changes. The latter is longer because a change may compile or run packs. */
 const TIMEOUT_MS = 15_000;
 const LONG_TIMEOUT_MS = 310_000;
 
@@ -23,7 +26,12 @@ export function get(path, signal) {
 
 /** Sends a POST request with an optional JSON body. */
 export function post(path, body) {
-  return request("POST", path, body, undefined, LONG_TIMEOUT_MS);
+  return send("POST", path, body);
+}
+
+/** Sends a request that changes something, with an optional JSON body. */
+export function send(method, path, body) {
+  return request(method, path, body, undefined, LONG_TIMEOUT_MS);
 }
 
 /** Fetches `/readyz`. A 503 with a readiness body is returned as a result, not thrown. */
@@ -39,18 +47,16 @@ export function withQuery(path, parameters) {
   return entries.length === 0 ? path : `${path}?${new URLSearchParams(entries)}`;
 }
 
-/** Page size of list views. */
-export const PAGE_ROWS = 50;
-
 async function request(method, path, body, signal, timeout, isResult = () => false) {
   const timeoutSignal = AbortSignal.timeout(timeout);
-  const response = await fetch(path, {
+  const response = await fetch(new URL(`.${path}`, ROOT), {
     method,
     headers: headers(body),
     body: body === undefined ? undefined : JSON.stringify(body),
     signal: signal ? AbortSignal.any([signal, timeoutSignal]) : timeoutSignal,
     cache: "no-store",
-    credentials: "omit",
+    // The host uses no cookies, but a single sign-on proxy in front of it may.
+    credentials: "same-origin",
     redirect: "error",
   }).catch((error) => {
     if (signal?.aborted) throw error;

@@ -1,27 +1,108 @@
-// Small SVG charts. They have no axes, so callers display the values alongside.
+// Charts. Plots are SVG stretched to fit, while labels and tooltips are HTML, so no script runs on resize or hover.
 
 import { h } from "./dom.js";
 
-const WIDTH = 120;
-const HEIGHT = 28;
+/** Height of a plot in SVG units. Each column is one unit wide. */
+const HEIGHT = 100;
 
-/** Renders a line chart scaled to the largest value. */
-export function sparkline(values, label) {
-  const largest = Math.max(...values, 0.001);
-  const step = WIDTH / Math.max(values.length - 1, 1);
-  const point = (value, index) =>
-    `${(index * step).toFixed(1)},${(HEIGHT - 1 - (value / largest) * (HEIGHT - 2)).toFixed(1)}`;
-  return h(
-    "svg",
-    {
-      class: "sparkline",
-      viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
-      preserveAspectRatio: "none",
-      role: "img",
-      "aria-label": label,
-    },
-    values.length > 1 ? h("polyline", { points: values.map(point).join(" ") }) : null,
+/**
+ * Renders a panel with a chart over time.
+ *
+ * - `columns`: one `{ title, tick, href }` per interval.
+ * - `series`: each `{ name, tone, values }`, with a number or null per column.
+ * - `style`: `line`, `area` or stacked `bars`. `scale` is linear unless it is `log`.
+ * - `format`: formats a value. `empty` is shown if no value is positive.
+ */
+export function timeChart(title, { unit, columns, series, style, scale, format, empty }) {
+  const tops = series.map(({ values }, layer) =>
+    style === "bars"
+      ? values.map((_, x) => series.slice(0, layer + 1).reduce((sum, below) => sum + below.values[x], 0))
+      : values,
   );
+  const positive = tops.flat().filter((value) => value > 0);
+  const { ticks, fraction } = scale === "log" && positive.length ? logScale(positive) : linearScale(positive);
+  const y = (value) => (HEIGHT * (1 - fraction(value))).toFixed(1);
+  const swatch = ({ name, tone }) => h("span", { class: `swatch tone-${tone}` }, name);
+  const tooltipRow = (entry, x) => [
+    swatch(entry),
+    h("b", null, entry.values[x] === null ? "–" : format(entry.values[x])),
+  ];
+  const column = ({ title: period, tick, href }, x) =>
+    h(
+      "a",
+      { href, tabindex: "-1", class: x < columns.length / 2 ? "early" : "late", "data-tick": tick },
+      h(
+        "div",
+        { class: "tooltip" },
+        h("p", null, period),
+        series.map((entry) => tooltipRow(entry, x)),
+      ),
+    );
+  const summary = positive.length ? `${title} ${unit}, at most ${format(Math.max(...positive))}` : empty;
+  const plot = h(
+    "svg",
+    { viewBox: `0 0 ${columns.length} ${HEIGHT}`, preserveAspectRatio: "none" },
+    h("path", { class: "grid", d: ticks.map((tick) => `M0 ${y(tick)}H${columns.length}`).join("") }),
+    positive.length ? series.map(({ tone }, layer) => paths(style, tone, tops[layer], y)).reverse() : null,
+  );
+  return h(
+    "section",
+    { class: "panel", "data-key": `chart ${title}` },
+    h(
+      "div",
+      { class: "panel-head" },
+      h("h2", null, title, h("span", { class: "aside" }, unit)),
+      h("div", { class: "legend" }, series.map(swatch)),
+    ),
+    h(
+      "div",
+      { class: "chart", role: "img", "aria-label": summary },
+      h(
+        "div",
+        { class: "axis" },
+        ticks.map((tick) => h("span", null, format(tick))),
+      ),
+      plot,
+      h("div", { class: "chart-columns" }, columns.map(column)),
+      positive.length ? null : h("p", { class: "hint" }, empty),
+    ),
+  );
+}
+
+/** Returns up to five round ticks that cover `values`, and the position of a value between them. */
+function linearScale(values) {
+  const largest = Math.max(...values, 1);
+  const magnitude = 10 ** Math.max(Math.floor(Math.log10(largest / 4)), 0);
+  const step = magnitude * [1, 2, 5, 10].find((factor) => factor * magnitude * 4 >= largest);
+  const ticks = Array.from({ length: Math.ceil(largest / step) + 1 }, (_, index) => index * step);
+  return { ticks, fraction: (value) => value / ticks.at(-1) };
+}
+
+function logScale(values) {
+  const low = Math.floor(Math.log10(Math.min(...values)));
+  const decades = Math.floor(Math.log10(Math.max(...values))) + 1 - low;
+  const ticks = Array.from({ length: decades + 1 }, (_, index) => 10 ** (low + index));
+  return { ticks, fraction: (value) => (Math.log10(value) - low) / decades };
+}
+
+function paths(style, tone, values, y) {
+  const path = (kind, segment) =>
+    h("path", {
+      class: `${kind} tone-${tone}`,
+      d: values.map((value, x) => (value === null ? "" : segment(y(value), x))).join(""),
+    });
+  if (style === "bars") return path("bars", (top, x) => `M${x + 0.15} ${HEIGHT}V${top}h0.7V${HEIGHT}z`);
+  const isGap = (x) => (values[x] ?? null) === null;
+  return [
+    style === "area" &&
+      path(
+        "area",
+        (top, x) =>
+          `${isGap(x - 1) ? `M${x + 0.5} ${HEIGHT}` : ""}L${x + 0.5} ${top}${isGap(x + 1) ? `V${HEIGHT}z` : ""}`,
+      ),
+    // A run starts with a short dash, so that an isolated value is visible.
+    path("line", (top, x) => (isGap(x - 1) ? `M${x} ${top}h0.5` : `L${x + 0.5} ${top}`)),
+  ];
 }
 
 const BAR_WIDTH = 1_000;
@@ -41,7 +122,7 @@ export function bar(segments, label) {
       y: 0,
       width: Math.max(width - 2, 1).toFixed(1),
       height: 8,
-      class: `fill-${tone}`,
+      class: `tone-${tone}`,
       "data-key": name,
     });
     x += width;

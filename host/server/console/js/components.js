@@ -1,7 +1,9 @@
 // UI components shared by the views.
 
+import { withQuery } from "./api.js";
 import { h } from "./dom.js";
 import { absolute, bytes, prettyJson, relative, shortId } from "./format.js";
+import { canOpen } from "./navigation.js";
 import { stateLabel, stateTone } from "./states.js";
 
 /** Renders a state as a coloured badge. */
@@ -20,44 +22,58 @@ export function time(value) {
   return h(
     "time",
     { datetime: value, title: value, class: "timestamp" },
-    h("span", { class: "absolute" }, absolute(value)),
+    h("span", { class: "absolute" }, absolute(value).replace(" UTC", "")),
     h("span", { class: "relative" }, relative(value)),
   );
 }
 
 const ID_ROUTES = { evt: "events", wi: "work-items", msg: "messages" };
 
-/** Returns the URL fragment of an ID's detail view, or null if the prefix is unknown. */
+/** Returns the URL fragment of an ID's detail view, or null if it is not an ID. */
 export function hrefForId(id) {
-  const route = ID_ROUTES[id.split("_")[0]];
+  // Providers use these prefixes too, for IDs that are keys here.
+  const route = ID_ROUTES[/^(evt|wi|msg)_[0-9a-f]{32}$/.exec(id)?.[1]];
   return route ? `#/${route}/${encodeURIComponent(id)}` : null;
 }
 
-/** Renders an abbreviated ID that links to its detail view. */
-export function idLink(id) {
+/** Renders a link to the detail view of an ID. Its text defaults to the abbreviated ID. */
+export function idLink(id, text) {
   if (!id) return null;
-  return h("a", { href: hrefForId(id), class: "id", title: id }, shortId(id));
+  return h("a", { href: hrefForId(id), class: text ? null : "id", title: text ?? id }, text ?? shortId(id));
 }
 
-/** Renders a link to a view, omitting empty query parameters. */
+/** Renders a link to a view, or only its text if the token cannot open that view. */
 export function link(text, path, query = {}) {
-  const entries = Object.entries(query).filter(([, value]) => value);
-  return h("a", { href: entries.length ? `#${path}?${new URLSearchParams(entries)}` : `#${path}` }, text);
+  return canOpen(path) ? h("a", { href: `#${withQuery(path, query)}` }, text) : text;
 }
 
-/** Renders a full ID, with a copy button if the Clipboard API is available. */
-export function fullId(id) {
-  const copy = async (event) => {
-    const button = event.currentTarget;
-    await navigator.clipboard.writeText(id);
-    button.textContent = "Copied";
+/** Renders text with a button that copies it. */
+export function copyable(text) {
+  const copy = async ({ currentTarget: target }) => {
+    // The Clipboard API exists only on HTTPS and localhost.
+    if (navigator.clipboard) await navigator.clipboard.writeText(text);
+    else {
+      getSelection().selectAllChildren(target.previousSibling);
+      document.execCommand("copy");
+    }
+    target.textContent = "Copied";
   };
-  return h(
-    "span",
-    { class: "full-id" },
-    h("code", null, id),
-    navigator.clipboard ? h("button", { type: "button", class: "small", onclick: copy }, "Copy") : null,
-  );
+  return h("span", { class: "copyable" }, h("code", null, text), button("Copy", "small", copy));
+}
+
+/** Renders text for a `clip` column, with its full form in a tooltip. */
+export function clip(text) {
+  return text ? h("span", { title: text }, text) : null;
+}
+
+/** Renders secondary text on its own line, if there is any. */
+export function hint(text) {
+  return text ? h("p", { class: "hint" }, text) : null;
+}
+
+/** Renders the notes that are not falsy next to a value. */
+export function aside(...notes) {
+  return notes.some(Boolean) ? h("span", { class: "aside" }, notes.filter(Boolean).join(", ")) : null;
 }
 
 /** Renders a view's header with its title, state, description and action buttons. */
@@ -78,7 +94,13 @@ export function heading(title, { state, description, actions } = {}) {
 
 /** Renders a titled panel. */
 export function section(title, ...children) {
-  return h("section", { class: "panel", "data-key": `section ${title}` }, h("h2", null, title), ...children);
+  return panel(title, [], ...children);
+}
+
+/** Renders a titled panel with buttons or links next to its title. */
+export function panel(title, actions, ...children) {
+  const head = h("div", { class: "panel-head" }, h("h2", null, title), h("div", { class: "actions" }, actions));
+  return h("section", { class: "panel", "data-key": `section ${title}` }, head, ...children);
 }
 
 /** Renders `[name, value]` pairs as a description list, omitting empty values. */
@@ -92,18 +114,23 @@ export function propertyList(entries) {
 }
 
 /**
- * Renders a table that collapses into cards on narrow screens. Each column is `[header, renderCell, className]`.
- * `keyOf` returns a row's unique key, and `empty` is the text to show if there are no rows.
+ * Renders a table that collapses into cards on narrow screens. Each column is `[header, renderCell, className]`, or
+ * falsy to omit it. `keyOf` returns a row's unique key, and `empty` is the text to show if there are no rows.
  */
-export function table(label, columns, rows, keyOf, empty) {
+export function table(label, allColumns, rows, keyOf, empty) {
   if (rows.length === 0) return emptyState(empty);
+  const columns = allColumns.filter(Boolean);
   const head = columns.map(([name, , kind]) => h("th", { scope: "col", class: kind ?? null }, name));
   const body = rows.map((row) =>
     h(
       "tr",
       { "data-key": keyOf(row) },
       columns.map(([name, cell, kind]) =>
-        h("td", { "data-label": name, class: kind ?? null }, cell(row) ?? h("span", { class: "none" }, "–")),
+        h(
+          "td",
+          { "data-label": typeof name === "string" && name, class: kind ?? null },
+          cell(row) ?? h("span", { class: "none" }, "–"),
+        ),
       ),
     ),
   );
@@ -112,6 +139,11 @@ export function table(label, columns, rows, keyOf, empty) {
     { class: "table-container" },
     h("table", { "aria-label": label }, h("thead", null, h("tr", null, head)), h("tbody", null, body)),
   );
+}
+
+/** Returns a table column with the buttons of `actionsFor(row)`. */
+export function rowActions(actionsFor) {
+  return ["Actions", (row) => h("div", { class: "row-actions" }, actionsFor(row)), "fit controls"];
 }
 
 /** Renders a placeholder for missing content. */
@@ -147,6 +179,7 @@ export function headers(list, empty) {
 
 /** Renders a payload. JSON is pretty-printed, with the raw form in an expandable section. */
 export function body(content, type) {
+  if (content.bytes === 0) return [hint("The body is empty.")];
   const truncation = content.truncated ? "truncated" : null;
   const description = [type, bytes(content.bytes), content.encoding === "base64" ? "base64-encoded" : null, truncation]
     .filter(Boolean)
@@ -154,72 +187,7 @@ export function body(content, type) {
   const pretty = content.encoding === "utf-8" && !content.truncated ? prettyJson(content.data) : null;
   return [
     h("p", { class: "description" }, description),
-    content.bytes === 0
-      ? emptyState("The body is empty.")
-      : h("pre", { tabindex: "0", "aria-label": "Body" }, pretty ?? content.data),
+    h("pre", { tabindex: "0", "aria-label": "Body" }, pretty ?? content.data),
     pretty === null ? null : h("details", null, h("summary", null, "Raw"), h("pre", { tabindex: "0" }, content.data)),
   ];
-}
-
-/**
- * Renders a filter form whose state is stored in the URL. Each field is `{ name, label, options }`, and is a text
- * input if it has no options.
- */
-export function filters(path, query, fields) {
-  const navigate = (form) => {
-    const entries = [...new FormData(form)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
-    location.hash = entries.length ? `${path}?${new URLSearchParams(entries)}` : path;
-  };
-  const submit = (event) => {
-    event.preventDefault();
-    navigate(event.currentTarget);
-  };
-  const input = ({ name, label, options, placeholder = "any" }) => {
-    const value = query.get(name) ?? "";
-    if (!options)
-      return h("input", {
-        name,
-        value,
-        placeholder,
-        spellcheck: "false",
-        autocomplete: "off",
-        "aria-label": label,
-      });
-    const option = (state) =>
-      h("option", { value: state, selected: state === value }, state ? stateLabel(state) : "any");
-    return h(
-      "select",
-      { name, "aria-label": label, onchange: (event) => navigate(event.currentTarget.form) },
-      ["", ...options].map(option),
-    );
-  };
-  const isFiltered = fields.some(({ name }) => query.get(name));
-  return h(
-    "form",
-    // Key the form by its query so that navigation discards unsubmitted input.
-    { class: "filters", onsubmit: submit, role: "search", "data-key": `filters ${query}` },
-    fields.map((field) => h("label", null, h("span", null, field.label), input(field))),
-    h("button", { type: "submit" }, "Filter"),
-    isFiltered ? h("a", { href: `#${path}`, class: "button" }, "Clear") : null,
-  );
-}
-
-/** Renders links to the first and next pages of a list. */
-export function pager(path, query, next) {
-  const pageHref = (after) => {
-    const parameters = new URLSearchParams(query);
-    parameters.delete("after");
-    if (after) parameters.set("after", after);
-    return parameters.size ? `#${path}?${parameters}` : `#${path}`;
-  };
-  const isFirst = !query.get("after");
-  if (isFirst && !next) return null;
-  return h(
-    "nav",
-    { class: "pager", "aria-label": "Pages" },
-    isFirst ? null : h("a", { href: pageHref(null), class: "button" }, "Newest"),
-    next
-      ? h("a", { href: pageHref(next), class: "button" }, "Older")
-      : h("span", { class: "none" }, "This is the last page."),
-  );
 }

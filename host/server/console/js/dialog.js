@@ -2,6 +2,7 @@
 
 import { ApiError } from "./api.js";
 import { h } from "./dom.js";
+import { readFields, renderFields } from "./fields.js";
 
 let onComplete = () => {};
 
@@ -15,20 +16,32 @@ export function onActionComplete(callback) {
  *
  * - `title`, `paragraphs`: describe the action and its consequences.
  * - `command`: the equivalent CLI command, as a string or a function of the field values.
- * - `fields`: inputs as `{ name, label, value, options, hint }`. `options` is a list of `[value, label]` for a select.
+ * - `fields`: the inputs (see fields.js).
+ * - `returnTo`: the view to open afterwards, if the action deletes the current one.
  * - `label`, `kind`: text and style of the submit button.
  * - `prepare(progress, signal)`: runs when the dialog opens, and returns a summary to show before the action can be
  *   confirmed. `signal` aborts when the dialog closes.
  * - `run(values, progress)`: performs the action and returns the text or node to display.
  */
-export function confirm({ title, paragraphs, command, fields = [], label, kind = "primary", prepare, run }) {
+export function confirm({
+  title,
+  paragraphs = [],
+  command,
+  fields = [],
+  label,
+  kind = "primary",
+  returnTo,
+  prepare,
+  run,
+}) {
   const outcome = h("div", { class: "outcome", role: "status", "aria-live": "polite" });
   const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
   const submitButton = h("button", { type: "submit", class: kind }, label);
   const commandElement = typeof command === "function" ? h("code", null) : h("code", null, command);
-  const values = () => Object.fromEntries(new FormData(form));
-  const showCommand = () => {
-    if (typeof command === "function") commandElement.textContent = command(values());
+  const values = () => readFields(form, fields);
+  const update = () => {
+    const current = values();
+    if (typeof command === "function") commandElement.textContent = command(current);
   };
   const progress = (text) => outcome.replaceChildren(h("p", { class: "progress" }, text));
   const closed = new AbortController();
@@ -42,10 +55,11 @@ export function confirm({ title, paragraphs, command, fields = [], label, kind =
     try {
       const result = await run(values(), progress);
       isDone = true;
+      if (returnTo) location.hash = returnTo;
       outcome.replaceChildren(h("div", { class: "notice tone-good" }, result));
       submitButton.remove();
       cancel.textContent = "Close";
-      for (const field of form.querySelectorAll("input, select")) field.disabled = true;
+      for (const field of form.querySelectorAll(".field, :scope > details")) field.remove();
     } catch (error) {
       if (!(error instanceof ApiError)) console.error(error);
       outcome.replaceChildren(errorNotice(error));
@@ -55,26 +69,23 @@ export function confirm({ title, paragraphs, command, fields = [], label, kind =
   };
   const form = h(
     "form",
-    { onsubmit: submit, oninput: showCommand },
+    { onsubmit: submit, oninput: update, onchange: update },
     h("h2", { id: "dialog-title" }, title),
     paragraphs.map((text) => h("p", null, text)),
-    fields.map(renderField),
+    renderFields(fields),
     command ? h("p", { class: "command" }, h("span", null, "Equivalent command"), commandElement) : null,
     outcome,
     h("div", { class: "buttons" }, cancel, submitButton),
   );
-  const dialog = h("dialog", { "aria-labelledby": "dialog-title" }, form);
+  const dialog = openDialog(form);
   dialog.addEventListener("cancel", (event) => {
     if (isBusy) event.preventDefault();
   });
   dialog.addEventListener("close", () => {
     closed.abort();
-    dialog.remove();
     if (isDone) onComplete();
   });
-  document.body.append(dialog);
-  showCommand();
-  dialog.showModal();
+  update();
   (form.querySelector("input, select") ?? cancel).focus();
   if (!prepare) return;
   submitButton.disabled = true;
@@ -87,24 +98,20 @@ export function confirm({ title, paragraphs, command, fields = [], label, kind =
   );
 }
 
-function renderField({ name, label, value = "", options, hint }) {
-  const hintId = hint ? `hint-${name}` : null;
-  const control = options
-    ? h(
-        "select",
-        { name, "aria-describedby": hintId },
-        options.map(([optionValue, optionLabel]) =>
-          h("option", { value: optionValue, selected: optionValue === value }, optionLabel),
-        ),
-      )
-    : h("input", { name, value, "aria-describedby": hintId, spellcheck: "false", autocomplete: "off" });
-  return h(
-    "label",
-    { class: "field" },
-    h("span", null, label),
-    control,
-    hint ? h("small", { id: hintId }, hint) : null,
-  );
+/** Opens a read-only dialog with the content that `load` resolves to. */
+export async function inspect(title, load) {
+  const content = h("div", { class: "outcome" }, "Loading…");
+  const close = h("div", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Close"));
+  const dialog = openDialog(h("div", null, h("h2", { id: "dialog-title" }, title), content, close));
+  content.replaceWith(h("div", { class: "outcome" }, await load().catch(errorNotice)));
+}
+
+function openDialog(content) {
+  const dialog = h("dialog", { "aria-labelledby": "dialog-title" }, content);
+  dialog.addEventListener("close", () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
 }
 
 /** Renders a failed action with the server's error message. */

@@ -69,11 +69,16 @@ export function count(value) {
   return COUNT.format(value);
 }
 
-/** Formats a per-second rate, with one decimal place below 10. */
-export function rate(perSecond) {
-  if (perSecond === 0) return "0";
-  if (perSecond < 0.1) return "< 0.1";
-  return perSecond < 10 ? perSecond.toFixed(1) : count(Math.round(perSecond));
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+/** Formats a number with three significant digits, such as `12.5K`. */
+export function compact(value) {
+  return COMPACT.format(value);
+}
+
+/** Formats a short duration with three significant digits. */
+export function latency(milliseconds) {
+  return milliseconds < 999.5 ? `${compact(milliseconds)} ms` : `${compact(milliseconds / 1_000)} s`;
 }
 
 /** Formats a generation as the CLI does, such as `orders@3`. */

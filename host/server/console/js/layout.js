@@ -1,18 +1,20 @@
-// Layout shared by all views: navigation, host status and ID search.
+// Layout shared by all views: navigation, host status and search.
 
-import { hrefForId } from "./components.js";
+import { withQuery } from "./api.js";
+import { button, hint, hrefForId } from "./components.js";
 import { h } from "./dom.js";
-import { NAV_ITEMS } from "./routes.js";
-import { clearToken, isSignedIn, nextTheme, theme, version } from "./session.js";
+import { NAVIGATION, canOpen, sectionOf } from "./navigation.js";
+import { caller, clearToken, isSignedIn, nextTheme, theme, version } from "./session.js";
 
 /** Renders the page shell and owns its dynamic elements. */
 export class Layout {
   /** Container for the current view. */
   main = h("main", { id: "main", tabindex: "-1" });
   #errorBanner = h("div", { class: "error-banner", role: "status", "aria-live": "polite" });
-  #ready = h("a", { href: "#/", class: "badge tone-muted readiness" }, "…");
+  #ready = h("a", { href: "#/", class: "badge tone-muted" }, "…");
   #updated = h("span", { class: "updated" });
   #pause = h("button", { type: "button", class: "small" }, "Pause");
+  #menu = button("Menu", "small menu", () => (this.#menu.ariaExpanded = this.#menu.ariaExpanded !== "true"));
   #navLinks = new Map();
 
   /** `onRefresh` refreshes immediately. `onPause` toggles auto-refresh and returns whether it is now paused. */
@@ -33,15 +35,15 @@ export class Layout {
       h(
         "header",
         { class: "top-bar" },
-        h("a", { href: "#/", class: "brand" }, logo(), "Forebay"),
-        this.#ready,
+        brand(),
         search(),
-        h("div", { class: "refresh-controls" }, this.#updated, this.#pause, refresh),
+        h("div", { class: "refresh-controls" }, this.#ready, this.#updated, this.#pause, refresh),
+        this.#menu,
       ),
       h(
         "nav",
-        { class: "sidebar", "aria-label": "Views" },
-        NAV_ITEMS.map((navPath) => this.#link(navPath)),
+        { class: "sidebar", "aria-label": "Views", onclick: () => (this.#menu.ariaExpanded = false) },
+        Object.entries(NAVIGATION).map(([name, sections]) => this.#group(name, sections)),
         footer(),
       ),
       h("div", { class: "content" }, this.#errorBanner, this.main),
@@ -50,20 +52,15 @@ export class Layout {
   }
 
   /** Highlights the current navigation item and sets the page title. */
-  setCurrentPage(navPath, title) {
-    document.title = `${title} · Forebay`;
-    for (const [path, anchor] of this.#navLinks) {
-      if (path !== navPath) anchor.removeAttribute("aria-current");
-      else if (!anchor.hasAttribute("aria-current")) {
-        anchor.setAttribute("aria-current", "page");
-        anchor.scrollIntoView({ block: "nearest", inline: "center" });
-      }
-    }
+  setCurrentPage(current) {
+    document.title = `${this.main.querySelector("h1").firstChild.textContent} · Forebay`;
+    for (const [path, anchor] of this.#navLinks)
+      anchor.ariaCurrent = current && sectionOf(current).path === path ? "page" : null;
   }
 
   /** Shows the host's readiness and the time of the last update. */
   showReadiness(readiness) {
-    this.#ready.className = `badge readiness tone-${readiness.ready ? "good" : "bad"}`;
+    this.#ready.className = `badge tone-${readiness.ready ? "good" : "bad"}`;
     this.#ready.replaceChildren(
       h("span", { class: "dot", "aria-hidden": "true" }),
       readiness.ready ? "ready" : "not ready",
@@ -74,19 +71,24 @@ export class Layout {
 
   /** Shows a refresh error and warns that the view may be stale. */
   showError(error, delayMs) {
-    const retryNote =
-      error.status === 404 || error.status === 400
-        ? ""
-        : ` The data shown may be stale. Retrying in ${Math.round(delayMs / 1_000)} s.`;
-    this.#errorBanner.replaceChildren(h("div", { class: "notice tone-bad" }, `${error.message}${retryNote}`));
+    const retryNote = [400, 403, 404].includes(error.status)
+      ? ""
+      : `The data shown may be stale. Retrying in ${Math.round(delayMs / 1_000)} s.`;
+    this.#errorBanner.replaceChildren(h("div", { class: "notice tone-bad" }, error.message, hint(retryNote)));
     if (error.status === 0) {
-      this.#ready.className = "badge readiness tone-bad";
+      this.#ready.className = "badge tone-bad";
       this.#ready.replaceChildren(h("span", { class: "dot", "aria-hidden": "true" }), "unreachable");
     }
   }
 
-  #link({ path, name }) {
-    const anchor = h("a", { href: `#${path}` }, name);
+  #group(name, sections) {
+    const links = sections.filter(({ path }) => canOpen(path)).map((section) => this.#link(section));
+    return links.length ? [hint(name), links] : null;
+  }
+
+  #link({ path, name, icon }) {
+    const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: icon }));
+    const anchor = h("a", { href: `#${path}` }, image, name);
     this.#navLinks.set(path, anchor);
     return anchor;
   }
@@ -98,32 +100,30 @@ export class Layout {
   }
 }
 
-function logo() {
-  const wave = "c3.3 0 3.3 3 6.7 3s3.3-3 6.6-3 3.4 3 6.7 3";
+/** Renders the logo and the product name. */
+export function brand() {
   return h(
-    "svg",
-    { viewBox: "0 0 32 32", class: "logo", "aria-hidden": "true" },
-    h("path", { d: `M2 11${wave}M2 19${wave}` }),
+    "a",
+    { href: "#/", class: "brand" },
+    h("img", { src: new URL("../icon.svg", import.meta.url), alt: "" }),
+    "Forebay",
   );
 }
 
-/** Renders the search box that navigates to an ID. */
+/** Renders the search box. An ID opens its detail view directly. */
 function search() {
   const input = h("input", {
     type: "search",
-    name: "id",
-    placeholder: "evt_…, wi_… or msg_…",
-    "aria-label": "Go to ID",
+    name: "q",
+    placeholder: "Search by ID, event type or key",
+    "aria-label": "Search",
     spellcheck: "false",
     autocomplete: "off",
-    oninput: () => input.setCustomValidity(""),
   });
   const submit = (event) => {
     event.preventDefault();
-    const href = hrefForId(input.value.trim());
-    input.setCustomValidity(href ? "" : "IDs start with evt_, wi_ or msg_.");
-    if (!href) return input.reportValidity();
-    location.hash = href;
+    const q = input.value.trim();
+    if (q) location.hash = hrefForId(q) ?? withQuery("/search", { q });
     input.value = "";
     input.blur();
   };
@@ -148,9 +148,17 @@ function footer() {
   return h(
     "div",
     { class: "sidebar-footer" },
+    isSignedIn()
+      ? h(
+          "div",
+          { class: "caller" },
+          caller.name,
+          hint(`${caller.roles.join(", ")} · ${caller.namespace ?? "all tenants"}`),
+        )
+      : null,
     h("button", { type: "button", class: "small", onclick: cycleTheme }, label()),
     isSignedIn() ? h("button", { type: "button", class: "small", onclick: signOut }, "Sign out") : null,
-    h("span", { class: "version" }, `Forebay ${version()}`),
+    h("span", { class: "version" }, `Forebay ${version()} · Times in UTC`),
   );
 }
 

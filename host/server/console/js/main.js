@@ -1,23 +1,34 @@
 // Entry point: renders the view for the current URL and refreshes it periodically.
 
+import { finishAuthorization } from "./actions/credentials.js";
 import { get, readiness } from "./api.js";
-import { emptyState, heading } from "./components.js";
+import { button, emptyState, heading } from "./components.js";
 import { onActionComplete } from "./dialog.js";
 import { h, morph } from "./dom.js";
-import { Layout } from "./layout.js";
+import { Layout, brand } from "./layout.js";
+import { clearSelection, hasSelection } from "./lists.js";
+import { canOpen } from "./navigation.js";
 import { Refresher } from "./refresh.js";
-import { currentRoute } from "./routes.js";
-import { applyTheme, clearToken, mustSignIn, storeToken } from "./session.js";
+import { currentRoute } from "./router.js";
+import { applyTheme, mustSignIn, setCaller, storeToken } from "./session.js";
 
 applyTheme();
 if (mustSignIn()) showSignIn();
-else start();
+else get("/api/v1/whoami").then(start, showStartError);
 
-function start() {
+function showStartError(error) {
+  if (error.status === 401) return showSignIn(error.message);
+  const retry = button("Retry", "primary", () => location.reload());
+  document.body.replaceChildren(h("main", { class: "sign-in panel" }, brand(), h("p", null, error.message), retry));
+}
+
+function start(caller) {
+  setCaller(caller);
   const layout = new Layout({
     onRefresh: () => refresher.now(),
     onPause: () => (refresher.isPaused = !refresher.isPaused),
   });
+  finishAuthorization();
   let renderedHash = null;
   const refresher = new Refresher(
     async (signal) => {
@@ -27,18 +38,33 @@ function start() {
       const [view, ready] = await Promise.all([render(route, signal, readinessRequest), readinessRequest]);
       mount(layout, view, hash !== renderedHash);
       renderedHash = hash;
-      layout.setCurrentPage(route?.navPath, route?.title ?? "Page not found");
+      layout.setCurrentPage(route?.path);
       layout.showReadiness(ready);
     },
     (error, delayMs) => {
       if (error.status === 401) return showSignIn(error.message);
       if (renderedHash !== location.hash)
-        mount(layout, [heading("Failed to load this page"), emptyState(error.message)], true);
+        mount(
+          layout,
+          [
+            heading("Failed to load this page"),
+            h(
+              "p",
+              null,
+              button("Go back", "plain", () => history.back()),
+            ),
+          ],
+          true,
+        );
       renderedHash = location.hash;
+      layout.setCurrentPage(currentRoute()?.path);
       layout.showError(error, delayMs);
     },
   );
-  onActionComplete(() => refresher.now());
+  onActionComplete(() => {
+    clearSelection();
+    refresher.now();
+  });
   window.addEventListener("hashchange", () => {
     layout.main.setAttribute("aria-busy", "true");
     refresher.now();
@@ -50,6 +76,7 @@ function start() {
 /** Fetches the data for a route and renders its view. */
 async function render(route, signal, ready) {
   if (!route) return [heading("Page not found"), emptyState("Choose a page from the navigation.")];
+  if (!canOpen(route.path)) return [heading("No access"), emptyState("This token may not view this page.")];
   return route.view({ id: route.id, path: route.path, query: route.query, ready, get: (path) => get(path, signal) });
 }
 
@@ -57,6 +84,7 @@ async function render(route, signal, ready) {
 function mount(layout, view, isNavigation) {
   layout.main.removeAttribute("aria-busy");
   const next = h("main", { id: "main", tabindex: "-1" }, view);
+  if (!isNavigation && hasSelection()) return;
   if (!isNavigation) return morph(layout.main, next);
   const hadView = layout.main.querySelector("h1") !== null;
   layout.main.replaceChildren(...next.childNodes);
@@ -75,16 +103,11 @@ function showSignIn(errorMessage) {
     autocomplete: "current-password",
     "aria-describedby": "token-hint",
   });
-  const submit = async (event) => {
+  const submit = (event) => {
     event.preventDefault();
     storeToken(input.value.trim());
-    try {
-      await get("/api/v1/stats");
-    } catch (error) {
-      clearToken();
-      return showSignIn(error.message);
-    }
-    start();
+    // Reloading discards everything that was fetched with an earlier token.
+    location.reload();
   };
   document.title = "Sign in · Forebay";
   document.body.replaceChildren(
@@ -94,12 +117,12 @@ function showSignIn(errorMessage) {
       h(
         "form",
         { onsubmit: submit, class: "panel" },
-        h("h1", null, "Forebay"),
-        h("label", { class: "field" }, h("span", null, "Admin token"), input),
+        h("h1", null, brand()),
+        h("label", { class: "field" }, h("span", null, "API token"), input),
         h(
           "p",
           { id: "token-hint", class: "description" },
-          "The value of admin.token. It is stored until this tab is closed.",
+          "A token from “forebay token create”, or admin.token. It is stored until this tab is closed.",
         ),
         errorMessage ? h("div", { class: "notice tone-bad", role: "alert" }, errorMessage) : null,
         h("button", { type: "submit", class: "primary" }, "Sign in"),

@@ -2,7 +2,7 @@
 
 import { ApiError } from "./api.js";
 
-/** Delay between the end of one refresh and the start of the next. */
+/** Minimum delay between the end of one refresh and the start of the next. */
 const INTERVAL_MS = 4_000;
 /** Upper bound of the exponential backoff after errors. */
 const BACKOFF_MAX_MS = 30_000;
@@ -47,10 +47,13 @@ export class Refresher {
   async now() {
     this.stop();
     const controller = (this.#controller = new AbortController());
-    let delayMs = INTERVAL_MS;
+    const startedAt = performance.now();
+    let delayMs;
     try {
       await this.#refresh(controller.signal);
       this.#failures = 0;
+      // Expensive views, such as searches with few matches, are refreshed less often.
+      delayMs = Math.min(Math.max(INTERVAL_MS, 5 * (performance.now() - startedAt)), BACKOFF_MAX_MS);
     } catch (error) {
       if (controller.signal.aborted) return;
       this.#failures += 1;

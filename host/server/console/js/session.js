@@ -1,8 +1,26 @@
-// Browser-side state: the token (in session storage) and the theme (in local storage).
+// Browser-side state: the token (in session storage), what it permits, and the theme (in local storage).
 
 const TOKEN_KEY = "forebay.token";
 const THEME_KEY = "forebay.theme";
 const THEMES = ["auto", "light", "dark"];
+
+/** The response of `/api/v1/whoami`, or null before signing in. */
+export let caller = null;
+
+/** Records who is signed in. */
+export function setCaller(value) {
+  caller = value;
+}
+
+/** Returns true if the token may call the API operation with this ID. The host enforces this regardless. */
+export function can(operation) {
+  return caller.operations.includes(operation);
+}
+
+/** Returns the namespace that the token is limited to, or null. */
+export function ownNamespace() {
+  return caller.namespace;
+}
 
 /** Returns this tab's bearer token, or null if there is none. */
 export function token() {

@@ -47,6 +47,12 @@ const TONES = {
   staged: "info",
   draining: "warn",
   retired: "muted",
+  // Tenants and credentials.
+  suspended: "warn",
+  deleting: "bad",
+  needs_authorization: "warn",
+  failing: "bad",
+  unreadable: "bad",
   // Verifications.
   same: "good",
   differs: "bad",

@@ -9,6 +9,7 @@
 //! Invariants:
 //! - The assets contain no data about this host, so they require no token. The console fetches its data from the API
 //!   like any other client.
+//! - All URLs are relative, so the console works under any path prefix of a reverse proxy.
 //! - The page loads only its own scripts and styles, connects only to this listener, and cannot be framed ([`CSP`]).
 
 use std::fmt::Write;
@@ -67,24 +68,34 @@ const FILES: &[File] = files![
     "css/dialogs.css",
     "js/actions/bulk.js",
     "js/actions/common.js",
+    "js/actions/credentials.js",
+    "js/actions/destinations.js",
     "js/actions/lanes.js",
     "js/actions/messages.js",
     "js/actions/packs.js",
     "js/actions/shards.js",
+    "js/actions/tenants.js",
+    "js/actions/tokens.js",
     "js/actions/work.js",
     "js/api.js",
     "js/charts.js",
     "js/components.js",
     "js/dialog.js",
     "js/dom.js",
+    "js/fields.js",
     "js/format.js",
     "js/layout.js",
+    "js/lists.js",
     "js/main.js",
+    "js/navigation.js",
     "js/refresh.js",
-    "js/routes.js",
+    "js/router.js",
     "js/session.js",
     "js/states.js",
+    "js/views/access.js",
     "js/views/alerts.js",
+    "js/views/credentials.js",
+    "js/views/destinations.js",
     "js/views/event.js",
     "js/views/events.js",
     "js/views/lanes.js",
@@ -94,8 +105,13 @@ const FILES: &[File] = files![
     "js/views/packs.js",
     "js/views/queue.js",
     "js/views/rejections.js",
+    "js/views/routes.js",
+    "js/views/search.js",
     "js/views/shards.js",
+    "js/views/sources.js",
     "js/views/steps.js",
+    "js/views/tenants.js",
+    "js/views/traffic.js",
     "js/views/work-item.js",
 ];
 
@@ -121,11 +137,16 @@ impl Console {
     }
 }
 
-/// Returns the console URL for an admin listener, using `localhost` if it is bound to a wildcard address.
+/// Returns the console URL for an admin listener.
 pub fn url(scheme: &str, admin: SocketAddr) -> String {
-    match admin.ip().is_unspecified() {
-        true => format!("{scheme}://localhost:{}{PAGE_PATH}", admin.port()),
-        false => format!("{scheme}://{admin}{PAGE_PATH}"),
+    origin(scheme, admin) + PAGE_PATH
+}
+
+/// Returns the origin of a listener, using `localhost` if it is bound to a wildcard address.
+pub(super) fn origin(scheme: &str, address: SocketAddr) -> String {
+    match address.ip().is_unspecified() {
+        true => format!("{scheme}://localhost:{}", address.port()),
+        false => format!("{scheme}://{address}"),
     }
 }
 

@@ -32,6 +32,7 @@ mod error_codes;
 mod events;
 mod fixture;
 mod health;
+mod intake_routes;
 mod lanes;
 mod listener;
 mod messages;
@@ -70,6 +71,7 @@ use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secret;
 use forebay_store::Store;
 pub use health::describe;
+pub use intake_routes::IntakeRoutes;
 use metrics_exporter_prometheus::PrometheusHandle;
 pub use routes::openapi_document as openapi;
 use tokio::sync::watch;
@@ -122,6 +124,8 @@ pub enum Stage {
         timeline: Timeline,
         /// Delivers messages to destinations.
         publisher: Publisher,
+        /// Where webhooks are received.
+        intake: Arc<IntakeRoutes>,
         /// Registry of known destinations.
         destinations: DestinationRegistry,
         /// Admits requests to the send API.

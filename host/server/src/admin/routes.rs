@@ -25,6 +25,7 @@ use crate::supervise::PREVIEW_EVENTS_MAX;
 pub(super) fn operations() -> Vec<Operation> {
     [
         host_routes(),
+        super::intake_routes::operations(),
         event_routes(),
         work_item_routes(),
         state_routes(),

@@ -21,6 +21,7 @@ mod preview;
 mod queue;
 mod rejections;
 mod retention;
+mod routes;
 mod send;
 mod shards;
 mod stats;
@@ -48,6 +49,7 @@ pub use preview::{Cost, Difference, Message, Outcome, Preview, PreviewRequest, R
 pub use queue::*;
 pub use rejections::*;
 pub use retention::*;
+pub use routes::*;
 pub use send::*;
 use serde::{Deserialize, Serialize};
 pub use shards::*;

@@ -25,6 +25,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("any", true, "whoami openapi"),
     ("read", false, "metrics stats retention list_service_gaps list_shards list_packs peek_queue list_bindings"),
     ("read", false, "history show_cutover list_legacy_events list_destinations show_destination"),
+    ("read", true, "list_routes"),
     ("read", true, "list_rejections list_events show_event export_fixture show_work_item show_journal list_states"),
     ("read", true, "show_state list_messages show_message why_message list_lanes list_credentials show_credential"),
     ("read", true, "show_settings"),

@@ -1,4 +1,4 @@
-// Bulk actions on all matches of a search. The dialog counts them first, and then applies exactly that selection.
+// Bulk actions on selected rows or all matches of a search. The dialog counts them first, and acts on exactly those.
 
 import { get, post, withQuery } from "../api.js";
 import { plural } from "../format.js";
@@ -9,59 +9,75 @@ const BATCH_IDS_MAX = 256;
 /** Larger selections need the CLI. */
 const TARGETS_MAX = 200_000;
 
-/** Returns the button that replays the matching events, or null unless the filter selects finished ones. */
-export function replayAll(filter) {
-  if (!["dead", "done"].includes(filter.state)) return null;
-  return bulkButton("Replay all…", "primary", filter, {
-    title: "Replay all matching events",
-    description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
-    command: "forebay event replay",
-    search: "/api/v1/events",
-    endpoint: "/api/v1/work-items/replay",
-    noun: "work item",
-    verb: "replayed",
-  });
-}
+export const REPLAY = {
+  operation: "replay_work_items",
+  name: "Replay",
+  verb: "replayed",
+  kind: "primary",
+  subject: "event",
+  noun: "work item",
+  states: ["dead", "done"],
+  endpoint: "/api/v1/work-items/replay",
+  description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
+};
 
-/** Returns the button that redrives the matching messages, or null unless the filter selects dead ones. */
-export function redriveAll(filter) {
-  if (filter.state !== "dead") return null;
-  return bulkButton("Redrive dead…", "primary", filter, {
-    title: "Redrive all matching dead messages",
-    description: "Resends the unexpired ones in lane order, with their original idempotency keys.",
-    command: "forebay message redrive",
-    search: "/api/v1/messages",
-    endpoint: "/api/v1/messages/redrive",
-    noun: "message",
-    verb: "redriven",
-  });
-}
+export const REDRIVE = {
+  operation: "redrive_messages",
+  name: "Redrive",
+  verb: "redriven",
+  kind: "primary",
+  subject: "message",
+  noun: "message",
+  states: ["dead"],
+  endpoint: "/api/v1/messages/redrive",
+  description: "Resends the unexpired dead messages in lane order, with their original idempotency keys.",
+};
 
-/** Returns the button that cancels the matching messages, or null unless the filter selects pending ones. */
-export function cancelAll(filter) {
-  if (!["scheduled", "retry_wait"].includes(filter.state)) return null;
-  return bulkButton("Cancel all…", "danger", filter, {
-    title: "Cancel all matching messages",
-    description: "They will not be sent. This cannot be undone.",
-    command: "forebay message cancel",
-    search: "/api/v1/messages",
-    endpoint: "/api/v1/messages/cancel",
-    noun: "message",
-    verb: "cancelled",
-  });
-}
+export const CANCEL = {
+  operation: "cancel_messages",
+  name: "Cancel",
+  verb: "cancelled",
+  kind: "danger",
+  subject: "message",
+  noun: "message",
+  states: ["scheduled", "retry_wait"],
+  endpoint: "/api/v1/messages/cancel",
+  description: "They will not be sent. This cannot be undone.",
+};
 
-function bulkButton(text, kind, filter, { title, description, command, search, endpoint, noun, verb }) {
+/** Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state. */
+export function applyToAll(action, filter) {
+  if (!action.states.includes(filter.state)) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
+  const flags = options.map(([name, value]) => `--${name} ${shellQuote(value)}`);
+  return bulkButton(`${action.name} all…`, action, {
+    title: `${action.name} all matching ${action.subject}s`,
+    command: ["forebay", action.subject, action.name.toLowerCase(), ...flags].join(" "),
+    find: (progress, signal) => search(`/api/v1/${action.subject}s`, Object.fromEntries(options), progress, signal),
+  });
+}
+
+/** Returns the button that applies `action` to the rows in a suitable state, or null if there are none. */
+export function applyToRows(action, rows) {
+  const targets = rows.filter((row) => action.states.includes(row.state)).map(targetOf);
+  if (targets.length === 0) return null;
+  const title = `${action.name} ${plural(targets.length, action.subject, `${action.subject}s`)}`;
+  return bulkButton(`${title}…`, action, { title, find: () => targets });
+}
+
+const targetOf = (item) => ({ position: item.position, ids: item.work_item_ids ?? [item.id] });
+
+function bulkButton(text, { operation, kind, description, endpoint, noun, verb }, { title, command, find }) {
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
   let ids, offset, skipped;
   return actionButton(text, kind, {
+    operation,
     title,
     paragraphs: [description],
-    command: [command, ...options.map(([name, value]) => `--${name} ${shellQuote(value)}`)].join(" "),
+    command,
     prepare: async (progress, signal) => {
-      ids = await select(search, Object.fromEntries(options), progress, signal);
+      ids = (await find(progress, signal)).sort((a, b) => a.position - b.position).flatMap((target) => target.ids);
       offset = 0;
       skipped = [];
       return `${count(ids.length)} will be ${verb}.`;
@@ -79,16 +95,16 @@ function bulkButton(text, kind, filter, { title, description, command, search, e
   });
 }
 
-/** Runs a search to its end and returns the IDs to act on, in source order. */
-async function select(path, filter, progress, signal) {
+/** Runs a search to its end. */
+async function search(path, filter, progress, signal) {
   const targets = [];
   let after = null;
   do {
     progress(`Searching: ${targets.length} found…`);
     const page = await get(withQuery(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }), signal);
-    for (const item of page.items) targets.push({ position: item.position, ids: item.work_item_ids ?? [item.id] });
+    targets.push(...page.items.map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
     after = page.next;
   } while (after);
-  return targets.sort((a, b) => a.position - b.position).flatMap(({ ids }) => ids);
+  return targets;
 }

@@ -3,11 +3,18 @@
 import { badge, button } from "../components.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
+import { can } from "../session.js";
 
-/** Returns a button that opens a confirmation dialog. `options` are passed to `confirm`. */
-export function actionButton(text, kind, options) {
-  return button(text, kind === "danger" ? "danger-muted" : "plain", () =>
-    confirm({ label: text.replace("…", ""), kind, ...options }),
+const BUTTON_CLASSES = { primary: "plain", danger: "danger-muted", create: "primary" };
+
+/**
+ * Returns a button that opens a confirmation dialog, or null if the token may not call `operation`. `kind` is
+ * `primary`, `danger` or `create`. The other `options` are passed to `confirm`.
+ */
+export function actionButton(text, kind, { operation, ...options }) {
+  if (!can(operation)) return null;
+  return button(text, BUTTON_CLASSES[kind], () =>
+    confirm({ label: text.replace("…", ""), kind: kind === "danger" ? kind : "primary", ...options }),
   );
 }
 
@@ -15,4 +22,4 @@ export function actionButton(text, kind, options) {
 export const stateMessage = (subject, state) => h("p", null, subject, " is ", badge(state), ".");
 
 /** Quotes a command-line argument for a POSIX shell, if necessary. */
-export const shellQuote = (text) => (/^[\w.:/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+export const shellQuote = (text) => (/^[\w.:/=,-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);

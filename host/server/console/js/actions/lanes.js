@@ -3,6 +3,8 @@
 import { post } from "../api.js";
 import { badge } from "../components.js";
 import { h } from "../dom.js";
+import { namespaceField } from "../fields.js";
+import { ownNamespace } from "../session.js";
 import { actionButton, shellQuote } from "./common.js";
 
 const laneName = ({ namespace, destination }) => (namespace ? `${namespace}/${destination}` : destination);
@@ -13,8 +15,10 @@ const describeTarget = ({ namespace, destination }) =>
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
 
 function setGate(target, gate, text, kind, effect, command) {
+  if (ownNamespace() && !target.namespace) return null;
   const withReason = gate !== "open";
   return actionButton(text, kind, {
+    operation: "set_gate",
     title: `${command[0].toUpperCase()}${command.slice(1)} ${laneName(target)}`,
     paragraphs: [`Applies to all lanes ${describeTarget(target)}. ${effect}`],
     fields: withReason ? [{ name: "reason", label: "Reason", hint: "Shown with the gate." }] : [],
@@ -72,13 +76,14 @@ export function setAnyGate() {
     laneName({ namespace: namespace.trim(), destination: destination.trim() || "DESTINATION" });
   const commands = { paused: "pause", closed: "close", open: "resume" };
   return actionButton("Set a gate…", "primary", {
+    operation: "set_gate",
     title: "Set the gate of a destination",
     paragraphs: [
       "All hosts apply the gate within a second, and it persists across restarts. In-flight attempts still complete.",
     ],
     fields: [
       { name: "destination", label: "Destination" },
-      { name: "namespace", label: "Namespace", hint: "Leave empty for all namespaces." },
+      namespaceField("", "Leave empty for all tenants."),
       {
         name: "gate",
         label: "Gate",

@@ -9,6 +9,7 @@ import { actionButton, stateMessage } from "./common.js";
 /** Returns the button that cancels a pending message. */
 export function cancelMessage(message) {
   return actionButton("Cancel…", "danger", {
+    operation: "cancel_message",
     title: `Cancel message ${message.id}`,
     paragraphs: [
       `The message will not be sent to ${message.destination}. This cannot be undone, and fails if publishing has already started.`,
@@ -22,6 +23,7 @@ export function cancelMessage(message) {
 /** Returns the button that changes a message's due time. */
 export function rescheduleMessage(message) {
   return actionButton("Reschedule…", "primary", {
+    operation: "reschedule_message",
     title: `Reschedule message ${message.id}`,
     paragraphs: [`Currently due ${absolute(message.due_at)} (${relative(message.due_at)}). Enter a new due time.`],
     fields: [
@@ -54,6 +56,7 @@ function parseDuration(text) {
 /** Returns the button that redrives a dead message. */
 export function redriveMessage(message) {
   return actionButton("Redrive…", "primary", {
+    operation: "redrive_message",
     title: `Redrive message ${message.id}`,
     paragraphs: [
       `Resends the message to ${message.destination} with its original idempotency key, so that the receiver can detect a duplicate.`,
@@ -67,6 +70,7 @@ export function redriveMessage(message) {
 /** Returns the button that records the outcome of an uncertain message. */
 export function resolveMessage(message) {
   return actionButton("Resolve…", "primary", {
+    operation: "resolve_message",
     title: `Resolve message ${message.id}`,
     paragraphs: [
       `An attempt may have reached ${message.destination}. Check whether the receiver has seen idempotency key ${message.idempotency_key}, then select the outcome.`,

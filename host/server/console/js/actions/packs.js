@@ -13,6 +13,7 @@ const describeActivation = ({ pack, active, previous }) => {
 export function activateGeneration(generation) {
   const name = `${generation.pack}@${generation.generation}`;
   return actionButton("Activate…", "primary", {
+    operation: "activate_pack",
     title: `Activate ${name}`,
     paragraphs: [
       "The generation is loaded first, and nothing changes if that fails. New events will use it. Existing events finish on the generation that admitted them.",
@@ -28,6 +29,7 @@ export function activateGeneration(generation) {
 /** Returns the button that rolls back to the newest earlier generation that has been active. */
 export function rollbackPack(pack) {
   return actionButton("Roll back…", "danger", {
+    operation: "rollback_pack",
     title: `Roll back pack ${pack}`,
     paragraphs: [
       "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
@@ -40,6 +42,7 @@ export function rollbackPack(pack) {
 /** Returns the button that deactivates a pack. */
 export function deactivatePack(pack) {
   return actionButton("Deactivate…", "danger", {
+    operation: "deactivate_pack",
     title: `Deactivate pack ${pack}`,
     paragraphs: [
       "Closes the pack's routes. Webhooks will receive 404, which most providers do not retry. Existing events are still processed. Activate a generation to reopen the routes.",
@@ -53,6 +56,7 @@ export function deactivatePack(pack) {
 export function drainGeneration(generation, otherGenerations) {
   const name = `${generation.pack}@${generation.generation}`;
   return actionButton("Drain…", "danger", {
+    operation: "drain_pack",
     title: `Drain ${name}`,
     paragraphs: [
       "Moves unfinished work to another generation that declares the same routes, or marks it as dead. Running work is unaffected. Dead-lettering cannot be undone, but dead work can be replayed.",

@@ -7,6 +7,7 @@ import { actionButton } from "./common.js";
 /** Returns the button that creates a checkpoint of a shard. */
 export function checkpointShard(shard) {
   return actionButton("Checkpoint…", "primary", {
+    operation: "checkpoint_shard",
     title: `Create a checkpoint of shard ${shard.shard}`,
     paragraphs: [
       "Copies the shard's index to checkpoint storage. This uses disk and network bandwidth but does not interrupt publishing.",

@@ -1,13 +1,14 @@
 // Event and work item actions.
 
-import { post, withQuery } from "../api.js";
+import { post, send, withQuery } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
-import { actionButton, stateMessage } from "./common.js";
+import { actionButton, shellQuote, stateMessage } from "./common.js";
 
 /** Returns the button that claims an event's work item ahead of all others. */
 export function runEvent(event) {
   return actionButton("Run next…", "primary", {
+    operation: "run_event",
     title: `Run event ${event.id} next`,
     paragraphs: [
       "Claims the event's work item ahead of the rest of the pack's queue. Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
@@ -23,6 +24,7 @@ export function runEvent(event) {
 /** Returns the button that re-runs an event's completed work items without side effects. */
 export function verifyEvent(event) {
   return actionButton("Verify…", "primary", {
+    operation: "verify_event",
     title: `Verify event ${event.id}`,
     paragraphs: [
       "Re-runs the completed work items with their original generation and recorded reads, then compares the outputs. Nothing is sent or changed.",
@@ -51,6 +53,7 @@ function verificationResult({ same, differing, unknown, runs }) {
 /** Returns the button that skips a dead work item to unblock its lane. */
 export function skipWorkItem(item) {
   return actionButton("Skip…", "danger", {
+    operation: "skip_work_item",
     title: `Skip work item ${item.id}`,
     paragraphs: [
       "The work item stays dead and its lane is unblocked. This cannot be undone, but the work item can still be replayed at the end of the lane.",
@@ -63,25 +66,32 @@ export function skipWorkItem(item) {
 /** Returns the button that replays a finished work item. */
 export function replayWorkItem(item) {
   return actionButton("Replay…", "primary", {
+    operation: "replay_work_item",
     title: `Replay work item ${item.id}`,
     paragraphs: [
       `Creates a new work item at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
-      ...(item.state === "dead" && item.steps.length > 0
-        ? ["Steps that succeeded are reused. To send them again, run the command with --from-start."]
-        : []),
     ],
     fields: [
+      {
+        name: "from_start",
+        label: "Steps that succeeded",
+        options: [
+          ["", "Reuse their responses"],
+          ["true", "Send them again, from the start"],
+        ],
+        when: () => item.state === "dead" && item.steps.length > 0,
+      },
       {
         name: "generation",
         label: "Generation",
         hint: `Leave empty for the active generation. This work item ran on ${item.pack}@${item.generation}.`,
       },
     ],
-    command: ({ generation }) =>
-      `forebay work-item replay ${item.id}${generation ? ` --generation ${generation}` : ""}`,
-    run: async ({ generation }) => {
+    command: ({ generation, from_start }) =>
+      `forebay work-item replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
+    run: async ({ generation, from_start }) => {
       const { already_replayed: alreadyReplayed, work_item: child } = await post(
-        withQuery(`/api/v1/work-items/${item.id}/replay`, { generation }),
+        withQuery(`/api/v1/work-items/${item.id}/replay`, { generation, from_start }),
       );
       return h(
         "p",
@@ -92,6 +102,20 @@ export function replayWorkItem(item) {
         badge(child.state),
         ".",
       );
+    },
+  });
+}
+
+/** Returns the button that deletes the state of a source. */
+export function deleteState({ namespace, pack, key }) {
+  return actionButton("Delete…", "danger", {
+    operation: "delete_state",
+    title: `Delete the state of ${key}`,
+    paragraphs: ["The next flow of this source starts without state. Timers are unaffected. This cannot be undone."],
+    command: `forebay state delete ${pack} ${shellQuote(key)} --namespace ${namespace}`,
+    run: async () => {
+      await send("DELETE", withQuery("/api/v1/state", { namespace, pack, key }));
+      return "The state is deleted.";
     },
   });
 }

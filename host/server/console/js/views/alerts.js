@@ -1,7 +1,7 @@
 // Derives the overview's alerts from API responses.
 
 import { count, now, plural, relative } from "../format.js";
-import { circuitTone, stateLabel } from "../states.js";
+import { circuitTone, stateLabel, stateTone } from "../states.js";
 
 /** Maximum number of alerts listed per kind. The rest are summarized as a count. */
 const ALERTS_PER_KIND_MAX = 5;
@@ -11,15 +11,16 @@ const LAG_THRESHOLD = 10_000;
 const REJECTION_ALERT_MS = 15 * 60_000;
 
 /** Returns alerts as `{ tone, label, text, href, hint }`, most severe first. */
-export function collectAlerts({ readiness, stats, lanes, shards, packs, rejections }) {
+export function collectAlerts({ readiness, stats, lanes, shards, packs, rejections, credentials }) {
   return [
     ...readinessAlerts(readiness),
-    ...shards.items.flatMap(shardAlerts),
-    ...inactivePackAlerts(packs.items),
+    ...shards.flatMap(shardAlerts),
+    ...inactivePackAlerts(packs),
     ...rejectionAlerts(rejections.items),
     ...messageAlerts(stats.messages),
     ...workAlerts(stats.work_items),
     ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
+    ...truncate(credentials.items.filter(({ state }) => state !== "ready").map(credentialAlert), "credentials"),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
   ].sort((a, b) => SEVERITY_ORDER.indexOf(a.tone) - SEVERITY_ORDER.indexOf(b.tone));
 }
@@ -170,6 +171,11 @@ function circuitAlert(lane) {
     href: laneHref(lane),
     hint: "Check the destination. Retries are automatic.",
   };
+}
+
+function credentialAlert({ name, namespace, state, error }) {
+  const text = `Credential ${namespace ? `${namespace}/` : ""}${name} is not ready.`;
+  return { tone: stateTone(state), label: state, text, href: "#/credentials", hint: error };
 }
 
 function gateAlert(gate) {

@@ -4,7 +4,7 @@ import { replayWorkItem, runEvent, skipWorkItem, verifyEvent } from "../actions/
 import {
   badge,
   body,
-  fullId,
+  copyable,
   headers,
   heading,
   idLink,
@@ -15,20 +15,28 @@ import {
   time,
 } from "../components.js";
 import { h } from "../dom.js";
-import { generation } from "../format.js";
+import { generation, shortId } from "../format.js";
 import { messageTable } from "./messages.js";
 import { stepSection } from "./steps.js";
+import { failureNotice, sourceLink } from "./work-item.js";
+
+/** Number of timers whose names are looked up. Older ones are listed with the messages. */
+const TIMERS_MAX = 4;
 
 export async function event({ id, get }) {
   const detail = await get(`/api/v1/events/${encodeURIComponent(id)}`);
   const last = detail.work_items.at(-1);
   const isFinished = last && ["done", "dead"].includes(last.state);
+  const actions = detail.messages.filter(({ adapter }) => adapter === "flow").slice(-TIMERS_MAX);
+  const timers = await Promise.all(actions.map((action) => get(`/api/v1/messages/${action.id}`)));
+  const steps = new Set(detail.work_items.flatMap((item) => item.steps.map((step) => step.message_id)));
+  const messages = detail.messages.filter((message) => !steps.has(message.id) && !actions.includes(message));
   return [
-    heading("Event", {
+    heading(`Event ${detail.type ?? ""}`, {
       state: last ? badge(last.state) : badge("no work item", "bad"),
-      description: fullId(detail.id),
+      description: copyable(detail.id),
       actions: [
-        last && !isFinished ? runEvent(detail) : null,
+        last && !isFinished && last.state !== "waiting" ? runEvent(detail) : null,
         detail.work_items.some((item) => item.state === "done") ? verifyEvent(detail) : null,
         isFinished && !last.replayed_at ? replayWorkItem(last) : null,
         last?.state === "dead" ? skipWorkItem(last) : null,
@@ -41,8 +49,9 @@ export async function event({ id, get }) {
           { class: "notice tone-bad" },
           "This event has no work item and will not run. Run “forebay migrate” to create one.",
         ),
+    last?.failure && last.state !== "done" ? failureNotice(last) : null,
     section(
-      "Delivery",
+      "Details",
       propertyList([
         ["Received", time(detail.received_at)],
         [
@@ -50,20 +59,26 @@ export async function event({ id, get }) {
           link(`${detail.namespace}/${detail.route}`, "/events", { namespace: detail.namespace, route: detail.route }),
         ],
         ["Pack", generation(detail)],
-        ["Type", detail.type],
+        ["Source", sourceLink(detail)],
         ["Delivery key", h("code", null, detail.delivery_key)],
         ["Duplicates", String(detail.duplicates)],
         ["Anomalies", detail.anomalies.join(", ") || null],
-        ["Source key", detail.source_key === null ? null : h("code", null, detail.source_key)],
         ["Receipt", h("code", null, detail.receipt_id)],
         ["SHA-256", h("code", null, detail.payload_sha256)],
       ]),
     ),
+    ...detail.work_items.map((item) =>
+      stepSection(detail.work_items.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item),
+    ),
+    timers.length ? section("Timers", timerTable(timers)) : null,
+    messages.length ? section("Messages", messageTable(messages)) : null,
     section("Work items", workItemTable(detail.work_items)),
-    ...detail.work_items.map((item) => stepSection(`Steps of ${item.id}`, item)),
-    section("Messages", messageTable(detail.messages, "No messages have been emitted.")),
-    section("Headers", headers(detail.headers, "No headers were stored.")),
-    section("Body", ...body(detail.body, detail.content_type)),
+    h(
+      "div",
+      { class: "columns" },
+      section("Body", ...body(detail.body, detail.content_type)),
+      section("Headers", headers(detail.headers, "No headers were stored.")),
+    ),
     ...detail.variants.map((variant, index) =>
       section(
         `Variant ${index + 1} (not processed)`,
@@ -78,13 +93,22 @@ export async function event({ id, get }) {
   ];
 }
 
+function timerTable(timers) {
+  const columns = [
+    ["Timer", (timer) => idLink(timer.id, timer.action.name), "wide primary"],
+    ["State", (timer) => badge(timer.state), "fit"],
+    ["Due", (timer) => time(timer.due_at), "fit"],
+    ["ID", (timer) => idLink(timer.id), "fit optional"],
+  ];
+  return table("Timers", columns, timers, (timer) => timer.id);
+}
+
 function workItemTable(items) {
   const columns = [
     ["Work item", (item) => idLink(item.id), "fit"],
     ["State", (item) => badge(item.state), "fit"],
     ["Type", (item) => (item.replay_of ? "replay" : item.work_type.replaceAll("_", " ")), "fit"],
     ["Generation", generation, "fit"],
-    ["Attempt", (item) => item.attempt, "number"],
     ["Failures", (item) => item.failures, "number"],
     ["Failure or note", (item) => item.failure?.message ?? item.note, "wide"],
     ["Finished", (item) => time(item.finished_at), "fit"],

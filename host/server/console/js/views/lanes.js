@@ -1,17 +1,15 @@
 // Destination Lane view: gates, circuits and pending messages.
 
-import { redriveAll } from "../actions/bulk.js";
+import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";
 import { withQuery } from "../api.js";
-import { badge, filters, heading, link, notice, section, table, time } from "../components.js";
+import { badge, heading, link, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
-import { bytes, count } from "../format.js";
+import { bytes, count, relative } from "../format.js";
+import { NAMESPACE_FILTER, filters } from "../lists.js";
 import { circuitTone } from "../states.js";
 
-const FILTERS = [
-  { name: "namespace", label: "Namespace" },
-  { name: "destination", label: "Destination" },
-];
+const FILTERS = [NAMESPACE_FILTER, { name: "destination", label: "Destination" }];
 
 export async function lanes({ path, query, get }) {
   const filter = { namespace: query.get("namespace"), destination: query.get("destination") };
@@ -20,7 +18,7 @@ export async function lanes({ path, query, get }) {
   return [
     heading("Lanes", {
       description:
-        "A lane queues one namespace's messages to one destination. Only lanes on this host's shards are listed.",
+        "A lane queues one tenant's messages to one destination. Only lanes on this host's shards are listed.",
       actions: [setAnyGate()],
     }),
     filters(path, query, FILTERS),
@@ -32,18 +30,18 @@ export async function lanes({ path, query, get }) {
       : null,
     response.has_more ? notice("info", "The list is truncated. Narrow the filters to see other lanes.") : null,
     response.gates.length ? section("Paused and closed gates", gateTable(response.gates)) : null,
-    section("Lanes", laneTable(response.items, response.gates, isFiltered)),
+    laneTable(response.items, response.gates, isFiltered),
   ];
 }
 
 function gateTable(gates) {
   const columns = [
     ["Destination", (gate) => (gate.namespace ? `${gate.namespace}/${gate.destination}` : gate.destination), "fit"],
-    ["Namespace", (gate) => gate.namespace ?? "all", "fit"],
+    ["Tenant", (gate) => gate.namespace ?? "all", "fit"],
     ["Gate", (gate) => badge(gate.gate), "fit"],
     ["Reason", (gate) => gate.reason, "wide"],
     ["Since", (gate) => time(gate.changed_at), "fit"],
-    ["Actions", (gate) => h("div", { class: "row-actions" }, resumeLane(gate)), "fit"],
+    rowActions((gate) => [resumeLane(gate)]),
   ];
   return table("Paused and closed gates", columns, gates, (gate) => `${gate.namespace ?? ""}/${gate.destination}`, "");
 }
@@ -55,19 +53,14 @@ function laneTable(rows, gates, isFiltered) {
     const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.namespace === lane.namespace);
     return hasOwnGate ? target(lane) : { destination: lane.destination };
   };
-  const actions = (lane) =>
-    h(
-      "div",
-      { class: "row-actions" },
-      lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
-      lane.gate === "closed" ? null : closeLane(target(lane)),
-      redriveAll({ namespace: lane.namespace, destination: lane.destination, state: "dead" }),
-    );
+  const actions = (lane) => [
+    lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
+    lane.gate === "closed" ? null : closeLane(target(lane)),
+    applyToAll(REDRIVE, { namespace: lane.namespace, destination: lane.destination, state: "dead" }),
+  ];
   const columns = [
-    ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide"],
-    ["Gate", (lane) => badge(lane.gate), "fit"],
-    ["Circuit", circuit, "fit"],
-    ["Blocked by", (lane) => (lane.blocked_by ? badge(lane.blocked_by) : null), "fit"],
+    ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide primary"],
+    ["Status", status, "fit"],
     ["Pending", (lane) => count(lane.pending), "number"],
     [
       "In flight",
@@ -77,9 +70,15 @@ function laneTable(rows, gates, isFiltered) {
       ],
       "number",
     ],
-    ["Eligible from", (lane) => time(lane.eligible_from), "fit"],
-    ["Throttled until", (lane) => time(lane.throttled_until), "fit"],
-    ["Actions", actions, "fit"],
+    [
+      "Next attempt",
+      (lane) => {
+        const at = [lane.eligible_from, lane.throttled_until, lane.circuit_until].filter(Boolean).sort().at(-1);
+        return at && h("time", { title: at }, relative(at));
+      },
+      "fit",
+    ],
+    rowActions(actions),
   ];
   const empty = isFiltered
     ? "No lanes match these filters."
@@ -87,9 +86,7 @@ function laneTable(rows, gates, isFiltered) {
   return table("Lanes", columns, rows, (lane) => lane.lane, empty);
 }
 
-function circuit(lane) {
-  return [
-    badge(lane.circuit, circuitTone(lane.circuit)),
-    lane.circuit_until ? h("span", { class: "aside" }, "until ", time(lane.circuit_until)) : null,
-  ];
+function status({ gate, circuit, blocked_by }) {
+  if (gate !== "open") return badge(gate);
+  return circuit === "closed" ? badge(blocked_by ?? "open") : badge(`circuit ${circuit}`, circuitTone(circuit));
 }

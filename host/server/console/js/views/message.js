@@ -1,7 +1,7 @@
 // Message detail view: status, history, headers and body.
 
 import { cancelMessage, redriveMessage, rescheduleMessage, resolveMessage } from "../actions/messages.js";
-import { badge, body, fullId, headers, heading, idLink, link, propertyList, section, time } from "../components.js";
+import { badge, body, copyable, headers, heading, idLink, link, propertyList, section, time } from "../components.js";
 import { h } from "../dom.js";
 import { generation, plural } from "../format.js";
 import { stateTone } from "../states.js";
@@ -12,9 +12,9 @@ export async function message({ id, get }) {
   const isPending = ["scheduled", "retry_wait"].includes(detail.state);
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
   return [
-    heading("Message", {
+    heading(`Message ${detail.type ?? ""}`, {
       state: badge(detail.state),
-      description: fullId(detail.id),
+      description: copyable(detail.id),
       actions: [
         isUnresolved || detail.state === "uncertain" ? resolveMessage(detail) : null,
         isPending ? rescheduleMessage(detail) : null,
@@ -60,7 +60,7 @@ function timeline(detail) {
   const steps = [
     {
       at: detail.created_at,
-      title: "Emitted",
+      title: "Created",
       note:
         detail.generation > 1
           ? `Rescheduled or redriven ${plural(detail.generation - 1, "time", "times")} since.`

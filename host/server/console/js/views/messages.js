@@ -1,61 +1,54 @@
 // Message list view.
 
-import { cancelAll, redriveAll } from "../actions/bulk.js";
-import { PAGE_ROWS, withQuery } from "../api.js";
-import { badge, filters, heading, idLink, link, pager, table, time } from "../components.js";
-import { bytes } from "../format.js";
+import { CANCEL, REDRIVE, applyToAll, applyToRows } from "../actions/bulk.js";
+import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
+import { relative } from "../format.js";
+import { NAMESPACE_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
+import { can } from "../session.js";
 import { MESSAGE_STATES } from "../states.js";
 
 const FILTERS = [
   { name: "state", label: "State", options: MESSAGE_STATES },
-  { name: "namespace", label: "Namespace" },
-  { name: "destination", label: "Destination" },
-  { name: "event", label: "Event" },
   { name: "type", label: "Event type" },
-  { name: "key", label: "Key" },
-  { name: "failure", label: "Failure", placeholder: "404, 5xx, no_response" },
-  { name: "since", label: "Since", placeholder: "YYYY-MM-DDThh:mmZ" },
-  { name: "until", label: "Until", placeholder: "YYYY-MM-DDThh:mmZ" },
+  { name: "destination", label: "Destination" },
+  NAMESPACE_FILTER,
+  { name: "event", label: "Event ID", more: true },
+  { name: "key", label: "Key", more: true },
+  { name: "failure", label: "Failure", placeholder: "404, 5xx, no_response", more: true },
+  ...TIME_FILTERS,
 ];
 
 export async function messages({ path, query, get }) {
-  const filter = Object.fromEntries(
-    [...FILTERS.map(({ name }) => name), "after"].map((name) => [name, query.get(name)]),
-  );
-  const page = await get(withQuery("/api/v1/messages", { ...filter, limit: PAGE_ROWS }));
+  const filter = filterOf(query, FILTERS);
+  const page = await fetchPage(get, "/api/v1/messages", filter);
+  const actions = [REDRIVE, CANCEL].filter((action) => can(action.operation));
+  const select = actions.length
+    ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
+    : null;
+  const empty = emptyText("messages", query, page, "They come from flows and from POST /api/v1/messages.");
   return [
     heading("Messages", {
-      description: "Outgoing messages, newest first. A lane queues one namespace's messages to one destination.",
-      actions: [redriveAll(filter), cancelAll(filter)],
+      description: "Outgoing messages, steps and timers, newest first.",
+      actions: actions.map((action) => applyToAll(action, filter)),
     }),
     filters(path, query, FILTERS),
-    messageTable(page.items, emptyText(query, page.next)),
+    messageTable(page.items, empty, select?.column),
     pager(path, query, page.next),
+    select?.bar,
   ];
 }
 
 /** Renders a table of message summaries. */
-export function messageTable(rows, empty) {
-  const lane = (message) =>
-    link(`${message.namespace}/${message.destination}`, "/messages", {
-      namespace: message.namespace,
-      destination: message.destination,
-    });
+export function messageTable(rows, empty, selectColumn) {
+  const due = (message) => CANCEL.states.includes(message.state) && `due ${relative(message.eligible_at)}`;
   const columns = [
-    ["Message", (message) => idLink(message.id), "fit"],
-    ["State", (message) => badge(message.state), "fit"],
-    ["Lane", lane, "wide"],
-    ["Event", (message) => idLink(message.event_id), "fit"],
-    ["Attempt", (message) => message.attempt, "number"],
-    ["Size", (message) => bytes(message.bytes), "number"],
-    ["Due", (message) => time(message.due_at), "fit"],
-    ["Finished", (message) => time(message.finished_at), "fit"],
+    selectColumn,
+    ["Created", (message) => time(message.created_at), "fit"],
+    ["Type", (message) => idLink(message.id, message.type ?? "(no type)"), "clip primary"],
+    ["State", (message) => [badge(message.state), aside(due(message))], "fit"],
+    ["Destination", (message) => clip(`${message.namespace}/${message.destination}`), "clip"],
+    ["Attempts", (message) => message.attempt, "number optional"],
+    ["ID", (message) => idLink(message.id), "fit optional"],
   ];
   return table("Messages", columns, rows, (message) => message.id, empty);
-}
-
-function emptyText(query, next) {
-  if (next) return "No matching messages on this page. Select “Older” to keep searching.";
-  if ([...query.keys()].length > 0) return "No messages match these filters.";
-  return "No messages yet. Flows emit messages when they process events.";
 }

@@ -1,19 +1,19 @@
-// Overview page: alerts, throughput and counts by state.
+// Overview page: alerts, traffic and counts by state.
 
-import { bar, sparkline } from "../charts.js";
-import { badge, heading, section } from "../components.js";
+import { bar } from "../charts.js";
+import { badge, heading, hint, link, panel, section } from "../components.js";
 import { h } from "../dom.js";
-import { count, now, rate } from "../format.js";
+import { count, now } from "../format.js";
+import { can, ownNamespace } from "../session.js";
 import { MESSAGE_STATES, WORK_STATES, stateLabel, stateTone } from "../states.js";
 import { collectAlerts } from "./alerts.js";
-import { eventTable } from "./events.js";
+import { FIRST_EVENT_HINT, eventTable } from "./events.js";
+import { messageTable } from "./messages.js";
+import { RANGES, traffic } from "./traffic.js";
 
-/** Number of samples retained for the rate charts, about five minutes' worth. */
-const SAMPLES_MAX = 75;
-/** Maximum interval between samples. A longer gap resets the history. */
-const GAP_MAX_MS = 60_000;
-/** Number of recent events to show. */
-const RECENT_EVENTS = 8;
+const RECENT_ROWS = 8;
+/** Number of alerts shown before the list is expanded. */
+const ALERTS_SHOWN = 3;
 
 /** Cache lifetime of the pack list, which changes rarely and can be large. */
 const PACKS_TTL_MS = 20_000;
@@ -21,61 +21,86 @@ const PACKS_TTL_MS = 20_000;
 /** Cached response of the pack list. */
 let packsCache = { at: -Infinity, response: null };
 
-/** Samples of the counts, oldest first. */
-const samples = [];
-
-export async function overview({ get, ready }) {
-  const [stats, lanes, shards, packs, latest, rejections, readiness] = await Promise.all([
-    get("/api/v1/stats"),
+export async function overview({ get, query, ready }) {
+  const range = Object.hasOwn(RANGES, query.get("range")) ? query.get("range") : "day";
+  const [part, lanes, latest, rejections, credentials, readiness] = await Promise.all([
+    can("stats") ? hostPart(get, range) : tenantPart(get),
     get("/api/v1/lanes?degraded=true"),
-    get("/api/v1/shards"),
-    fetchPacks(get),
-    get(`/api/v1/events?limit=${RECENT_EVENTS}`),
+    get(`/api/v1/events?limit=${RECENT_ROWS}`),
     get("/api/v1/rejections"),
+    get("/api/v1/credentials"),
     ready,
   ]);
-  recordSample(stats);
   return [
-    heading("Overview"),
-    alertPanel(collectAlerts({ readiness, stats, lanes, shards, packs, rejections })),
-    rates(),
-    h(
-      "div",
-      { class: "columns" },
-      statePanel("Work items", stats.work_items, WORK_STATES, (state) => `#/events?state=${state}`),
-      statePanel("Messages", stats.messages, MESSAGE_STATES, (state) => `#/messages?state=${state}`),
-    ),
-    section(
+    heading("Overview", part.heading),
+    alertPanel(collectAlerts({ readiness, lanes, rejections, credentials, ...part.status })),
+    part.content,
+    panel(
       "Latest events",
-      eventTable(
-        latest.items,
-        "No events yet. Send webhooks to /in/NAMESPACE/ROUTE on the intake listener. See “Packs” for the active packs.",
-      ),
+      [link("View all", "/events")],
+      eventTable(latest.items, latest.next ? "No recent events." : `No events yet. ${FIRST_EVENT_HINT}`),
     ),
   ];
 }
 
+async function hostPart(get, range) {
+  const [stats, shards, packs, history] = await Promise.all([
+    get("/api/v1/stats"),
+    get("/api/v1/shards"),
+    fetchPacks(get),
+    get(`/api/v1/stats/history?range=${range}`),
+  ]);
+  const tab = ([name, { label }]) =>
+    h("a", { href: `#/?range=${name}`, "aria-current": name === range && "page" }, label);
+  return {
+    heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, Object.entries(RANGES).map(tab))] },
+    status: { stats, shards: shards.items, packs: packs.items },
+    content: [
+      traffic(history, range),
+      h(
+        "div",
+        { class: "columns" },
+        statePanel("Work items", stats.work_items, WORK_STATES, "/events"),
+        statePanel("Messages", stats.messages, MESSAGE_STATES, "/messages"),
+      ),
+    ],
+  };
+}
+
+/** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. */
+async function tenantPart(get) {
+  const paths = [
+    `messages?limit=${RECENT_ROWS}`,
+    "messages?state=dead",
+    "messages?state=uncertain",
+    "events?state=dead",
+  ];
+  const [latest, ...failures] = await Promise.all(paths.map((path) => get(`/api/v1/${path}`)));
+  const [dead, uncertain, deadWork] = failures.map((page) => page.items.length);
+  return {
+    heading: {
+      description: `Recent activity of ${ownNamespace()}. Only the latest 100 failures of each kind are counted.`,
+    },
+    status: { stats: { messages: { dead, uncertain }, work_items: { dead: deadWork } }, shards: [], packs: [] },
+    content: panel(
+      "Latest messages",
+      [link("View all", "/messages")],
+      messageTable(latest.items, "No recent messages."),
+    ),
+  };
+}
+
 function alertPanel(items) {
-  if (items.length === 0) {
-    return h(
-      "section",
-      { class: "panel healthy", "data-key": "alerts" },
-      h("h2", null, "Nothing needs attention"),
-      h("p", null, "The host is accepting webhooks, running flows and sending due messages."),
-    );
-  }
-  const row = ({ tone, label, text, href, hint }) =>
-    h(
-      "li",
-      { "data-key": `${label} ${href ?? text}` },
-      badge(label, tone),
-      h("div", null, href ? h("a", { href }, text) : h("span", null, text), h("p", { class: "hint" }, hint)),
-    );
+  const row = ({ tone, label, text, href, hint: advice }) =>
+    h("li", null, badge(label, tone), h(href ? "a" : "span", { href }, text), hint(advice));
+  const list = (rows) => h("ul", { class: "alerts" }, rows.map(row));
+  const healthy = { tone: "good", label: "healthy", text: "Nothing needs attention" };
+  const rest = items.slice(ALERTS_SHOWN);
   return h(
     "section",
-    { class: "panel", "data-key": "alerts" },
-    h("h2", null, "Needs attention"),
-    h("ul", { class: "alerts" }, items.map(row)),
+    { class: "panel attention", "aria-label": "Alerts", "data-key": "alerts" },
+    list(items.length ? items.slice(0, ALERTS_SHOWN) : [healthy]),
+    rest.length ? h("details", null, h("summary", null, `${rest.length} more`), list(rest)) : null,
   );
 }
 
@@ -84,70 +109,13 @@ async function fetchPacks(get) {
   return packsCache.response;
 }
 
-/** Records a sample of the cumulative counts. */
-function recordSample({ work_items: work, messages }) {
-  const at = now();
-  const last = samples.at(-1);
-  // Earlier samples are not comparable after a long gap or a clock change.
-  if (last && (at <= last.at || at - last.at > GAP_MAX_MS)) samples.length = 0;
-  samples.push({
-    at,
-    admitted: Object.values(work).reduce((sum, rows) => sum + rows, 0),
-    finished: work.done + work.dead,
-    sent: messages.published + messages.handed_off,
-  });
-  if (samples.length > SAMPLES_MAX) samples.shift();
-}
-
-function rates() {
-  const tile = (name, key, description) => {
-    const series = samples.slice(1).map((sample, index) => {
-      const previous = samples[index];
-      return Math.max(sample[key] - previous[key], 0) / ((sample.at - previous.at) / 1_000);
-    });
-    const recent = series.slice(-3);
-    const value = recent.length ? recent.reduce((sum, point) => sum + point, 0) / recent.length : null;
-    return h(
-      "div",
-      { class: "tile", "data-key": key },
-      h("h3", null, name),
-      h("p", { class: "metric" }, value === null ? "…" : rate(value), h("span", null, " / s")),
-      sparkline(series, `${name} per second over the last few minutes`),
-      h("p", { class: "description" }, description),
-    );
-  };
-  return h(
-    "section",
-    { class: "tiles", "aria-label": "Rates", "data-key": "rates" },
-    tile("Admitted", "admitted", "new work items"),
-    tile("Finished", "finished", "work items done or dead"),
-    tile("Sent", "sent", "messages published or handed off"),
-  );
-}
-
-function statePanel(title, counts, states, href) {
-  const total = states.reduce((sum, state) => sum + counts[state], 0);
+function statePanel(title, counts, states, path) {
   const segments = states.map((state) => ({ tone: stateTone(state), value: counts[state], name: state }));
-  const row = (state) =>
-    h(
-      "tr",
-      { "data-key": state },
-      h("th", { scope: "row" }, badge(state, counts[state] ? stateTone(state) : "muted")),
-      h(
-        "td",
-        { class: "number" },
-        counts[state]
-          ? h(
-              "a",
-              { href: href(state), "aria-label": `${count(counts[state])} ${stateLabel(state)}` },
-              count(counts[state]),
-            )
-          : h("span", { class: "none" }, "0"),
-      ),
+  const entry = ({ tone, value, name }) =>
+    link(
+      [h("span", { class: `swatch tone-${value ? tone : "muted"}` }, stateLabel(name)), h("b", null, count(value))],
+      path,
+      { state: name },
     );
-  return section(
-    title,
-    bar(segments, `${title} by state, ${count(total)} in total`),
-    h("table", { class: "states", "aria-label": title }, h("tbody", null, states.map(row))),
-  );
+  return section(title, bar(segments, `${title} by state`), h("div", { class: "states" }, segments.map(entry)));
 }

@@ -1,7 +1,7 @@
 // Pack view: generations and their unfinished work.
 
 import { activateGeneration, deactivatePack, drainGeneration, rollbackPack } from "../actions/packs.js";
-import { badge, emptyState, heading, link, notice, table, time } from "../components.js";
+import { badge, emptyState, heading, link, notice, rowActions, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, generation as generationName } from "../format.js";
 
@@ -51,29 +51,22 @@ function pack(name, generations) {
 function columns(generations) {
   const otherGenerations = (generation) =>
     generations.map((other) => other.generation).filter((number) => number !== generation.generation);
-  const actions = (generation) =>
-    h(
-      "div",
-      { class: "row-actions" },
-      generation.stage === "active" ? null : activateGeneration(generation),
-      Object.keys(generation.unfinished).length && generation.stage !== "active"
-        ? drainGeneration(generation, otherGenerations(generation))
-        : null,
-    );
+  const actions = (generation) => [
+    generation.stage === "active" ? null : activateGeneration(generation),
+    Object.keys(generation.unfinished).length && generation.stage !== "active"
+      ? drainGeneration(generation, otherGenerations(generation))
+      : null,
+  ];
   return [
     ["Generation", generationName, "fit"],
     ["Stage", (generation) => badge(generation.stage), "fit"],
     ["Version", (generation) => generation.version ?? "unknown", "fit"],
     ["Unfinished", unfinished, "wide"],
     ["Component", (generation) => bytes(generation.component_bytes), "number"],
-    [
-      "SHA-256",
-      (generation) => h("code", { class: "clip", title: generation.sha256 }, generation.sha256.slice(0, 12)),
-      "fit",
-    ],
+    ["SHA-256", (generation) => h("code", { title: generation.sha256 }, generation.sha256.slice(0, 12)), "fit"],
     ["Installed", (generation) => time(generation.installed_at), "fit"],
     ["Activated", (generation) => time(generation.activated_at), "fit"],
-    ["Actions", actions, "fit"],
+    rowActions(actions),
   ];
 }
 

@@ -46,14 +46,13 @@ export async function queue({ id, get }) {
 
 function columns(pack) {
   return [
+    ["Since / until", (item) => time(item.at), "fit"],
     ["Work item", (item) => idLink(item.id), "fit"],
     ["Status", (item) => badge(item.status), "fit"],
     ["Details", (item) => item.explanation, "wide"],
-    ["Since / until", (item) => time(item.at), "fit"],
     ["Event", (item) => idLink(item.event_id), "fit"],
     ["Class", (item) => item.queue_class, "fit"],
     ["Generation", (item) => generation({ pack, generation: item.generation }), "fit"],
-    ["Attempt", (item) => item.attempt, "number"],
     ["Failures", (item) => item.failures, "number"],
   ];
 }

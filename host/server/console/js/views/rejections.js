@@ -1,16 +1,15 @@
 // Rejections view: requests that intake recently rejected, and their likely cause.
 
 import { withQuery } from "../api.js";
-import { badge, filters, heading, table, time } from "../components.js";
+import { badge, heading, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
+import { NAMESPACE_FILTER, filters } from "../lists.js";
 
-const FILTERS = [
-  { name: "namespace", label: "Namespace" },
-  { name: "route", label: "Route" },
-];
+const FILTERS = [NAMESPACE_FILTER, { name: "route", label: "Route" }];
 
 const COLUMNS = [
+  ["Last seen", (entry) => time(entry.last_at), "fit"],
   ["Route", (entry) => (entry.route ? `${entry.namespace}/${entry.route}` : null), "fit"],
   ["Response", (entry) => badge(`${entry.status} ${entry.reason}`, "warn"), "fit"],
   [
@@ -19,7 +18,6 @@ const COLUMNS = [
     "wide",
   ],
   ["Requests", (entry) => count(entry.count), "number"],
-  ["Last seen", (entry) => time(entry.last_at), "fit"],
 ];
 
 export async function rejections({ path, query, get }) {

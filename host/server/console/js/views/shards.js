@@ -1,9 +1,9 @@
 // Delay Shard view: ownership, progress and faults.
 
 import { checkpointShard } from "../actions/shards.js";
-import { badge, heading, notice, section, table, time } from "../components.js";
+import { badge, heading, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
-import { bytes, count } from "../format.js";
+import { bytes, count, shortId } from "../format.js";
 
 export async function shards({ get }) {
   const { items } = await get("/api/v1/shards");
@@ -14,15 +14,12 @@ export async function shards({ get }) {
         "Each shard holds a partition of the messages until they are due, and is owned by one host at a time.",
     }),
     faulty.length ? section("Faults", ...faulty.flatMap(faultNotices)) : null,
-    section(
+    table(
       "Shards",
-      table(
-        "Shards",
-        columns(),
-        items,
-        (shard) => String(shard.shard),
-        "No shards yet. The first host to start creates them.",
-      ),
+      columns(),
+      items,
+      (shard) => String(shard.shard),
+      "No shards yet. The first host to start creates them.",
     ),
   ];
 }
@@ -78,9 +75,7 @@ function columns() {
     [
       "Owner",
       (shard) =>
-        shard.owner
-          ? h("span", { class: "clip id", title: shard.owner }, shard.local ? "this host" : shard.owner)
-          : null,
+        shard.owner ? h("span", { title: shard.owner }, shard.local ? "this host" : shortId(shard.owner)) : null,
       "fit",
     ],
     ["Pending", localCell(({ pending }) => count(pending)), "number"],
@@ -97,6 +92,6 @@ function columns() {
           : null,
       "fit",
     ],
-    ["Actions", (shard) => (shard.local ? h("div", { class: "row-actions" }, checkpointShard(shard)) : null), "fit"],
+    rowActions((shard) => [shard.local && checkpointShard(shard)]),
   ];
 }

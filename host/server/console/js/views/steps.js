@@ -1,36 +1,72 @@
 // The steps of a work item, and what it is waiting for.
 
-import { badge, idLink, section, table, time } from "../components.js";
+import { get } from "../api.js";
+import { badge, body, button, headers, idLink, panel, time } from "../components.js";
+import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
+import { stateTone } from "../states.js";
 
-/** Returns a section that lists the steps of a work item, or null if it has none. */
-export function stepSection(title, { steps }) {
-  if (steps.length === 0) return null;
-  const columns = [
-    ["Step", (step) => step.number, "number"],
-    ["Destination", (step) => step.destination, "fit"],
-    ["Request", (step) => h("code", null, `${step.method} ${step.path}`), "wide"],
-    ["Result", result, "fit"],
-    ["Details", details, "wide"],
-    ["Finished or due", (step) => time(step.waiting?.eligible_at ?? step.finished_at), "fit"],
-    ["Message", (step) => idLink(step.message_id), "fit"],
-  ];
-  return section(
+/** Returns a panel with the steps of a work item, or null if it has none. */
+export function stepSection(title, item) {
+  if (item.steps.length === 0) return null;
+  return panel(
     title,
-    table(title, columns, steps, (step) => step.message_id, "No steps."),
+    [],
+    h(
+      "ol",
+      { class: "timeline" },
+      item.steps.map((step) => renderStep(item, step)),
+    ),
+  );
+}
+
+function renderStep(item, step) {
+  const [label, tone] = result(step);
+  const request = `${step.method} ${step.path}`;
+  const notes = [
+    step.error?.message ?? step.waiting?.last_error,
+    step.retries > 0 && `retries requested by the flow: ${step.retries}`,
+    step.reused && "reused from the replayed work item",
+  ].filter(Boolean);
+  return h(
+    "li",
+    { class: `step flow-step tone-${tone}` },
+    h("div", { class: "step-title" }, h("code", null, request), " ", badge(label, tone)),
+    h(
+      "div",
+      { class: "row-actions" },
+      idLink(step.message_id),
+      button("Inspect", "plain", () => inspect(request, () => exchange(item, step))),
+    ),
+    h(
+      "p",
+      null,
+      `Step ${step.number} · ${step.destination} · `,
+      step.waiting ? "next attempt due " : null,
+      time(step.waiting?.eligible_at ?? step.finished_at),
+    ),
+    notes.length ? h("p", { class: "step-note" }, notes.join("; ")) : null,
   );
 }
 
 function result({ status, error, waiting }) {
-  if (status !== null) return badge(String(status), status < 400 ? "good" : "warn");
-  return error ? badge(error.kind, "bad") : waiting && badge(waiting.state);
+  if (status !== null) return [String(status), status < 400 ? "good" : "warn"];
+  if (error) return [error.kind, "bad"];
+  return waiting ? [waiting.state, stateTone(waiting.state)] : ["abandoned", "muted"];
 }
 
-function details({ error, waiting, reused, retries }) {
-  const notes = [
-    error?.message ?? waiting?.last_error,
-    retries > 0 && `retries requested by the flow: ${retries}`,
-    reused && "reused from the replayed work item",
+/** Fetches a step's request and response. Journals can be large, so they are not polled with the view. */
+async function exchange(item, { number }) {
+  const step = (await get(`/api/v1/work-items/${item.id}/journal`)).steps[number];
+  const part = (title, content) => [
+    h("h3", null, title),
+    content.headers.length ? headers(content.headers) : null,
+    body(content.body, content.content_type),
   ];
-  return notes.filter(Boolean).join("; ") || null;
+  return [
+    part(`Request to ${step.destination}`, step),
+    step.response
+      ? part(`Response ${step.response.status}`, step.response)
+      : h("p", null, step.error?.message ?? "No response yet."),
+  ];
 }

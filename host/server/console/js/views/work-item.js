@@ -5,7 +5,7 @@ import {
   badge,
   body,
   emptyState,
-  fullId,
+  copyable,
   heading,
   idLink,
   link,
@@ -33,23 +33,23 @@ export async function workItem({ id, get }) {
   return [
     heading("Work item", {
       state: badge(item.state),
-      description: fullId(item.id),
+      description: copyable(item.id),
       actions: [
         isFinished && !item.replayed_at ? replayWorkItem(item) : null,
         item.state === "dead" ? skipWorkItem(item) : null,
       ],
     }),
     STATE_DESCRIPTIONS[item.state] ? h("p", { class: "lead" }, STATE_DESCRIPTIONS[item.state]) : null,
-    item.failure ? failure(item) : null,
+    item.failure ? failureNotice(item) : null,
     section(
       "Execution",
       propertyList([
         ["Event", idLink(item.event_id)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
-        ["Namespace", item.namespace],
+        ["Tenant", item.namespace],
         ["Type", item.work_type.replaceAll("_", " ")],
         ["Queue class", item.queue_class],
-        ["Source key", item.source_key === null ? null : h("code", null, item.source_key)],
+        ["Source", sourceLink(item)],
         ["Projection", item.projection],
         ["Action", idLink(item.action)],
         ["Replay of", idLink(item.replay_of)],
@@ -70,7 +70,13 @@ export async function workItem({ id, get }) {
   ];
 }
 
-function failure({ failure, state }) {
+/** Renders a link to the state and events of a source. */
+export function sourceLink({ namespace, pack, source_key: key }) {
+  return key && link(key, "/source", { namespace, pack, key });
+}
+
+/** Renders the last failure of a work item. */
+export function failureNotice({ failure, state }) {
   const description = state === "dead" ? "Failed permanently" : "Last run failed";
   return notice(
     state === "dead" ? "bad" : "warn",

@@ -62,6 +62,20 @@ fn all_imports_resolve() {
     }
 }
 
+/// A misspelled or renamed operation would silently hide a page or a button.
+#[test]
+fn permission_checks_name_existing_operations() {
+    let operations: BTreeSet<_> = super::super::routes::operations().iter().map(|operation| operation.id).collect();
+    for name in asset_names() {
+        let text = fs::read_to_string(console_dir().join(name)).unwrap();
+        let sections =
+            between(&text, "section(\"/", ')').into_iter().filter_map(|arguments| arguments.split('"').nth(4));
+        for id in sections.chain(between(&text, "operation: \"", '"')).chain(between(&text, "can(\"", '"')) {
+            assert!(operations.contains(id), "{name}: {id}");
+        }
+    }
+}
+
 #[test]
 fn console_uses_no_html_or_eval_sinks() {
     let forbidden = [

@@ -1,0 +1,38 @@
+//! `forebay routes`: lists the URLs at which a namespace receives webhooks.
+
+use clap::Args;
+use forebay_core::model::names::Namespace;
+use forebay_server::admin::wire::Routes;
+
+use super::client::{Client, HostArguments, Query};
+use super::exit::CliError;
+use super::output::Table;
+
+const HELP: &str = "\
+URLs start with `intake.public_url`, or else with the listener's address.
+
+Examples:
+  forebay routes --namespace acme";
+
+/// Arguments for `forebay routes`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
+    /// Namespace whose routes to list
+    #[arg(long, value_name = "NAME")]
+    namespace: Namespace,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(Arguments { namespace, host }: Arguments) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/routes").param("namespace", Some(namespace));
+    Client::new(&host)?.get(query.as_str()).await?.print(&host, |routes: Routes| {
+        let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET", "PROBLEM"]);
+        for route in &routes.items {
+            let [secret, problem] = [&route.secret, &route.problem].map(|text| text.as_deref().unwrap_or("-"));
+            table.row([route.url.as_str(), &route.pack, &route.verification, secret, problem]);
+        }
+        table.render()
+    })
+}

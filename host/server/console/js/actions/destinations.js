@@ -1,0 +1,135 @@
+// Destination and binding actions.
+
+import { send, withQuery } from "../api.js";
+import { NAME_FIELD, changes, namespaceField } from "../fields.js";
+import { actionButton, shellQuote } from "./common.js";
+
+const choices = (...values) => [["", "default"], ...values.map((value) => [value, String(value)])];
+
+const URL_FIELD = { name: "url", label: "URL", placeholder: "https://api.example/hooks" };
+const CREDENTIAL = { name: "credential", label: "Credential", hint: "Name of a stored credential." };
+const RATE_LIMIT = { name: "rate_limit", label: "Rate limit per tenant", placeholder: "100/10s" };
+
+/** Returns the fields other than the URL. `isOwned(values)` tells whether the destination belongs to a tenant. */
+function settingFields(isOwned) {
+  const when = (values) => !isOwned(values);
+  const advanced = [
+    RATE_LIMIT,
+    { name: "deadline_ms", label: "Timeout (ms)", type: "number" },
+    { name: "retry_initial_ms", label: "First backoff (ms)", type: "number" },
+    { name: "retry_max_ms", label: "Longest backoff (ms)", type: "number" },
+    { name: "attempts_max", label: "Attempts", type: "number" },
+    { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
+    { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
+    { name: "in_flight_messages", label: "In flight per lane", type: "number" },
+    { name: "total_rate_limit", label: "Total rate limit", when },
+    { name: "ordering", label: "Ordering", options: choices("none", "exact", "hashed"), when },
+    { name: "allow_shared_credential", label: "Allow shared credential", options: choices(true, false), when },
+    { name: "weight", label: "Weight", type: "number", when },
+  ];
+  return [
+    { name: "subscribe", label: "Subscribes to", type: "list", placeholder: "invoice.*, user.created", when: isOwned },
+    { name: "secret", label: "Signing secret", hint: "Name of a secret. Without one, messages are unsigned." },
+    CREDENTIAL,
+    ...advanced.map((field) => ({ ...field, advanced: true })),
+  ];
+}
+
+const resource = (name) => `/api/v1/destinations/${encodeURIComponent(name)}`;
+
+function setCommand(name, settings) {
+  const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${value ?? ""}`));
+  return ["forebay destination set", name, ...pairs].join(" ");
+}
+
+async function save(method, name, version, settings) {
+  const { notes } = await send(method, withQuery(resource(name), { version }), settings);
+  return [`Destination ${name} is saved.`, ...notes].join(" ");
+}
+
+/** Returns the button that creates a destination. */
+export function createDestination(namespace) {
+  const settings = [{ ...URL_FIELD, required: true }, ...settingFields((values) => values.namespace)];
+  const fullName = (values) => [values.namespace, values.name || "NAME"].filter(Boolean).join(".");
+  return actionButton("New destination…", "create", {
+    operation: "put_destination",
+    title: "New destination",
+    label: "Create",
+    fields: [NAME_FIELD, namespaceField(namespace, "Leave empty to share it between all tenants."), ...settings],
+    command: (values) => setCommand(fullName(values), changes(settings, values)),
+    run: (values) => save("PUT", fullName(values), 0, changes(settings, values)),
+  });
+}
+
+/** Returns the button that changes a destination, unless somebody else changes it first. */
+export function editDestination({ name, version, settings }) {
+  const fields = [
+    { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
+    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: settings?.[field.name] })),
+  ];
+  return actionButton("Edit…", "primary", {
+    operation: "patch_destination",
+    title: `Edit ${name}`,
+    label: "Save",
+    fields,
+    command: (values) => setCommand(name, changes(fields, values)),
+    run: (values) => save("PATCH", name, version, changes(fields, values)),
+  });
+}
+
+/** Returns the button that removes a destination. */
+export function removeDestination({ name, version }) {
+  return actionButton("Remove…", "danger", {
+    operation: "remove_destination",
+    title: `Remove ${name}`,
+    fields: [
+      {
+        name: "pending",
+        label: "If messages are pending",
+        options: [
+          ["", "Do not remove it"],
+          ["wait", "Hold them until it is created again"],
+        ],
+      },
+    ],
+    command: ({ pending }) => `forebay destination remove ${name}${pending && " --pending wait"}`,
+    returnTo: "/destinations",
+    run: async ({ pending }) => {
+      await send("DELETE", withQuery(resource(name), { version, pending }));
+      return `Destination ${name} is removed.`;
+    },
+  });
+}
+
+/** Returns the button that sets a tenant's overrides for a shared destination. */
+export function bindDestination(name) {
+  const overrides = [URL_FIELD, CREDENTIAL, RATE_LIMIT];
+  return actionButton("Bind…", "primary", {
+    operation: "bind_destination",
+    title: `Bind ${name} for a tenant`,
+    paragraphs: ["Replaces the tenant's overrides. Empty fields use the destination's settings."],
+    fields: [{ ...namespaceField(), required: true }, ...overrides],
+    run: async (values) => {
+      await send(
+        "PUT",
+        `${resource(name)}/bindings/${encodeURIComponent(values.namespace)}`,
+        changes(overrides, values),
+      );
+      return "The binding is saved.";
+    },
+  });
+}
+
+/** Returns the button that removes a tenant's overrides. */
+export function unbindDestination(name, namespace) {
+  return actionButton("Unbind…", "danger", {
+    operation: "unbind_destination",
+    title: `Unbind ${name} for ${namespace}`,
+    paragraphs: ["The tenant's messages, including pending ones, will use the destination's own URL and settings."],
+    command: `forebay destination unbind ${name} --namespace ${namespace}`,
+    run: async () => {
+      await send("DELETE", `${resource(name)}/bindings/${namespace}`);
+      return "The binding is removed.";
+    },
+  });
+}

@@ -1,0 +1,158 @@
+// Actions on tenants, their secrets and their pack settings.
+
+import { get, post, send } from "../api.js";
+import { button } from "../components.js";
+import { confirm, inspect } from "../dialog.js";
+import { NAME_FIELD, changes } from "../fields.js";
+import { can } from "../session.js";
+import { actionButton, stateMessage } from "./common.js";
+
+const resource = (name) => `/api/v1/tenants/${name}`;
+
+const settingFields = ({ weight, packs }) => [
+  {
+    name: "weight",
+    label: "Weight",
+    type: "number",
+    value: weight,
+    required: true,
+    hint: "Its relative share of capacity.",
+  },
+  {
+    name: "packs",
+    label: "Packs",
+    type: "list",
+    value: packs,
+    hint: "Separated by commas. Leave empty for all packs.",
+  },
+];
+
+/** Returns the button that creates a tenant. */
+export function createTenant() {
+  const settings = settingFields({ weight: 1 });
+  return actionButton("New tenant…", "create", {
+    operation: "put_tenant",
+    title: "New tenant",
+    label: "Create",
+    fields: [NAME_FIELD, ...settings],
+    run: async ({ name, ...values }) => {
+      // PUT would reset an existing tenant's settings.
+      const { items } = await get(`/api/v1/tenants?prefix=${name}&limit=1`);
+      if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
+      return stateMessage(`Tenant ${name}`, (await send("PUT", resource(name), changes(settings, values))).state);
+    },
+  });
+}
+
+/** Returns the button that changes a tenant's weight and packs. */
+export function editTenant(tenant) {
+  const fields = settingFields(tenant);
+  return actionButton("Edit…", "primary", {
+    operation: "patch_tenant",
+    title: `Edit ${tenant.name}`,
+    label: "Save",
+    fields,
+    run: async (values) => {
+      await send("PATCH", resource(tenant.name), changes(fields, values));
+      return "The tenant is saved.";
+    },
+  });
+}
+
+/** Returns the button that suspends an active tenant or resumes a suspended one. */
+export function toggleSuspension({ name, state }) {
+  if (state === "deleting") return null;
+  const { text, operation, effect } =
+    state === "active"
+      ? {
+          text: "Suspend",
+          operation: "suspend_tenant",
+          effect: "Webhooks are still accepted. Messages, steps, timers and schedules are held.",
+        }
+      : { text: "Resume", operation: "resume_tenant", effect: "Everything that was held is sent." };
+  const verb = text.toLowerCase();
+  return actionButton(`${text}…`, "primary", {
+    operation,
+    title: `${text} ${name}`,
+    paragraphs: [effect],
+    command: `forebay tenant ${verb} ${name}`,
+    run: async () => stateMessage(`Tenant ${name}`, (await post(`${resource(name)}/${verb}`)).state),
+  });
+}
+
+/** Returns the button that deletes a tenant and erases its data. */
+export function deleteTenant({ name }) {
+  return actionButton("Delete…", "danger", {
+    operation: "delete_tenant",
+    title: `Delete ${name}`,
+    paragraphs: [
+      "Erases its events, messages (including unsent ones), state, secrets and tokens. This cannot be undone.",
+    ],
+    fields: [{ name: "confirmation", label: `Type “${name}” to confirm`, required: true, pattern: name }],
+    command: `forebay tenant delete ${name}`,
+    returnTo: "/tenants",
+    run: async () => {
+      await send("DELETE", resource(name));
+      return "Erasure has started.";
+    },
+  });
+}
+
+/** Returns the button that replaces a secret, or creates one if `name` is omitted. */
+export function setSecret(namespace, name) {
+  return actionButton(name ? "Replace…" : "New secret…", "primary", {
+    operation: "set_secret",
+    title: name ? `Replace ${name}` : `New secret for ${namespace}`,
+    paragraphs: ["Routes verify webhooks with secrets, and destinations sign messages with them."],
+    label: "Save",
+    fields: [
+      ...(name ? [] : [NAME_FIELD]),
+      { name: "value", label: "Value", type: "password", required: true },
+      { name: "previous", label: "Previous value", type: "password", hint: "Optional. Stays valid during a rotation." },
+    ],
+    run: async (input) => {
+      const values = [input.value, input.previous].filter(Boolean);
+      await send("PUT", `${resource(namespace)}/secrets/${name ?? input.name}`, { values });
+      return "The secret is saved.";
+    },
+  });
+}
+
+/** Returns the button that deletes a secret. */
+export function removeSecret(namespace, name) {
+  return actionButton("Remove…", "danger", {
+    operation: "remove_secret",
+    title: `Remove ${name}`,
+    paragraphs: [
+      "Unless a secret file replaces it, routes that need it reject webhooks, and messages that need it wait.",
+    ],
+    command: `forebay secret remove ${name} --namespace ${namespace}`,
+    run: async () => {
+      await send("DELETE", `${resource(namespace)}/secrets/${name}`);
+      return "The secret is removed.";
+    },
+  });
+}
+
+/** Returns the button that overrides a pack's settings for a tenant. */
+export function editPackSettings(namespace, pack) {
+  if (!can("patch_settings")) return null;
+  const [path, title] = [`/api/v1/packs/${pack}/settings/${namespace}`, `Settings of ${pack} for ${namespace}`];
+  const open = ({ defaults, overrides }) => {
+    const fields = Object.entries(defaults).map(([name, placeholder]) => ({
+      name,
+      label: name,
+      placeholder,
+      value: overrides[name],
+    }));
+    if (fields.length === 0) return inspect(title, async () => "This pack has no settings.");
+    const run = async (values) => {
+      await send("PATCH", path, { overrides: changes(fields, values) });
+      return "The settings are saved.";
+    };
+    confirm({ title, paragraphs: ["Empty fields use the pack's defaults."], fields, label: "Save", run });
+  };
+  return button("Settings…", "plain", () =>
+    get(path).then(open, (error) => inspect(title, () => Promise.reject(error))),
+  );
+}

@@ -1,0 +1,75 @@
+// Form fields of dialogs.
+//
+// A field is `{ name, label, value, hint, placeholder, required }`, and optionally:
+// - `type`: `password`, `number`, or `list` for comma-separated strings.
+// - `options`: `[value, label]` pairs, which make it a select.
+// - `when(values)`: whether the field applies.
+// - `advanced`: whether it starts collapsed.
+
+import { h } from "./dom.js";
+import { ownNamespace } from "./session.js";
+
+/** A field for the name of a new resource. */
+export const NAME_FIELD = {
+  name: "name",
+  label: "Name",
+  required: true,
+  pattern: "[a-z0-9][a-z0-9_\\-]{0,62}",
+  hint: "Lowercase letters, digits, “-” and “_”.",
+};
+
+/** Returns a field that selects a tenant. It is fixed if the token is limited to one. */
+export function namespaceField(value, hint) {
+  const field = { name: "namespace", label: "Tenant" };
+  return ownNamespace() ? { ...field, value: ownNamespace(), readonly: true } : { ...field, value, hint };
+}
+
+/** Renders the fields of a form. */
+export function renderFields(fields) {
+  const advanced = fields.filter((field) => field.advanced);
+  return [
+    fields.filter((field) => !field.advanced).map(renderField),
+    advanced.length
+      ? h("details", null, h("summary", null, "Advanced"), h("div", { class: "field-grid" }, advanced.map(renderField)))
+      : null,
+  ];
+}
+
+function renderField({ name, label, value, type, options, hint, placeholder, required, pattern, readonly }) {
+  const control = options
+    ? h(
+        "select",
+        { name },
+        options.map(([option, text]) => h("option", { value: option, selected: option === value }, text)),
+      )
+    : h("input", {
+        ...{ name, value, placeholder, required, pattern, readonly },
+        type: type === "list" ? null : type,
+        spellcheck: "false",
+        autocomplete: type === "password" ? "new-password" : "off",
+      });
+  return h("label", { class: "field" }, h("span", null, label), control, hint ? h("small", null, hint) : null);
+}
+
+/** Disables the fields that do not apply, and returns the text of the others by name. */
+export function readFields(form, fields) {
+  const values = () => Object.fromEntries(new FormData(form));
+  for (const { name, when } of fields.filter((field) => field.when)) {
+    const control = form.elements.namedItem(name);
+    control.disabled = control.parentElement.hidden = !when(values());
+  }
+  return values();
+}
+
+/** Returns the typed values of the fields that the user changed. A cleared field is null. */
+export function changes(fields, values) {
+  const changed = fields.filter(({ name, value }) => name in values && values[name] !== String(value ?? ""));
+  return Object.fromEntries(changed.map((field) => [field.name, parse(field, values[field.name])]));
+}
+
+function parse({ type, options }, text) {
+  if (text === "") return null;
+  if (options) return options.find(([option]) => String(option) === text)[0];
+  if (type === "list") return text.split(/[\s,]+/).filter(Boolean);
+  return type === "number" ? Number(text) : text;
+}

@@ -1,0 +1,141 @@
+// Destination list and detail views.
+
+import { REDRIVE, applyToAll } from "../actions/bulk.js";
+import {
+  bindDestination,
+  createDestination,
+  editDestination,
+  removeDestination,
+  unbindDestination,
+} from "../actions/destinations.js";
+import { pauseLane, resumeLane } from "../actions/lanes.js";
+import { withQuery } from "../api.js";
+import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
+import { count, duration } from "../format.js";
+import { NAMESPACE_FILTER, fetchPage, filters, pager } from "../lists.js";
+import { ownNamespace } from "../session.js";
+import { messageTable } from "./messages.js";
+
+export async function destinations({ path, query, get }) {
+  const namespace = ownNamespace() ?? query.get("namespace");
+  return [
+    heading("Destinations", {
+      description: namespace
+        ? `Endpoints that belong to ${namespace}.`
+        : "Endpoints that all tenants share. Filter by a tenant to see its own.",
+      actions: [createDestination(namespace)],
+    }),
+    filters(path, query, [{ ...NAMESPACE_FILTER, placeholder: "shared" }]),
+    await destinationTable(get, namespace),
+  ];
+}
+
+/** Fetches and renders a tenant's own destinations, or the shared ones if `namespace` is null. */
+export async function destinationTable(get, namespace) {
+  const [{ items }, lanes] = await Promise.all([
+    get(withQuery("/api/v1/destinations", { namespace })),
+    get(withQuery("/api/v1/lanes", { namespace, degraded: true })),
+  ]);
+  const columns = [
+    ["Destination", ({ name }) => link(name, `/destinations/${name}`), "clip primary"],
+    ["Status", (item) => status(item, lanes), "fit"],
+    ["URL", ({ settings }) => clip(settings?.url), "clip"],
+    namespace
+      ? ["Subscribes to", ({ settings }) => clip(settings?.subscribe?.join(", ")), "clip"]
+      : ["Defined in", origin, "fit"],
+    ["Signing secret", ({ settings }) => settings?.secret, "fit"],
+    ["Credential", ({ settings }) => settings?.credential, "fit"],
+    ["Rate limit", ({ settings }) => settings?.rate_limit, "fit"],
+  ];
+  return table("Destinations", columns, items, ({ name }) => name, "No destinations yet.");
+}
+
+export async function destination({ id, path, query, get }) {
+  const resource = `/api/v1/destinations/${encodeURIComponent(id)}`;
+  const [item, lanes, messages, bindings] = await Promise.all([
+    get(resource),
+    get(withQuery("/api/v1/lanes", { destination: id, degraded: true })),
+    get(withQuery("/api/v1/messages", { destination: id, limit: 8 })),
+    ownerOf(id) ? null : fetchPage(get, `${resource}/bindings`, { after: query.get("after") }),
+  ]);
+  const target = { destination: id, namespace: ownerOf(id) };
+  const gate = gateOf(item, lanes);
+  return [
+    heading(id, {
+      state: status(item, lanes),
+      description: item.settings?.url,
+      actions: [
+        applyToAll(REDRIVE, { destination: id, state: "dead" }),
+        gate ? resumeLane(gate) : pauseLane(target),
+        ...(item.origin === "set" ? [editDestination(item), removeDestination(item)] : []),
+      ],
+    }),
+    item.error ? notice("bad", item.error) : null,
+    item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
+    item.settings ? section("Settings", settingList(item)) : null,
+    panel(
+      "Latest messages",
+      [link("Lanes", "/lanes", target), link("View all", "/messages", target)],
+      messageTable(messages.items, "No recent messages."),
+    ),
+    bindings &&
+      panel("Bindings", [bindDestination(id)], bindingTable(id, bindings.items), pager(path, query, bindings.next)),
+  ];
+}
+
+/** A tenant's own destination is named `NAMESPACE.NAME`. */
+const ownerOf = (name) => (name.includes(".") ? name.split(".")[0] : null);
+
+const origin = (item) => (item.origin === "configuration" ? "Configuration file" : "API");
+
+/** Returns the gate that holds all messages to a destination, if any. */
+function gateOf({ name }, { gates }) {
+  return gates.find((gate) => gate.destination === name && [null, ownerOf(name)].includes(gate.namespace));
+}
+
+function status(item, lanes) {
+  const gate = gateOf(item, lanes);
+  if (item.origin === "removed") return badge("removed");
+  if (!item.settings) return badge("unusable", "bad");
+  if (gate) return badge(gate.gate);
+  if (lanes.items.some((lane) => lane.destination === item.name && lane.circuit !== "closed")) return badge("failing");
+  return item.missing_secrets.length ? badge("secret missing", "warn") : badge("enabled", "good");
+}
+
+function settingList(item) {
+  const { settings, pending } = item;
+  return propertyList([
+    ["Defined in", origin(item)],
+    ["Pending messages", `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
+    ["Subscribes to", settings.subscribe?.join(", ")],
+    ["Signing secret", settings.secret ?? "none"],
+    ["Credential", settings.credential],
+    ["Rate limit per tenant", settings.rate_limit],
+    ["Total rate limit", settings.total_rate_limit],
+    ["Timeout", duration(settings.deadline_ms)],
+    ["Attempts", count(settings.attempts_max)],
+    ["Backoff", `${duration(settings.retry_initial_ms)} to ${duration(settings.retry_max_ms)}`],
+    ["Permanent statuses", settings.permanent_statuses.join(", ")],
+    ["Unknown outcomes", settings.uncertain],
+    ["Ordering", settings.ordering],
+    ["In flight per lane", `${settings.in_flight_messages} messages, ${settings.in_flight_mib} MiB`],
+    ["Weight", settings.weight],
+  ]);
+}
+
+function bindingTable(name, bindings) {
+  const columns = [
+    ["Tenant", ({ namespace }) => link(namespace, `/tenants/${namespace}`), "fit primary"],
+    ["URL", ({ url }) => url, "wide"],
+    ["Credential", ({ credential }) => credential, "fit"],
+    ["Rate limit", ({ rate_limit }) => rate_limit, "fit"],
+    rowActions(({ namespace }) => [unbindDestination(name, namespace)]),
+  ];
+  return table(
+    "Bindings",
+    columns,
+    bindings,
+    ({ namespace }) => namespace,
+    "No tenant overrides the URL, credential or rate limit.",
+  );
+}

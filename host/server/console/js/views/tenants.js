@@ -1,0 +1,117 @@
+// Tenant list and detail views.
+
+import { createDestination } from "../actions/destinations.js";
+import {
+  createTenant,
+  deleteTenant,
+  editPackSettings,
+  editTenant,
+  removeSecret,
+  setSecret,
+  toggleSuspension,
+} from "../actions/tenants.js";
+import { badge, clip, heading, link, notice, panel, rowActions, section, table, time } from "../components.js";
+import { h } from "../dom.js";
+import { count } from "../format.js";
+import { emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
+import { canOpen, sectionOf } from "../navigation.js";
+import { can, ownNamespace } from "../session.js";
+import { destinationTable } from "./destinations.js";
+import { routeTable } from "./routes.js";
+
+const FILTERS = [
+  { name: "state", label: "State", options: ["active", "suspended", "deleting"] },
+  { name: "prefix", label: "Name starts with" },
+];
+
+const packList = ({ packs }) => (packs === null ? "all" : packs.join(", ") || "none");
+
+const COLUMNS = [
+  ["Tenant", ({ name }) => link(name, `/tenants/${name}`), "clip primary"],
+  ["State", ({ state }) => badge(state), "fit"],
+  ["Packs", (item) => clip(packList(item)), "clip"],
+  ["Weight", ({ weight }) => weight, "number"],
+  ["Defined in", ({ configured }) => (configured ? "Configuration file" : "API"), "fit"],
+  rowActions((item) => [toggleSuspension(item)]),
+];
+
+export async function tenants({ path, query, get }) {
+  if (ownNamespace()) return tenant({ id: ownNamespace(), get });
+  const page = await fetchPage(get, "/api/v1/tenants", filterOf(query, FILTERS));
+  return [
+    heading("Tenants", {
+      description: "Each tenant is a namespace with its own routes, data, secrets and share of capacity.",
+      actions: [createTenant()],
+    }),
+    filters(path, query, FILTERS),
+    table("Tenants", COLUMNS, page.items, ({ name }) => name, emptyText("tenants", query, page, "")),
+    pager(path, query, page.next),
+  ];
+}
+
+export async function tenant({ id: namespace, get }) {
+  const resource = `/api/v1/tenants/${encodeURIComponent(namespace)}`;
+  const item = await get(resource);
+  if (item.state === "deleting") {
+    const { events = 0, messages = 0 } = item.erasure ?? {};
+    return [
+      heading(namespace, { state: badge(item.state) }),
+      notice("warn", `Erased so far: ${count(events)} events and ${count(messages)} messages.`),
+    ];
+  }
+  const [routes, destinations, secrets, packs] = await Promise.all([
+    routeTable(get, namespace),
+    destinationTable(get, namespace),
+    get(`${resource}/secrets`),
+    activePacks(get, item),
+  ]);
+  const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
+  return [
+    heading(namespace, {
+      state: badge(item.state),
+      description: `Weight ${item.weight} · Packs: ${packList(item)}`,
+      actions: [toggleSuspension(item), ...(item.configured ? [] : [editTenant(item), deleteTenant(item)])],
+    }),
+    h(
+      "nav",
+      { class: "tabs", "aria-label": "Related" },
+      related.map((path) => link(sectionOf(path).name, path, { namespace })),
+    ),
+    section("Routes", routes),
+    panel("Destinations", [createDestination(namespace)], destinations),
+    panel("Secrets", [setSecret(namespace)], secretTable(namespace, secrets.items)),
+    section("Packs", packTable(namespace, packs)),
+  ];
+}
+
+/** Returns the names of the tenant's active packs. A tenant's own token knows only those with routes. */
+async function activePacks(get, { packs }) {
+  const active = can("list_packs")
+    ? (await get("/api/v1/packs")).items.filter(({ stage }) => stage === "active")
+    : (await get("/api/v1/routes")).items;
+  return [...new Set(active.map(({ pack }) => pack))].filter((pack) => packs?.includes(pack) ?? true);
+}
+
+function secretTable(namespace, secrets) {
+  const columns = [
+    ["Secret", ({ name }) => name, "wide primary"],
+    ["Values", ({ values }) => values, "number"],
+    ["Changed", ({ changed_at }) => time(changed_at), "fit"],
+    rowActions(({ name }) => [setSecret(namespace, name), removeSecret(namespace, name)]),
+  ];
+  return table("Secrets", columns, secrets, ({ name }) => name, "No stored secrets. Secret files are not listed.");
+}
+
+function packTable(namespace, packs) {
+  const columns = [
+    ["Pack", (pack) => pack, "wide primary"],
+    ["State", (pack) => link("Sources", "/sources", { namespace, pack }), "fit"],
+    [
+      "Timers",
+      (pack) => link("Pending timers", "/messages", { namespace, destination: `flow:${pack}`, state: "scheduled" }),
+      "fit",
+    ],
+    rowActions((pack) => [editPackSettings(namespace, pack)]),
+  ];
+  return table("Packs", columns, packs, (pack) => pack, "No active packs.");
+}

@@ -1,0 +1,76 @@
+//! Lists the URLs at which a namespace receives webhooks.
+
+use std::net::SocketAddr;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::Namespace;
+use forebay_core::model::verification::Verification;
+use forebay_inbound::intake::{RouteEntry, RouteSecret, RouteTable};
+use forebay_platform::secrets::Secrets;
+
+use super::error::ApiError;
+use super::operations::{Operation, get};
+use super::parameters::Parameters;
+use super::routes::name_schema;
+use super::scope::{Role, Scope};
+use super::{AdminDeps, Stage, console, error_codes as codes, wire};
+
+/// What the admin API knows about the intake listener.
+pub struct IntakeRoutes {
+    /// The open routes.
+    pub table: RouteTable,
+    /// The secrets that verify requests.
+    pub secrets: Secrets,
+    /// The value of `intake.public_url`.
+    pub public_url: Option<String>,
+    /// `http` or `https`.
+    pub scheme: &'static str,
+    /// Address of the listener.
+    pub address: SocketAddr,
+}
+
+impl IntakeRoutes {
+    fn describe(&self, entry: &RouteEntry) -> wire::Route {
+        let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
+        let verification = match entry.route.verification {
+            Verification::Plain => "plain",
+            Verification::SharedToken { .. } => "token",
+            Verification::Basic { .. } => "basic",
+            Verification::Signature { .. } => "signature",
+        };
+        let lacks_url = entry.route.verification.signs_uri() && self.public_url.is_none();
+        wire::Route {
+            name: entry.route.path.to_string(),
+            url: format!("{base}/in/{}/{}", entry.namespace, entry.route.path),
+            pack: entry.pack.to_string(),
+            generation: entry.generation.0,
+            verification: verification.to_owned(),
+            secret: entry.route.verification.secret().map(ToString::to_string),
+            problem: RouteSecret::for_route(entry).find_map(|secret| secret.check(&self.secrets).err()).or_else(|| {
+                lacks_url.then(|| "the signature covers the webhook URL: set `intake.public_url`".to_owned())
+            }),
+        }
+    }
+}
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/routes", "list_routes", list)
+            .requires(Role::Read, Scope::Namespace)
+            .summary("Lists the URLs at which a namespace receives webhooks")
+            .required_param("namespace", "Namespace name.", name_schema())
+            .response::<wire::Routes>("The routes that are open on this host.")
+            .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
+            .errors(codes::STORE_ERRORS),
+    ]
+}
+
+async fn list(State(deps): State<AdminDeps>, mut parameters: Parameters) -> Result<Json<wire::Routes>, ApiError> {
+    let namespace: Namespace = parameters.require("namespace")?;
+    parameters.finish()?;
+    super::tenants::Services::synced(&deps).await?.check_namespace(&namespace)?;
+    let Stage::Serving { intake, .. } = deps.stage.borrow().clone() else { return Err(ApiError::NotServing) };
+    let items = intake.table.list(&namespace).iter().map(|entry| intake.describe(entry)).collect();
+    Ok(Json(wire::Routes { items, public_url: intake.public_url.clone() }))
+}
