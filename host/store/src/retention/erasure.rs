@@ -57,8 +57,9 @@ const STATES: &str = "SELECT namespace, pack, source_key FROM source_state WHERE
 static DELETE_LANES: Statement = Statement::delete("lane", "id");
 
 /// Tables with few rows per namespace.
-static SMALL_TABLES: [Statement; 3] = [
+static SMALL_TABLES: [Statement; 4] = [
     Statement::delete("destination_gate", "namespace"),
+    Statement::delete("incident", "namespace"),
     Statement::delete("schedule_tick", "namespace"),
     Statement::delete("service_window", "namespace"),
 ];
