@@ -29,7 +29,7 @@ pub(super) enum Command {
     /// Remove a destination created with `set`
     #[command(after_help = REMOVE_HELP)]
     Remove(RemoveArguments),
-    /// Give a namespace its own base URL, credential or rate limit, replacing its previous binding
+    /// Let a namespace's tokens send to a destination, and replace its base URL, credential and rate limit
     Bind(BindArguments),
     /// Remove a namespace's binding; its pending messages go to the destination's own URL
     Unbind(BindingArguments),
@@ -143,7 +143,7 @@ pub(super) struct BindArguments {
     #[command(flatten)]
     binding: BindingArguments,
     /// Base URL
-    #[arg(long, required_unless_present_any = ["credential", "rate_limit"])]
+    #[arg(long)]
     url: Option<String>,
     /// Name of one of the namespace's credentials
     #[arg(long, value_name = "NAME")]

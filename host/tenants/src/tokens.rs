@@ -65,17 +65,17 @@ impl PresentedToken {
 }
 
 impl Mirror {
-    /// Returns the stored token that matches, even if it has expired.
+    /// Returns the stored token that matches, even if it has expired, unless its tenant is being deleted (ACC-4).
     pub fn verify_token(&self, presented: &PresentedToken) -> Option<Token> {
         let (token, sha256) = load(&*self.get(&presented.key)?)?;
+        let has_tenant = token.namespace.iter().all(|namespace| self.namespaces().serves(namespace));
         // Comparing digests reveals nothing useful through timing.
-        (sha256 == presented.sha256).then_some(token)
+        (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
     /// Returns the tokens of one namespace, or all tokens.
     pub fn tokens(&self, namespace: Option<&Namespace>) -> Vec<Token> {
-        let mut entries = self.list(KIND);
-        entries.retain(|entry| namespace.is_none() || entry.resource.key.namespace.as_ref() == namespace);
+        let entries = namespace.map_or_else(|| self.list(KIND), |namespace| self.list_in(KIND, namespace));
         entries.iter().filter_map(|entry| Some(load(entry)?.0)).collect()
     }
 
@@ -99,7 +99,9 @@ impl Mirror {
         };
         let conflict = match self.store.change_resource(change).await? {
             ResourceOutcome::Applied(_) => return Ok(bearer),
-            ResourceOutcome::NotFound | ResourceOutcome::NoNamespace => return Err(TenantError::NotFound("namespace".to_owned())),
+            ResourceOutcome::NotFound | ResourceOutcome::NoNamespace => {
+                return Err(TenantError::NotFound("namespace".to_owned()));
+            }
             ResourceOutcome::Stale(_) => format!("token `{name}` already exists: revoke it, or choose another name"),
             ResourceOutcome::TooMany => format!("the limit of {TOKENS_MAX} tokens has been reached: revoke one first"),
         };

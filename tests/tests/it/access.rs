@@ -148,12 +148,44 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         (200, "PUT credentials/crm", bearer.clone()),
         (403, "PUT credentials/crm?shared=true", bearer),
         (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
+        (403, "PUT credentials/crm", json!({"type": "oauth2", "token_url": "http://127.0.0.1:9", "client_id": "a"})),
+        (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
+        (403, "POST messages", json!({"destination": "sink", "body": 1})),
+        (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
+        (404, "POST lanes/gate", json!({"destination": "flow:invented", "gate": "closed"})),
         (403, "POST work-items/replay?generation=1", json!({})),
     ] {
         tenant.expect(status, line, body).await;
     }
     tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
     assert_eq!(root.get("lanes").await["gates"][0]["namespace"], "demo");
+    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
+
+    let own = "destination set demo.crm url=https://example.com";
+    for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications"] {
+        assert_ne!(tenant.cli(&format!("{own} {forbidden}")).0, 0, "{forbidden}");
+    }
+    assert_ne!(tenant.cli("destination set demo.crm url=http://127.0.0.1:9").0, 0);
+    assert_eq!(tenant.cli(own).0, 0);
+    Ok(())
+}
+
+// ACC-4
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    root.expect(200, "PUT tenants/acme", json!({})).await;
+    let tenant = root.create_token("owner --role admin --namespace acme");
+    tenant.get("whoami").await;
+    root.expect(200, "DELETE tenants/acme", Value::Null).await;
+    tenant.expect(401, "GET whoami", Value::Null).await;
+    assert_eq!(root.cli("token create late --role read --namespace acme").0, 3);
+    let status = async || Ok(root.call("GET tenants/acme", Value::Null).await.0);
+    wait::until("the tenant is erased", status, |status| *status == 404).await?;
+    root.expect(200, "PUT tenants/acme", json!({})).await;
+    tenant.expect(401, "GET whoami", Value::Null).await;
+    assert_eq!(root.get("audit?operation=delete_tenant").await["items"][0]["namespace"], "acme");
     Ok(())
 }
 

@@ -108,8 +108,7 @@ async fn set(
         }
     }
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
-    let version = change(deps, &name, ResourceOp::Set(document), expected).await?;
-    tracing::info!(destination = %name, version, "destination set by operator");
+    change(deps, &name, ResourceOp::Set(document), expected).await?;
     let entry = find(&registry, &name).await?.ok_or_else(|| not_found(&name))?;
     Ok(Json(wire::DestinationUpdated { destination: entry.into(), notes }))
 }
@@ -144,7 +143,6 @@ pub(super) async fn remove(
     };
     let expected = version.unwrap_or(if row.removed { 0 } else { row.version });
     let version = change(&deps, &name, operation, expected).await?;
-    tracing::info!(destination = %name, version, pending = pending.messages, "destination removed by operator");
     Ok(Json(wire::DestinationRemoved { name: name.to_string(), version, pending: pending.into() }))
 }
 

@@ -13,6 +13,7 @@ use forebay_delivery::timeline::{LaneView, Timeline};
 use forebay_store::{GateChange, GateOrigin, GateRow};
 
 use super::error::ApiError;
+use super::packs::check_installed;
 use super::parameters::{Parameters, parse_json};
 use super::scope::Caller;
 use super::{AdminDeps, Stage, wire};
@@ -50,7 +51,9 @@ pub(super) async fn list(
     let items = lanes.into_iter().map(wire::Lane::from).collect();
     let gates = deps.store.gates().await?.into_iter().filter(|gate| {
         destination.as_ref().is_none_or(|destination| *destination == gate.destination)
-            && (gate.namespace.is_none() || namespace.is_none() || namespace == gate.namespace)
+            && namespace.as_ref().is_none_or(|namespace| {
+                gate.destination.is_usable_by(namespace) && gate.namespace.as_ref().is_none_or(|own| own == namespace)
+            })
     });
     let gates = gates.map(wire::GateStatus::from).collect();
     Ok(Json(wire::Lanes { items, has_more, gates, remote_shards }))
@@ -82,6 +85,11 @@ pub(super) async fn set_gate(
     let namespace: Option<Namespace> = request.namespace.as_deref().map(|text| parse("namespace", text)).transpose()?;
     let namespace = caller.resolve_namespace(namespace)?;
     request.namespace = namespace.as_ref().map(Namespace::to_string);
+    caller.resolve_namespace(destination.owner())?;
+    if let (Some(_), Some(pack)) = (&caller.namespace, destination.pack()) {
+        // Every host reads all gates, so a tenant must not be able to invent any number of them.
+        check_installed(&deps, &pack).await?;
+    }
     let gate = Gate::ALL.into_iter().find(|gate| gate.as_str() == request.gate);
     let gate = gate.ok_or_else(|| ApiError::Invalid("`gate` must be one of open, paused, closed".to_owned()))?;
     check_target(&deps, &destination, namespace.as_ref(), gate).await?;

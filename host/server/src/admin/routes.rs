@@ -344,6 +344,8 @@ fn destination_routes() -> Vec<Operation> {
     let version = json!({"type": "integer", "minimum": 0});
     let upsert = |operation: Operation| {
         with_name(operation)
+            .requires(Role::Admin, Scope::Destination)
+            .audit_values(&["subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain"])
             .json_body::<wire::DestinationUpdate>()
             .query_param(
                 "version",
@@ -370,7 +372,7 @@ fn destination_routes() -> Vec<Operation> {
             .errors(&[codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
         with_name(get("/api/v1/destinations/{name}", "show_destination", destinations::show))
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Read, Scope::Destination)
             .summary("Returns a destination, with a count of its pending messages")
             .response::<wire::DestinationStatus>("The destination.")
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
@@ -382,6 +384,7 @@ fn destination_routes() -> Vec<Operation> {
             .summary("Updates a destination on all hosts that share the database")
             .description("Omitted keys are unchanged. A null value resets a key to its default."),
         with_name(delete("/api/v1/destinations/{name}", "remove_destination", destinations::remove))
+            .requires(Role::Admin, Scope::Destination)
             .summary("Removes a destination that was created through the API")
             .query_param("version", "Remove the destination only if the current version matches.", version.clone())
             .query_param(

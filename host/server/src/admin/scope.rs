@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use axum::extract::{FromRequestParts, Path};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::{DestinationName, Namespace};
 pub(super) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
@@ -26,6 +26,8 @@ pub(super) enum Scope {
     Host,
     /// The `namespace` path or query parameter must be the token's, and defaults to it.
     Namespace,
+    /// The destination `{name}` must be one of the namespace's own.
+    Destination,
     /// The Event `{id}` must belong to the namespace.
     Event,
     /// The WorkItem `{id}` must belong to the namespace.
@@ -118,6 +120,13 @@ pub(super) async fn authorize(
     let row = match operation.scope {
         Scope::Host | Scope::Namespace => return confine_parameter(operation, caller, parts).await,
         Scope::Handler => return Ok(caller.namespace.clone()),
+        Scope::Destination => {
+            let owner = PathId::<DestinationName>::from_request_parts(parts, deps).await?.0.owner();
+            if owner != caller.namespace {
+                caller.require_host("access destinations other than its own, which are named NAMESPACE.NAME")?;
+            }
+            return Ok(owner);
+        }
         Scope::Event => RowId::Event(PathId::from_request_parts(parts, deps).await?.0),
         Scope::WorkItem => RowId::WorkItem(PathId::from_request_parts(parts, deps).await?.0),
         Scope::Message => RowId::Message(PathId::from_request_parts(parts, deps).await?.0),

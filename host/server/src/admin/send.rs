@@ -33,7 +33,7 @@ use super::messages::{Due, parse_due, parse_time};
 use super::operations::{Operation, post};
 use super::parameters::Parameters;
 use super::routes::name_schema;
-use super::scope::{Role, Scope};
+use super::scope::{Caller, Role, Scope};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 
 const PATH: &str = "/api/v1/messages";
@@ -69,8 +69,14 @@ pub(super) fn operation() -> Operation {
         .errors(codes::WRITE_ERRORS)
 }
 
-async fn send(State(deps): State<AdminDeps>, parameters: Parameters, headers: HeaderMap, body: Body) -> Response {
-    let result = accept(&deps, parameters, &headers, body).await;
+async fn send(
+    State(deps): State<AdminDeps>,
+    caller: Caller,
+    parameters: Parameters,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let result = accept(&deps, &caller, parameters, &headers, body).await;
     counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
     let mut response = result.map(|sent| (StatusCode::ACCEPTED, Json(sent))).into_response();
     if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
@@ -81,6 +87,7 @@ async fn send(State(deps): State<AdminDeps>, parameters: Parameters, headers: He
 
 async fn accept(
     deps: &AdminDeps,
+    caller: &Caller,
     mut parameters: Parameters,
     headers: &HeaderMap,
     body: Body,
@@ -111,10 +118,25 @@ async fn accept(
     } else {
         tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
     };
+    check_bindings(deps, caller, &request)?;
     let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
     let _stage = span.begin("store", SpanKind::Internal);
     let outcome = sends.store(request, permit).await.map_err(ApiError::from);
     outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
+}
+
+/// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the
+/// operator's signature, credential and network access (ACC-3).
+fn check_bindings(deps: &AdminDeps, caller: &Caller, request: &SendRequest) -> Result<(), ApiError> {
+    let Some(namespace) = &caller.namespace else { return Ok(()) };
+    let mirror = super::tokens::mirror(deps)?;
+    for NewMessage { destination, .. } in request.items.iter().flat_map(|item| &item.messages) {
+        if destination.owner() != caller.namespace && mirror.binding(namespace, destination)?.is_none() {
+            let command = format!("forebay destination bind {destination} --namespace {namespace}");
+            return caller.require_host(&format!("send to a shared destination until an admin runs `{command}`"));
+        }
+    }
+    Ok(())
 }
 
 /// Opens the span of a request that took `elapsed` to receive, and makes it the parent of its messages.

@@ -100,6 +100,7 @@ fn override_operations() -> Vec<Operation> {
         binding(put("/api/v1/destinations/{name}/bindings/{namespace}", "bind_destination", bind))
             .audit_values(&["rate_limit"])
             .summary("Sets a namespace's own base URL, credential or rate limit for a destination")
+            .description("A binding, even an empty one, also lets the namespace's tokens send to the destination.")
             .json_body::<wire::BindingUpdate>(),
         binding(delete("/api/v1/destinations/{name}/bindings/{namespace}", "unbind_destination", unbind))
             .summary("Removes a binding"),
@@ -223,18 +224,26 @@ async fn show_credential(State(deps): State<AdminDeps>, Target(id): Target) -> R
     Services::synced(&deps).await?.credential(&id)
 }
 
-async fn set_credential(State(deps): State<AdminDeps>, Target(id): Target, body: Body) -> Reply<wire::Credential> {
+async fn set_credential(
+    State(deps): State<AdminDeps>,
+    caller: Caller,
+    Target(id): Target,
+    body: Body,
+) -> Reply<wire::Credential> {
     let (spec, services) = (parse_json(body)?, Services::synced(&deps).await?);
     id.namespace.iter().try_for_each(|namespace| services.check_namespace(namespace))?;
     if let wire::CredentialSpec::Oauth2(client) = &spec {
         let is_trusted = id.namespace.iter().all(|name| services.tenants.mirror().namespaces().is_configured(name));
+        if is_trusted {
+            // The token requests of such a namespace may reach `publish.allow_networks`.
+            caller.require_host("choose a token endpoint, because the namespace is in the configuration file")?;
+        }
         let check = if is_trusted { Publisher::check } else { Publisher::check_for_tenant };
         url::parse(&client.token_url)
             .map_or(Ok(()), |url| check(&services.publisher, &url))
             .map_err(|reason| invalid(format!("`token_url`: {reason}")))?;
     }
     services.tenants.credentials().set(&id, &spec).await?;
-    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential set by operator");
     services.credential(&id)
 }
 
@@ -242,7 +251,6 @@ async fn remove_credential(State(deps): State<AdminDeps>, Target(id): Target) ->
     let services = Services::synced(&deps).await?;
     let status = services.credential(&id)?;
     services.tenants.credentials().remove(&id).await?;
-    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential removed by operator");
     Ok(status)
 }
 
@@ -262,7 +270,6 @@ async fn finish_authorization(
 ) -> Reply<wire::Credential> {
     let (wire::FinishAuthorization { code, state }, services) = (parse_json(body)?, Services::synced(&deps).await?);
     services.tenants.credentials().finish_authorization(&id, &code, &state).await?;
-    tracing::info!(credential = %id.name, namespace = ?id.namespace, "credential authorized");
     services.credential(&id)
 }
 
@@ -303,7 +310,6 @@ async fn bind(
         return Err(ApiError::NotFound { resource: format!("destination `{name}`") });
     }
     services.tenants.mirror().bind(&namespace, &name, &binding).await?;
-    tracing::info!(destination = %name, %namespace, "binding set by operator");
     Ok(Json(wire::Binding::new(&namespace, Some(&binding))))
 }
 
@@ -312,7 +318,6 @@ async fn unbind(
     Scoped(name, namespace): Scoped<DestinationName>,
 ) -> Reply<wire::Binding> {
     Services::synced(&deps).await?.tenants.mirror().unbind(&namespace, &name).await?;
-    tracing::info!(destination = %name, %namespace, "binding removed by operator");
     Ok(Json(wire::Binding::new(&namespace, None)))
 }
 
@@ -335,6 +340,5 @@ async fn patch_settings(
         return Err(invalid(format!("pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]")));
     }
     services.tenants.mirror().patch_settings(&namespace, &pack, &overrides).await?;
-    tracing::info!(%pack, %namespace, "pack settings changed by operator");
     services.settings(&pack, &namespace)
 }

@@ -24,11 +24,11 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("public", true, "health readiness"),
     ("any", true, "whoami openapi"),
     ("read", false, "metrics stats retention list_service_gaps list_shards list_packs peek_queue list_bindings"),
-    ("read", false, "history show_cutover list_legacy_events list_destinations show_destination"),
-    ("read", true, "list_routes"),
+    ("read", false, "history show_cutover list_legacy_events list_tenants"),
     ("read", true, "list_rejections list_events show_event export_fixture show_work_item show_journal list_states"),
     ("read", true, "show_state list_messages show_message why_message list_lanes list_credentials show_credential"),
-    ("read", true, "show_settings"),
+    ("read", true, "show_settings list_routes"),
+    ("read", true, "list_destinations show_destination show_tenant list_secrets"),
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message"),
     ("operate", false, "verify_events verify_event run_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event"),
@@ -36,6 +36,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("operate", true, "redrive_message redrive_messages resolve_message"),
     ("admin", true, "set_credential remove_credential begin_authorization finish_authorization patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
+    ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
 ];
 
 /// A request for one operation that aims at the victim's data.
@@ -65,6 +66,7 @@ impl Attack {
                 "namespace" => VICTIM,
                 "pack" => "github",
                 "shard" => "0",
+                "name" if template.ends_with("/destinations/{name}") => "demo.crm",
                 _ => "crm",
             };
             if parameter["in"] == "path" {
@@ -106,6 +108,9 @@ async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
     let gate = json!({"namespace": VICTIM, "destination": "notifications", "gate": "paused"});
     root.expect(200, "POST lanes/gate", gate).await;
     root.expect(200, "PUT credentials/crm?namespace=demo", json!({"type": "bearer", "token": "secret"})).await;
+    root.expect(200, "PUT tenants/demo/secrets/crm", json!({"values": ["secret"]})).await;
+    root.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    root.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
     root.create_token("crm --role read --namespace demo");
     harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
     harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
@@ -114,8 +119,12 @@ async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
 }
 
 async fn snapshot(root: &Client) -> Vec<Value> {
-    let mut snapshot = vec![root.get("lanes").await["gates"].take()];
-    for list in ["events", "messages", "credentials", "tokens"] {
+    let mut snapshot = vec![
+        root.get("lanes").await["gates"].take(),
+        root.get("tenants").await,
+        root.get("tenants/demo/secrets").await,
+    ];
+    for list in ["events", "messages", "credentials", "tokens", "destinations"] {
         snapshot.push(root.get(&format!("{list}?namespace={VICTIM}")).await);
     }
     snapshot
@@ -125,6 +134,7 @@ async fn snapshot(root: &Client) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;
+    root.expect(200, "PUT tenants/intruder", json!({})).await;
     let mut callers = Vec::new();
     for (role, meets) in ROLES {
         for namespace in [None, Some(VICTIM), Some("intruder")] {
