@@ -11,7 +11,7 @@ use crate::operational_events::OperationalEventOptions;
 section! {
     /// Messages about dead work, open circuits and credentials that need reconnecting.
     pub(super) struct RawOperationalEvents {
-        /// Name of the destination that receives them. If unset, this host sends none.
+        /// Name of the shared destination that receives them. If unset, this host sends none.
         #[schemars(length(min = 1))]
         destination: Option<String> = None,
         /// Namespace that sends them, which must be listed in `namespaces`. Required if several are listed. Its API
@@ -32,9 +32,10 @@ section! {
 impl RawOperationalEvents {
     /// Returns the options, or `None` if they are unset or invalid.
     pub(super) fn check(self, namespaces: &[Namespace], report: &mut Report) -> Option<OperationalEventOptions> {
-        let destination = self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow());
+        let destination =
+            self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow() && !name.is_owned());
         if destination.is_none() {
-            report.reject("operational_events.destination", "must be the name of a destination, such as `ops`");
+            report.reject("operational_events.destination", "must be the name of a shared destination, such as `ops`");
         }
         let namespace = match &self.namespace {
             Some(name) => namespaces.iter().find(|namespace| namespace.as_str() == name),

@@ -1,5 +1,12 @@
 //! Traces, operational events, alert rules and the dashboard.
 
+/// Runs a test on one engine per schema.
+macro_rules! each_schema {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! { [on_sqlite Sqlite, on_mariadb MariaDb, on_postgres Postgres] $($test)* }
+    };
+}
+
 mod operational_events;
 mod prometheus;
 mod traces;

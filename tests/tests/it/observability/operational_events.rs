@@ -1,9 +1,9 @@
 //! Operational events, sent to the harness's `notifications` destination.
 
+use forebay_testkit::apply;
 use forebay_testkit::deployment::{DESTINATION_SECRET, destination};
 use forebay_testkit::process::free_address;
 use forebay_testkit::receiver::{Receiver, Reply};
-use forebay_testkit::{all_engines, apply};
 use forebay_tests::wait;
 use http::StatusCode;
 
@@ -41,7 +41,7 @@ async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result
 }
 
 // OBS-7
-#[apply(all_engines)]
+#[apply(each_schema)]
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_report_each_problem_once() -> anyhow::Result<()> {
     let gateway = Receiver::start(|_| Reply::Status(StatusCode::BAD_GATEWAY)).await?;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use forebay_testkit::apply;
 use forebay_testkit::http::Connection;
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
-use forebay_testkit::{all_engines, apply};
 use forebay_tests::tls::{TlsProxy, ca_file};
 use forebay_tests::wait;
 use http::{Request, StatusCode};
@@ -61,7 +61,7 @@ fn named<'a>(spans: &'a [Value], name: &str) -> Vec<&'a Value> {
 }
 
 // OBS-3, OBS-5, OBS-6
-#[apply(all_engines)]
+#[apply(each_schema)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Result<()> {
     let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
