@@ -18,10 +18,7 @@ pub const FORWARD_BYTES_MAX: usize = MESSAGE_BYTES_MAX as usize - (1 << 20);
 /// Returns one message per destination, unless the event's type is filtered out.
 pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Result<RunOutcome, Failure> {
     let event_type = event.event_type.as_deref().unwrap_or_default();
-    let matches = |pattern: &String| {
-        pattern.strip_suffix('*').map_or(pattern == event_type, |prefix| event_type.starts_with(prefix))
-    };
-    if !forward.types.is_empty() && !forward.types.iter().any(matches) {
+    if !forward.types.is_empty() && !forward.types.iter().any(|pattern| pattern.matches(event_type)) {
         return Ok(RunOutcome::Ignored { reason: "the event's type is not in `types`".to_owned() });
     }
     if event.body.len() > FORWARD_BYTES_MAX {

@@ -37,6 +37,12 @@ fn id(result: &Value) -> &str {
     result["messages"][0]["id"].as_str().unwrap()
 }
 
+fn subscribe(harness: &Harness, name: &str, pattern: &str) {
+    let (url, types) = (format!("url=http://{}/{name}", harness.sink.address()), format!("subscribe={pattern}"));
+    let output = cli::forebay(harness, &["destination", "set", name, &url, &types]);
+    assert!(output.status.success(), "{output:?}");
+}
+
 fn assert_overload(response: &HttpResponse, status: u16, code: &str) {
     assert_eq!((response.status.as_u16(), &response.json().unwrap()["error"]["code"]), (status, &json!(code)));
     assert!((1..=30).contains(&response.headers["retry-after"].to_str().unwrap().parse::<u8>().unwrap()));
@@ -108,6 +114,7 @@ async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
         (json!({"destination": "missing"}), 404, "`missing`"),
         (json!({"destination": "flow:github"}), 404, "`flow:github`"),
         (json!({"destination": null}), 400, "`destination`"),
+        (json!({"type": "a\nb"}), 400, "message type"),
         (json!({"body_text": ""}), 400, "exactly one"),
         (json!({"body": null, "body_base64": "!"}), 400, "base64"),
         (json!({"delay": 5}), 400, "unknown field `delay`"),
@@ -179,10 +186,10 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SND-2
+// SND-2, SND-4
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_that_race_on_a_key_store_one_message() -> anyhow::Result<()> {
+async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1", Backend::current().create_database());
     let first = Harness::start_with(&[], &settings).await?;
     let mut second = Harness::prepare_with_sink(first.sink.clone(), &[], &settings)?;
@@ -197,5 +204,33 @@ async fn hosts_that_race_on_a_key_store_one_message() -> anyhow::Result<()> {
     send(&first, json!({"messages": [message(json!({})), message(json!({"type": "a"}))]})).await?;
     first.settle_all().await?;
     assert_eq!((first.admin().messages().await?.len(), received::messages(&first.sink).len()), (12, 12));
+    for (index, name) in ["demo.a", "demo.b", "demo.c"].into_iter().enumerate() {
+        subscribe(&first, name, "*");
+        let results = send(&second, json!({"type": "a", "body": 1, "delay_ms": 3_600_000})).await?;
+        assert_eq!(results[0]["messages"][index]["destination"], name);
+    }
+    Ok(())
+}
+
+// SND-2, SND-4
+#[tokio::test(flavor = "multi_thread")]
+async fn type_reaches_only_the_namespaces_subscribers() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "").await?;
+    edit_config(&harness, |text| text.replace("allow_networks", "tenant_networks"))?;
+    harness.restart().await?;
+    assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
+    let paid = json!({"type": "invoice.paid", "body": 1, "idempotency_key": "key"});
+    assert_eq!(send(&harness, paid.clone()).await?, json!([{"duplicate": false, "messages": []}]));
+    for (name, pattern) in [("demo.a", "invoice.*"), ("demo.b", "*"), ("demo.c", "order.*"), ("other.a", "*")] {
+        subscribe(&harness, name, pattern);
+    }
+    let first = send(&harness, paid.clone()).await?;
+    subscribe(&harness, "demo.late", "*");
+    assert_eq!(send(&harness, paid).await?, json!([{"duplicate": true, "messages": first[0]["messages"]}]));
+    assert_eq!(post(&harness, message(json!({"destination": "other.a"}))).await?.status, 404);
+    harness.settle_all().await?;
+    let mut paths: Vec<_> = harness.sink.received().into_iter().map(|request| request.path).collect();
+    paths.sort();
+    assert_eq!(paths, ["/demo.a", "/demo.b"]);
     Ok(())
 }

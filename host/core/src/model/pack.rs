@@ -9,7 +9,7 @@ use http::uri::Authority;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::handshake::Handshake;
-use super::names::{DestinationName, PackName, ReaderName, RouteName, SecretName};
+use super::names::{DestinationName, PackName, ReaderName, RouteName, SecretName, TypePattern};
 use super::queue::{QueueClass, QueueClasses};
 use super::verification::Verification;
 
@@ -53,8 +53,8 @@ pub struct Manifest {
 /// Settings of the built-in flow that copies each event to all of its pack's destinations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forward {
-    /// Event types to forward, or empty for all events. A trailing `*` matches any suffix.
-    pub types: Vec<String>,
+    /// Event types to forward, or empty for all events.
+    pub types: Vec<TypePattern>,
 }
 
 /// Limits on the document that a pack keeps per source.

@@ -36,6 +36,13 @@ pub struct SendPermit {
     deadline: Instant,
 }
 
+impl SendPermit {
+    /// Returns the time by which the request must be answered.
+    pub fn deadline(&self) -> Instant {
+        self.deadline
+    }
+}
+
 /// Reason why a send request was not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum SendRejection {

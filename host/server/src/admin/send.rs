@@ -17,7 +17,7 @@ use forebay_core::model::message::limits::{
     check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, type_header};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, MessageType, Namespace};
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::intake::retry_after;
@@ -102,14 +102,17 @@ async fn accept(
         ));
     }
     let (sends, registry) = match &*deps.stage.borrow() {
-        Stage::Serving { supervisor, .. } if !supervisor.serves(&namespace) => {
-            return Err(ApiError::NotFound { resource: format!("namespace `{namespace}`") });
-        }
         Stage::Serving { sends, destinations, .. } => (Arc::clone(sends), destinations.clone()),
         Stage::Starting | Stage::Stopping => return Err(ApiError::NotServing),
     };
     let started = deps.env.clock.monotonic();
     let (json, permit) = sends.receive(&namespace, body).await?;
+    // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
+    let mirror = registry.tenants().mirror();
+    tokio::time::timeout_at(permit.deadline(), mirror.sync()).await.map_err(|_| ApiError::Timeout)??;
+    if !mirror.namespaces().serves(&namespace) {
+        return Err(ApiError::NotFound { resource: format!("namespace `{namespace}`") });
+    }
     let sender = Sender { namespace, registry, now: deps.env.now(), env: deps.env.clone() };
     let is_small = json.len() <= INLINE_BYTES_MAX;
     let parse = move || sender.parse(json).map(|request| (request, permit));
@@ -179,9 +182,16 @@ impl Sender {
     }
 
     fn destinations(&self, index: usize, message: &wire::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
-        let name = message.destination.as_deref().ok_or_else(|| invalid(index, "specify `destination`"))?;
+        let mirror = self.registry.tenants().mirror();
+        let message_type = message.event_type.as_deref().map(str::parse::<MessageType>).transpose();
+        let name = match (&message.destination, message_type.map_err(|error| invalid(index, error))?) {
+            (Some(name), _) => name,
+            (None, Some(message_type)) => return Ok(mirror.subscribers(&self.namespace, &message_type)),
+            (None, None) => return Err(invalid(index, "specify `destination` or `type`")),
+        };
         let name: DestinationName = name.parse().map_err(|error| invalid(index, error))?;
-        if self.registry.subscribe().borrow().get(&name).is_none() {
+        let exists = self.registry.is_configured(&name) || mirror.has_destination(&name);
+        if !exists || !name.is_usable_by(&self.namespace) {
             return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
         }
         Ok(vec![name])

@@ -1,25 +1,29 @@
 //! `[forward]`: selects the built-in forwarding flow.
 
+use forebay_core::model::names::TypePattern;
 use forebay_core::model::pack::{Forward, Route};
-use forebay_settings::section;
 use http::header::CONTENT_ENCODING;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
-use super::values::{Invalid, invalid};
+use super::values::{Invalid, Parsed, invalid};
 use super::{RawLimits, RawManifest};
 
 /// One transaction stores a copy of the body for each destination.
 const DESTINATIONS_MAX: usize = 16;
 
-section! {
-    pub(super) struct RawForward {
-        /// Event types to forward. A trailing `*` matches any suffix. If empty, all events are forwarded.
-        #[schemars(length(max = 256))]
-        types: Vec<String> = Vec::new(),
-    }
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawForward {
+    /// Event types to forward. A trailing `*` matches any suffix. If empty, all events are forwarded.
+    #[schemars(length(max = 256))]
+    #[serde(default)]
+    types: Vec<Parsed<TypePattern>>,
 }
 
 impl RawForward {
-    pub(super) fn check(&self, manifest: &RawManifest) -> Result<(), Invalid> {
+    /// Checks the other keys of a forwarding manifest.
+    pub(super) fn check_manifest(manifest: &RawManifest) -> Result<(), Invalid> {
         let code_keys = [
             ("build", manifest.build.is_some()),
             ("imports", !manifest.imports.is_empty()),
@@ -33,16 +37,6 @@ impl RawForward {
         }
         if !(1..=DESTINATIONS_MAX).contains(&manifest.destinations.len()) {
             return invalid("destinations", format!("must have 1 to {DESTINATIONS_MAX} entries to forward to"));
-        }
-        if self
-            .types
-            .iter()
-            .any(|pattern| pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*'))
-        {
-            return invalid(
-                "forward.types",
-                "must contain types such as `invoice.paid`, or prefixes such as `invoice.*`",
-            );
         }
         Ok(())
     }
@@ -61,6 +55,6 @@ impl RawForward {
 
 impl From<RawForward> for Forward {
     fn from(raw: RawForward) -> Self {
-        Self { types: raw.types }
+        Self { types: raw.types.into_iter().map(|pattern| pattern.0).collect() }
     }
 }

@@ -322,6 +322,6 @@ impl RawManifest {
         if !self.settings.is_empty() && !self.imports.contains(&ImportName::Config) {
             return invalid("settings", "requires the `config` import: add `imports = [\"config\"]`");
         }
-        self.forward.as_ref().map_or(Ok(()), |forward| forward.check(self))
+        if self.forward.is_some() { RawForward::check_manifest(self) } else { Ok(()) }
     }
 }
