@@ -405,12 +405,14 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
         .chain(["#/destinations/acme.hooks", "#/shards"])
     {
         open_view(&browser, view).await?;
+        let actions = "return [...document.querySelectorAll('button')].some((el) => el.innerText.endsWith('…'))";
+        assert_eq!(browser.run(actions).await?, false, "{view}");
         text += &browser.text().await?;
     }
     for expected in ["/in/acme/github", "a.*, b", "bearer", "No access"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }
-    for hidden in ["demo", "hunter2", "…", "Audit log"] {
+    for hidden in ["demo", "hunter2", "Audit log"] {
         assert!(!text.contains(hidden), "{hidden}: {text}");
     }
 
