@@ -37,6 +37,10 @@ fn id(result: &Value) -> &str {
     result["messages"][0]["id"].as_str().unwrap()
 }
 
+fn allow_local_subscribers(harness: &Harness) -> anyhow::Result<()> {
+    edit_config(harness, |text| text.replace("[publish]", "[publish]\ntenant_networks = ['127.0.0.0/8']"))
+}
+
 fn subscribe(harness: &Harness, name: &str, pattern: &str) {
     let (url, types) = (format!("url=http://{}/{name}", harness.sink.address()), format!("subscribe={pattern}"));
     let output = cli::forebay(harness, &["destination", "set", name, &url, &types]);
@@ -191,9 +195,12 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1", Backend::current().create_database());
-    let first = Harness::start_with(&[], &settings).await?;
+    let mut first = Harness::prepare(&[], &settings).await?;
     let mut second = Harness::prepare_with_sink(first.sink.clone(), &[], &settings)?;
-    second.restart().await?;
+    for host in [&mut first, &mut second] {
+        allow_local_subscribers(host)?;
+        host.restart().await?;
+    }
     for key in 0..10 {
         let body = message(json!({"idempotency_key": key.to_string()}));
         let results =
@@ -216,7 +223,7 @@ async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn type_reaches_only_the_namespaces_subscribers() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
-    edit_config(&harness, |text| text.replace("allow_networks", "tenant_networks"))?;
+    allow_local_subscribers(&harness)?;
     harness.restart().await?;
     assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
     let paid = json!({"type": "invoice.paid", "body": 1, "idempotency_key": "key"});
