@@ -262,6 +262,7 @@ impl ApiResponse {
 /// Converts an API error response to a [`CliError`].
 pub(super) fn api_error(status: StatusCode, body: &[u8]) -> CliError {
     let text = match serde_json::from_slice::<ErrorBody>(body) {
+        Ok(response) if response.error.code == "unprocessable" => return CliError::Usage(response.error.message),
         Ok(response) => response.error.message,
         Err(_) => format!("the host returned {status}"),
     };

@@ -32,6 +32,7 @@ mod quick_start;
 mod recovery;
 mod retention;
 mod rollout;
+mod schemathesis;
 mod send;
 mod shards;
 mod shutdown;

@@ -71,7 +71,7 @@ export class Layout {
 
   /** Shows a refresh error and warns that the view may be stale. */
   showError(error, delayMs) {
-    const retryNote = [400, 403, 404].includes(error.status)
+    const retryNote = [400, 403, 404, 422].includes(error.status)
       ? ""
       : `The data shown may be stale. Retrying in ${Math.round(delayMs / 1_000)} s.`;
     this.#errorBanner.replaceChildren(h("div", { class: "notice tone-bad" }, error.message, hint(retryNote)));

@@ -64,7 +64,7 @@ pub(super) async fn claim(
     let wire::LegacyClaimRequest { worker, event } = parse_json(body)?;
     let only = event.map(|id| id.parse()).transpose().map_err(|_| invalid("`event` must be an event ID"))?;
     if !WORKER_BYTES.contains(&worker.len()) {
-        return Err(invalid("`worker` must be 1 to 255 bytes long"));
+        return Err(ApiError::Unprocessable("`worker` must be 1 to 255 bytes long".to_owned()));
     }
     check_installed(&deps, &pack).await?;
     let claimed = deps.store.legacy_claim(&pack, &worker, only, deps.env.now()).await?;

@@ -1,5 +1,7 @@
 //! Handlers for listing, updating and removing destinations at run time.
 
+use std::sync::LazyLock;
+
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -7,14 +9,28 @@ use axum::extract::rejection::BytesRejection;
 use forebay_core::model::names::DestinationName;
 use forebay_delivery::publish::Publisher;
 use forebay_store::{DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount, ResourceOp, ResourceOutcome};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::parameters::{Parameters, PathId, parse_json};
 use super::{AdminDeps, Stage, wire};
-use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry};
+use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
 
 type Document = Map<String, Value>;
+
+static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_settings::schema::generate::<RawDestination>);
+
+/// Returns the schema of a `PUT` body, which is that of `[destinations.NAME]` in the configuration file.
+pub(super) fn put_schema() -> Value {
+    json!({"type": "object", "properties": SCHEMA["properties"], "required": SCHEMA["required"], "additionalProperties": false})
+}
+
+/// Returns the schema of a `PATCH` body, in which every key is optional and nullable.
+pub(super) fn patch_schema() -> Value {
+    let nullable = |(key, schema): (&str, &Value)| (key.to_owned(), json!({"anyOf": [schema, {"type": "null"}]}));
+    let properties: Document = forebay_settings::schema::properties(&SCHEMA).map(nullable).collect();
+    json!({"type": "object", "properties": properties, "additionalProperties": false})
+}
 
 pub(super) async fn list(
     State(deps): State<AdminDeps>,
@@ -59,7 +75,10 @@ pub(super) async fn patch(
     set(&deps, name, parameters, body, |mut document, update| {
         for (key, value) in update {
             match value {
-                Value::Null => document.remove(&key),
+                // A misspelled key is kept, for validation to report.
+                Value::Null if document.contains_key(&key) || SCHEMA["properties"][&key].is_object() => {
+                    document.remove(&key)
+                }
                 value => document.insert(key, value),
             };
         }
@@ -89,11 +108,11 @@ async fn set(
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
     let document = Value::Object(merge(current, update)).to_string();
-    let to_error = |problems: Vec<String>| ApiError::Invalid(problems.join("; "));
+    let to_error = |problems: Vec<String>| ApiError::Unprocessable(problems.join("; "));
     let (destination, notes) = registry.check(&name, &document).map_err(to_error)?;
     let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
     url_check(&publisher, &destination.url)
-        .map_err(|reason| ApiError::Invalid(format!("`destinations.{name}.url`: {reason}")))?;
+        .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.url`: {reason}")))?;
     if let Some(row) = &row
         && !reorder
         && registry.ordering(row) != destination.ordering

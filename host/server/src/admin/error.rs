@@ -18,9 +18,12 @@ use crate::supervise::RolloutError;
 /// Error returned by an admin API handler.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
-    /// The request is malformed. The message names the offending parameter.
+    /// The request does not match its OpenAPI schema. The message names the offending parameter.
     #[error("{0}")]
     Invalid(String),
+    /// The request fails a check that goes beyond its schema, such as a rule between two fields.
+    #[error("{0}")]
+    Unprocessable(String),
     /// The bearer token is missing or invalid.
     #[error("missing or invalid admin token: send `Authorization: Bearer <token>`")]
     Unauthorized,
@@ -183,7 +186,7 @@ impl ApiError {
             ApiError::Rollout(RolloutError::Rejected(_)) => error_codes::PACK_REJECTED,
             ApiError::Rollout(RolloutError::NotFound(_)) => error_codes::NOT_FOUND,
             ApiError::Rollout(RolloutError::Conflict(_)) => error_codes::CONFLICT,
-            ApiError::Tenant(TenantError::Invalid(_)) => error_codes::INVALID,
+            ApiError::Unprocessable(_) | ApiError::Tenant(TenantError::Invalid(_)) => error_codes::UNPROCESSABLE,
             ApiError::Tenant(TenantError::NotFound(_)) => error_codes::NOT_FOUND,
             ApiError::Tenant(TenantError::Conflict(_)) => error_codes::CONFLICT,
             ApiError::Tenant(TenantError::Store(error)) => store_code(error),
@@ -209,6 +212,7 @@ impl ApiError {
                 Some(state.as_str())
             }
             ApiError::Invalid(_)
+            | ApiError::Unprocessable(_)
             | ApiError::Unauthorized
             | ApiError::TokenExpired
             | ApiError::ForbiddenOrigin

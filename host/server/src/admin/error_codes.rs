@@ -24,7 +24,7 @@ macro_rules! codes {
 }
 
 codes! {
-    INVALID = 400 "invalid": "The request is malformed. See `message` for details.";
+    INVALID = 400 "invalid": "The request does not match its schema. See `message` for details.";
     UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing, invalid, expired or revoked.";
     FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a namespace. See `message`.";
     FORBIDDEN_ORIGIN = 403 "forbidden_origin":
@@ -58,6 +58,7 @@ codes! {
     UNSTORABLE = 409 "unstorable": "The data cannot be stored in the database.";
 
     TOO_LARGE = 413 "too_large": "The request body exceeds the size limit.";
+    UNPROCESSABLE = 422 "unprocessable": "A value, or a combination of values, is not allowed. See `message`.";
     PACK_REJECTED = 422 "pack_rejected": "The pack is invalid or cannot be served. Nothing changed. See `message`.";
 
     NAMESPACE_BUSY = 429 "namespace_busy": "The namespace has too many sends in progress. Retry after `Retry-After`.";
@@ -75,7 +76,7 @@ codes! {
 
 /// Errors that any authenticated operation can return.
 pub(super) const COMMON_ERRORS: &[Code] =
-    &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, BUSY, TIMEOUT, NOT_SERVING];
+    &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, UNPROCESSABLE, BUSY, TIMEOUT, NOT_SERVING];
 
 /// Errors that any operation that accesses the store can return.
 pub(super) const STORE_ERRORS: &[Code] = &[STORE_BUSY, STORE_UNAVAILABLE, STORE_UNUSABLE];

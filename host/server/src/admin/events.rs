@@ -130,5 +130,5 @@ pub(super) async fn verify_last(
     }
     // A bulk verification is as expensive as a preview, so they share the same permit.
     let permit = supervisor.rollouts().try_acquire_upload()?;
-    Ok(Json(supervisor.verifier().verify_last(pack, request.last, &permit).await?.into()))
+    Ok(Json(supervisor.verifier().verify_last(pack, super::packs::check_last(request.last)?, &permit).await?.into()))
 }

@@ -90,8 +90,8 @@ pub(super) async fn reschedule(
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let now = deps.env.now();
     let wire::Reschedule { due_at, delay_ms } = parse_json(body)?;
-    let due = parse_due(due_at.as_deref(), delay_ms, now).map_err(ApiError::Invalid)?;
-    let result = match due.ok_or_else(|| ApiError::Invalid(ONE_DUE_TIME.to_owned()))? {
+    let due = parse_due(due_at.as_deref(), delay_ms, now).map_err(ApiError::Unprocessable)?;
+    let result = match due.ok_or_else(|| ApiError::Unprocessable(ONE_DUE_TIME.to_owned()))? {
         Due::At(due_at) => deps.store.reschedule(id, due_at).await?,
         Due::After(delay) => deps.store.delay(id, delay, now).await?,
     };

@@ -17,7 +17,7 @@ use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{mutation, name_schema};
 use super::scope::{Role, Scope};
-use super::tenants::{Body, Reply, Services, invalid, paginate};
+use super::tenants::{Body, Reply, Services, invalid, paginate, parse_secret_name};
 use super::{AdminDeps, wire};
 
 type SecretPath = Result<Path<(String, String)>, PathRejection>;
@@ -132,7 +132,7 @@ async fn parse_update(deps: &AdminDeps, body: Body) -> Result<TenantUpdate, ApiE
     for text in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
         let pack: PackName = text.parse().map_err(invalid)?;
         if deps.store.generation(&pack, GenerationNumber(1)).await?.is_none() {
-            return Err(invalid(format!("`packs`: pack `{pack}` is not installed")));
+            return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
         }
         installed.insert(pack);
     }
@@ -170,7 +170,7 @@ async fn list_secrets(
 
 fn parse_secret_path(path: SecretPath) -> Result<(Namespace, SecretName), ApiError> {
     let Path((namespace, name)) = path.map_err(invalid)?;
-    Ok((namespace.parse().map_err(invalid)?, name.parse().map_err(invalid)?))
+    Ok((namespace.parse().map_err(invalid)?, parse_secret_name(&name)?))
 }
 
 async fn set_secret(State(deps): State<AdminDeps>, path: SecretPath, body: Body) -> Reply<wire::StoredSecret> {

@@ -15,7 +15,9 @@ Admin API of a Forebay host: health checks, metrics, and the operations used by 
 Errors are returned as an `ErrorBody`; each response status lists its possible `code` values. After a `503`, wait for \
 `Retry-After` before retrying. Timestamps are RFC 3339 in UTC. List responses put their results in `items`. Events and \
 messages are paginated, newest first: pass a page's `next` as `after` to get the following page. A short or empty page \
-is not necessarily the last.";
+is not necessarily the last.
+
+A request that matches its schema never gets a `400`. Rules beyond the schema are reported with a `422`.";
 
 /// Builds the OpenAPI document.
 pub(super) fn document(operations: Vec<Operation>) -> Value {
@@ -135,37 +137,42 @@ impl Schemas {
         (content.components)(&mut components);
         let body_schema = (content.schema)();
         let spec = match content.name {
-            None => json!(body_schema),
+            None => body_schema,
             Some(name) => {
                 let name = name().into_owned();
                 let spec = json!({"$ref": format!("#/components/schemas/{name}")});
-                components.push((name, body_schema));
+                self.0.insert(name, body_schema);
                 spec
             }
         };
-        for (name, schema) in components {
-            let mut schema = json!(schema);
-            strip_doc_links(&mut schema);
-            self.0.insert(name, schema);
-        }
+        self.0.extend(components.into_iter().map(|(name, schema)| (name, json!(schema))));
         spec
     }
 
     fn finish(self) -> Value {
-        self.0.into_iter().collect()
+        let mut schemas: Value = self.0.into_iter().collect();
+        normalize(&mut schemas);
+        schemas
     }
 }
 
-/// Strips rustdoc link syntax and line breaks from all descriptions.
-fn strip_doc_links(value: &mut Value) {
+/// Strips rustdoc link syntax and line breaks from all descriptions, and corrects the range of unsigned integers,
+/// which utoipa describes with the signed formats.
+fn normalize(value: &mut Value) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(text)) = map.get_mut("description") {
                 *text = text.replace("[`", "`").replace("`]", "`").replace('\n', " ");
             }
-            map.values_mut().for_each(strip_doc_links);
+            for (signed, unsigned, maximum) in [("int32", "uint32", u32::MAX.into()), ("int64", "uint64", u64::MAX)] {
+                if map.contains_key("minimum") && map.get("format").is_some_and(|format| format == signed) {
+                    map["format"] = unsigned.into();
+                    map.entry("maximum").or_insert(json!(maximum));
+                }
+            }
+            map.values_mut().for_each(normalize);
         }
-        Value::Array(items) => items.iter_mut().for_each(strip_doc_links),
+        Value::Array(items) => items.iter_mut().for_each(normalize),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }

@@ -80,7 +80,7 @@ pub(super) enum Content {
 pub(super) struct JsonContent {
     /// Returns the component name. `None` for an inline schema.
     pub(super) name: Option<fn() -> Cow<'static, str>>,
-    pub(super) schema: fn() -> RefOr<Schema>,
+    pub(super) schema: fn() -> Value,
     /// Collects the component schemas that this schema references.
     pub(super) components: fn(&mut Vec<(String, RefOr<Schema>)>),
 }
@@ -88,7 +88,7 @@ pub(super) struct JsonContent {
 impl JsonContent {
     /// Describes a body of type `T`.
     pub(super) fn of<T: ToSchema>() -> Self {
-        Self { name: Some(T::name), schema: T::schema, components: T::schemas }
+        Self { name: Some(T::name), schema: || json!(T::schema()), components: T::schemas }
     }
 
     /// Describes a paginated list of `T`.
@@ -97,7 +97,7 @@ impl JsonContent {
             T::schemas(components);
             components.push((T::name().into_owned(), T::schema()));
         };
-        Self { name: None, schema: List::<T>::schema, components }
+        Self { name: None, schema: || json!(List::<T>::schema()), components }
     }
 }
 
@@ -192,6 +192,12 @@ impl Operation {
     /// Declares a required JSON request body.
     pub(super) fn json_body<T: ToSchema>(self) -> Self {
         Self { body: Some(Content::Json { schema: JsonContent::of::<T>(), required: true }), ..self }
+    }
+
+    /// Declares a required JSON request body whose schema is not derived from a wire type.
+    pub(super) fn json_body_with_schema(self, schema: fn() -> Value) -> Self {
+        let schema = JsonContent { name: None, schema, components: |_| () };
+        Self { body: Some(Content::Json { schema, required: true }), ..self }
     }
 
     /// Declares an optional JSON request body.

@@ -84,7 +84,7 @@ pub(super) async fn drain(
         (Some(to), false) => DrainTarget::Generation(GenerationNumber(to)),
         (None, true) => DrainTarget::DeadLetter,
         (Some(_), true) | (None, false) => {
-            return Err(ApiError::Invalid("specify exactly one of `to` and `dead_letter`".to_owned()));
+            return Err(ApiError::Unprocessable("specify exactly one of `to` and `dead_letter`".to_owned()));
         }
     };
     let result =
@@ -101,7 +101,13 @@ pub(super) async fn preview_generation(
     let (number, against) = (GenerationNumber(request.generation), parse_baseline(&request.against)?);
     let supervisor = supervisor(&deps)?;
     let permit = supervisor.rollouts().try_acquire_upload()?;
-    Ok(Json(supervisor.previewer().preview_generation(&pack, number, against, request.last, &permit).await?.into()))
+    Ok(Json(
+        supervisor
+            .previewer()
+            .preview_generation(&pack, number, against, check_last(request.last)?, &permit)
+            .await?
+            .into(),
+    ))
 }
 
 /// Previews the pack file in the request body.
@@ -110,7 +116,7 @@ pub(super) async fn preview_file(
     mut parameters: Parameters,
     body: Body,
 ) -> Result<Json<wire::Preview>, ApiError> {
-    let last = parameters.take("last")?.unwrap_or(PREVIEW_EVENTS_MAX);
+    let last = parameters.take("last")?.map_or(Ok(PREVIEW_EVENTS_MAX), check_last)?;
     let against: Option<String> = parameters.take("against")?;
     parameters.finish()?;
     let against = parse_baseline(against.as_deref().unwrap_or("active"))?;
@@ -119,12 +125,20 @@ pub(super) async fn preview_file(
     Ok(Json(supervisor.previewer().preview_file(pack_bytes(body).await?, against, last, &permit).await?.into()))
 }
 
+/// Checks the number of events to preview or verify.
+pub(super) fn check_last(last: u32) -> Result<u32, ApiError> {
+    match last {
+        1..=PREVIEW_EVENTS_MAX => Ok(last),
+        _ => Err(ApiError::Invalid(format!("`last` must be an integer from 1 to {PREVIEW_EVENTS_MAX}"))),
+    }
+}
+
 fn parse_baseline(text: &str) -> Result<PreviewBaseline, ApiError> {
     match (text, text.parse()) {
         ("active", _) => Ok(PreviewBaseline::Active),
         ("recorded", _) => Ok(PreviewBaseline::Recorded),
         (_, Ok(number @ 1..)) => Ok(PreviewBaseline::Generation(GenerationNumber(number))),
-        _ => Err(ApiError::Invalid("`against` must be `active`, `recorded` or a generation number".to_owned())),
+        _ => Err(ApiError::Unprocessable("`against` must be `active`, `recorded` or a generation number".to_owned())),
     }
 }
 

@@ -72,13 +72,16 @@ impl Parameters {
 
     /// Removes and parses the `since` and `until` parameters.
     pub(super) fn take_time_range(&mut self) -> Result<(Option<Timestamp>, Option<Timestamp>), ApiError> {
-        let parse = |text: &str| match text.parse::<jiff::Timestamp>() {
-            Ok(time) => Ok(Timestamp::from_millis(time.as_millisecond())),
-            Err(_) => Err("must be an RFC 3339 time, like 2030-01-31T08:00:00Z".to_owned()),
+        let mut take = |name: &str| match self.0.remove(name).map(|text| text.parse::<jiff::Timestamp>()).transpose() {
+            Ok(time) => Ok(time.map(|time| Timestamp::from_millis(time.as_millisecond()))),
+            // RFC 3339 allows times that are out of range, so the schema is not the whole rule.
+            Err(_) => Err(ApiError::Unprocessable(format!(
+                "parameter `{name}`: must be an RFC 3339 time, like 2030-01-31T08:00:00Z"
+            ))),
         };
-        match (self.take_with("since", parse)?, self.take_with("until", parse)?) {
+        match (take("since")?, take("until")?) {
             (Some(since), Some(until)) if since >= until => {
-                Err(ApiError::Invalid("`since` must be earlier than `until`".to_owned()))
+                Err(ApiError::Unprocessable("`since` must be earlier than `until`".to_owned()))
             }
             range => Ok(range),
         }
@@ -143,5 +146,9 @@ where
 pub(super) fn parse_json<T: DeserializeOwned>(body: Result<Bytes, BytesRejection>) -> Result<T, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
     let body = body.map_err(|_| ApiError::TooLarge { bytes_max: super::REQUEST_BYTES_MAX })?;
+    // Serde would also read a struct from an array of its fields.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::Invalid("the request body must be a JSON object".to_owned()));
+    }
     serde_json::from_slice(&body).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
 }

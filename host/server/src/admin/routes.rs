@@ -9,7 +9,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_store::{HistoryRange, PEEK_ROWS_MAX};
 use http::header;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
+use utoipa::{PartialSchema, ToSchema};
 
 use super::error_codes::{self as codes, Code};
 use super::operations::{Operation, delete, get, patch, post, put};
@@ -180,11 +180,13 @@ fn event_routes() -> Vec<Operation> {
 fn work_item_routes() -> Vec<Operation> {
     let with_replay_options = |operation: Operation| {
         let description = "Pack generation that runs the replay. Defaults to the active one.";
-        operation.query_param("generation", description, json!({"type": "integer", "minimum": 1})).query_param(
-            "from_start",
-            "Send every step again instead of reusing those that a dead work item completed.",
-            json!({"type": "boolean", "default": false}),
-        )
+        operation
+            .query_param("generation", description, json!({"type": "integer", "minimum": 1, "maximum": u32::MAX}))
+            .query_param(
+                "from_start",
+                "Send every step again instead of reusing those that a dead work item completed.",
+                json!({"type": "boolean", "default": false}),
+            )
     };
     vec![
         get("/api/v1/work-items/{id}", "show_work_item", work_items::show)
@@ -219,6 +221,7 @@ fn work_item_routes() -> Vec<Operation> {
         .path_param("id", "Work item ID.", id_schema("wi"))
         .errors(&[codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
         with_replay_options(batch(post("/api/v1/work-items/replay", "replay_work_items", work_items::replay_batch)))
+            .json_body_with_schema(|| batch_schema("wi"))
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids", "generation", "from_start"])
             .summary("Replays a batch of work items in the given order, each at most once")
@@ -278,10 +281,12 @@ fn message_routes() -> Vec<Operation> {
             .page_response::<wire::MessageSummary>("A page of messages.")
             .errors(codes::STORE_ERRORS),
         batch(post("/api/v1/messages/cancel", "cancel_messages", messages::cancel_batch))
+            .json_body_with_schema(|| batch_schema("msg"))
             .requires(Role::Send, Scope::Handler)
             .audit_values(&["ids"])
             .summary("Cancels a batch of messages"),
         batch(post("/api/v1/messages/redrive", "redrive_messages", messages::redrive_batch))
+            .json_body_with_schema(|| batch_schema("msg"))
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids"])
             .summary("Redrives a batch of dead messages in lane order")
@@ -341,12 +346,11 @@ fn destination_routes() -> Vec<Operation> {
     let with_name = |operation: Operation| {
         operation.path_param("name", "Destination name, or `NAMESPACE.NAME` for a tenant's own.", name.clone())
     };
-    let version = json!({"type": "integer", "minimum": 0});
+    let version = json!({"type": "integer", "minimum": 0, "maximum": u64::MAX});
     let upsert = |operation: Operation| {
         with_name(operation)
             .requires(Role::Admin, Scope::Destination)
             .audit_values(&["subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain"])
-            .json_body::<wire::DestinationUpdate>()
             .query_param(
                 "version",
                 "Apply the change only if the current version matches. 0 requires that the destination does not exist.",
@@ -378,9 +382,11 @@ fn destination_routes() -> Vec<Operation> {
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
         upsert(put("/api/v1/destinations/{name}", "put_destination", destinations::put))
+            .json_body_with_schema(destinations::put_schema)
             .summary("Creates or replaces a destination on all hosts that share the database")
             .description("Omitted keys are reset to their defaults."),
         upsert(patch("/api/v1/destinations/{name}", "patch_destination", destinations::patch))
+            .json_body_with_schema(destinations::patch_schema)
             .summary("Updates a destination on all hosts that share the database")
             .description("Omitted keys are unchanged. A null value resets a key to its default."),
         with_name(delete("/api/v1/destinations/{name}", "remove_destination", destinations::remove))
@@ -435,7 +441,7 @@ fn lane_routes() -> Vec<Operation> {
 }
 
 fn shard_routes() -> Vec<Operation> {
-    let shard = json!({"type": "integer", "minimum": 0});
+    let shard = json!({"type": "integer", "minimum": 0, "maximum": u16::MAX});
     vec![
         get("/api/v1/shards", "list_shards", shards::list)
             .requires(Role::Read, Scope::Host)
@@ -593,14 +599,19 @@ fn search(operation: Operation) -> Operation {
         .errors(&[codes::REJECTED])
 }
 
-/// Adds the body, response and errors of a batch operation.
+/// Adds the response and errors of a batch operation.
 fn batch(operation: Operation) -> Operation {
     operation
-        .json_body::<wire::Batch>()
         .response::<wire::BatchResult>("The number of successes, and the error for each skipped ID.")
         .errors(&[codes::TOO_LARGE])
         .errors(codes::STORE_ERRORS)
         .errors(codes::WRITE_ERRORS)
+}
+
+/// Returns the schema of a [`wire::Batch`] of one kind of ID.
+fn batch_schema(prefix: &str) -> Value {
+    let ids = json!({"type": "array", "items": id_schema(prefix), "minItems": 1, "maxItems": wire::BATCH_IDS_MAX});
+    json!({"type": "object", "properties": {"ids": ids}, "required": ["ids"], "additionalProperties": false})
 }
 
 pub(super) fn id_schema(prefix: &str) -> Value {
@@ -608,12 +619,12 @@ pub(super) fn id_schema(prefix: &str) -> Value {
 }
 
 pub(super) fn name_schema() -> Value {
-    json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"})
+    json!(wire::syntax::Name::schema())
 }
 
 /// Returns the schema for a destination name, including the `flow:PACK` and `NAMESPACE.NAME` forms.
 fn destination_schema() -> Value {
-    json!({"type": "string", "pattern": "^(flow:|[a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$"})
+    json!(wire::syntax::DestinationName::schema())
 }
 
 fn state_schema<T: Copy>(variants: &[T], as_str: fn(T) -> &'static str) -> Value {

@@ -253,5 +253,5 @@ fn custom_header((name, value): (String, String)) -> Result<Header, String> {
 }
 
 fn invalid(index: usize, reason: impl std::fmt::Display) -> ApiError {
-    ApiError::Invalid(format!("messages[{index}]: {reason}"))
+    ApiError::Unprocessable(format!("messages[{index}]: {reason}"))
 }

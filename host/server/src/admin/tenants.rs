@@ -7,7 +7,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequestParts, Path, State};
-use forebay_core::model::names::{DestinationName, Namespace, PackName};
+use forebay_core::model::names::{DestinationName, Namespace, PackName, ParseNameError};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::url;
 use forebay_delivery::destinations::DestinationRegistry;
@@ -95,7 +95,7 @@ fn override_operations() -> Vec<Operation> {
         destination(get("/api/v1/destinations/{name}/bindings", "list_bindings", list_bindings))
             .requires(Role::Read, Scope::Host)
             .summary("Lists a destination's bindings by namespace")
-            .paginated(name_schema())
+            .paginated(json!({"type": "string"}))
             .page_response::<wire::Binding>("A page of bindings."),
         binding(put("/api/v1/destinations/{name}/bindings/{namespace}", "bind_destination", bind))
             .audit_values(&["rate_limit"])
@@ -162,7 +162,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let PathId(name) = PathId::from_request_parts(parts, state).await?;
+        let name = parse_secret_name(&PathId::<String>::from_request_parts(parts, state).await?.0)?;
         let mut parameters = Parameters::from_request_parts(parts, state).await?;
         let (namespace, shared) = (parameters.take::<Namespace>("namespace")?, parameters.take("shared")?);
         parameters.finish()?;
@@ -170,7 +170,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
             Caller::from_request_parts(parts, state).await?.require_host("access shared credentials")?;
         }
         if namespace.is_some() == shared.unwrap_or(false) {
-            return Err(ApiError::Invalid("pass either `namespace=NAME` or `shared=true`".to_owned()));
+            return Err(ApiError::Unprocessable("pass either `namespace=NAME` or `shared=true`".to_owned()));
         }
         Ok(Self(CredentialId { namespace, name }))
     }
@@ -187,6 +187,24 @@ impl<S: Send + Sync, Name: FromStr<Err: Display>> FromRequestParts<S> for Scoped
             Path::<(String, String)>::from_request_parts(parts, state).await.map_err(invalid)?;
         Ok(Self(name.parse().map_err(invalid)?, namespace.parse().map_err(invalid)?))
     }
+}
+
+/// The name of a destination that can have bindings.
+struct Shared(DestinationName);
+
+impl FromStr for Shared {
+    type Err = ParseNameError;
+
+    fn from_str(text: &str) -> Result<Self, ParseNameError> {
+        DestinationName::parse_configured(text).map(Self)
+    }
+}
+
+/// Parses the name of a secret or credential, which is also rejected if it looks like the value itself.
+pub(super) fn parse_secret_name<T: FromStr<Err = ParseNameError>>(text: &str) -> Result<T, ApiError> {
+    // All names have the same syntax.
+    let kind = if text.parse::<Namespace>().is_ok() { ApiError::Unprocessable } else { ApiError::Invalid };
+    text.parse().map_err(|error: ParseNameError| kind(error.to_string()))
 }
 
 pub(super) fn invalid(error: impl Display) -> ApiError {
@@ -241,7 +259,7 @@ async fn set_credential(
         let check = if is_trusted { Publisher::check } else { Publisher::check_for_tenant };
         url::parse(&client.token_url)
             .map_or(Ok(()), |url| check(&services.publisher, &url))
-            .map_err(|reason| invalid(format!("`token_url`: {reason}")))?;
+            .map_err(|reason| ApiError::Unprocessable(format!("`token_url`: {reason}")))?;
     }
     services.tenants.credentials().set(&id, &spec).await?;
     services.credential(&id)
@@ -280,7 +298,7 @@ async fn rekey(State(deps): State<AdminDeps>) -> Reply<wire::Rekeyed> {
 
 async fn list_bindings(
     State(deps): State<AdminDeps>,
-    PathId(name): PathId<DestinationName>,
+    PathId(Shared(name)): PathId<Shared>,
     mut parameters: Parameters,
 ) -> Reply<wire::List<wire::Binding>> {
     let page = parameters.take_page()?;
@@ -294,7 +312,7 @@ async fn list_bindings(
 
 async fn bind(
     State(deps): State<AdminDeps>,
-    Scoped(name, namespace): Scoped<DestinationName>,
+    Scoped(Shared(name), namespace): Scoped<Shared>,
     body: Body,
 ) -> Reply<wire::Binding> {
     let wire::BindingUpdate { url, credential, rate_limit } = parse_json(body)?;
@@ -302,7 +320,7 @@ async fn bind(
     let services = Services::synced(&deps).await?;
     services.check_namespace(&namespace)?;
     if let Some(url) = &binding.url {
-        services.publisher.check(url).map_err(|reason| invalid(format!("`url`: {reason}")))?;
+        services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
     }
     if !services.destinations.is_configured(&name)
         && deps.store.destinations(None).await?.iter().all(|row| row.name != name)
@@ -315,7 +333,7 @@ async fn bind(
 
 async fn unbind(
     State(deps): State<AdminDeps>,
-    Scoped(name, namespace): Scoped<DestinationName>,
+    Scoped(Shared(name), namespace): Scoped<Shared>,
 ) -> Reply<wire::Binding> {
     Services::synced(&deps).await?.tenants.mirror().unbind(&namespace, &name).await?;
     Ok(Json(wire::Binding::new(&namespace, None)))
@@ -337,7 +355,9 @@ async fn patch_settings(
     let Json(wire::PackSettings { defaults, .. }) = services.settings(&pack, &namespace)?;
     if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
         let (name, declared) = (quotable(name), Vec::from_iter(defaults.into_keys()).join(", "));
-        return Err(invalid(format!("pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]")));
+        return Err(ApiError::Unprocessable(format!(
+            "pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]"
+        )));
     }
     services.tenants.mirror().patch_settings(&namespace, &pack, &overrides).await?;
     services.settings(&pack, &namespace)

@@ -136,6 +136,6 @@ fn expiry(creator: &Caller, requested: Option<&str>, now: Timestamp) -> Result<O
             Err(ApiError::Forbidden(format!("this token expires at {limit}, and cannot create one that lasts longer")))
         }
         (Ok(at), _) if at > now => Ok(Some(at)),
-        _ => Err(ApiError::Invalid("`expires_at` must be an RFC 3339 time in the future".to_owned())),
+        _ => Err(ApiError::Unprocessable("`expires_at` must be an RFC 3339 time in the future".to_owned())),
     }
 }

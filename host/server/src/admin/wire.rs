@@ -25,6 +25,7 @@ mod routes;
 mod send;
 mod shards;
 mod stats;
+pub(super) mod syntax;
 mod tenants;
 mod verification;
 mod work_items;

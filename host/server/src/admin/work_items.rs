@@ -1,5 +1,7 @@
 //! Handlers for inspecting, skipping and replaying WorkItems.
 
+use std::num::NonZeroU32;
+
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
@@ -72,7 +74,7 @@ fn parse_replay_options(
     caller: &Caller,
     mut parameters: Parameters,
 ) -> Result<(Option<GenerationNumber>, bool), ApiError> {
-    let generation = parameters.take("generation")?.map(GenerationNumber);
+    let generation = parameters.take("generation")?.map(|number: NonZeroU32| GenerationNumber(number.get()));
     let from_start = parameters.take("from_start")?.unwrap_or(false);
     parameters.finish()?;
     if generation.is_some() {

@@ -53,7 +53,7 @@ impl CheckpointLocation {
                 let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
                 std::fs::create_dir_all(path).map_err(|error| with_path(&error))?;
                 let file_system = LocalFileSystem::new_with_prefix(path).map_err(|error| with_path(&error))?;
-                Ok(Arc::new(file_system.with_automatic_cleanup(true)))
+                Ok(Arc::new(file_system.with_automatic_cleanup(true).with_fsync(true)))
             }
             CheckpointLocation::S3(location) => {
                 let secret = std::str::from_utf8(location.secret_access_key.expose());

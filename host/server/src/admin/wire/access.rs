@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Array, ArrayBuilder};
 
-use super::{one_of, rfc3339, variant_names};
+use super::{one_of, rfc3339, syntax, variant_names};
 
 /// Response to `GET /api/v1/whoami`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -30,7 +30,7 @@ pub struct Identity {
 #[serde(deny_unknown_fields)]
 pub struct NewToken {
     /// A name that is unique within the namespace.
-    #[schema(pattern = "^[a-z0-9][a-z0-9_-]{0,62}$")]
+    #[schema(value_type = syntax::Name)]
     pub name: String,
     /// Roles to grant.
     #[schema(schema_with = roles)]

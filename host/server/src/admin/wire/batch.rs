@@ -9,7 +9,7 @@ use super::ErrorDetail;
 pub const BATCH_IDS_MAX: usize = 256;
 
 /// Request body of a batch operation.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Batch {
     /// Up to 256 IDs.

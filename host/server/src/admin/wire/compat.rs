@@ -6,7 +6,7 @@ use forebay_store as store;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{HeaderValue, rfc3339};
+use super::{HeaderValue, rfc3339, syntax};
 
 /// Status of a pack's cutover. The counts cover the retained events that were offered to legacy workers.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -36,8 +36,10 @@ pub struct Cutover {
 #[serde(deny_unknown_fields)]
 pub struct CutoverRequest {
     /// `start`, `backfill`, `drain`, `finish` or `rollback`.
+    #[schema(schema_with = step)]
     pub step: String,
     /// New duration of legacy leases, in milliseconds: 1 second to 1 day. Initially 5 minutes.
+    #[schema(minimum = 1000, maximum = 86400000)]
     pub lease_ms: Option<u64>,
 }
 
@@ -90,8 +92,10 @@ pub struct LegacyEvents {
 #[serde(deny_unknown_fields)]
 pub struct LegacyClaimRequest {
     /// The worker's name: 1 to 255 bytes.
+    #[schema(min_length = 1, max_length = 255)]
     pub worker: String,
     /// Restricts the claim to the event with this ID.
+    #[schema(value_type = Option<syntax::EventId>)]
     pub event: Option<String>,
 }
 
@@ -175,4 +179,8 @@ impl From<store::LegacyEvent> for LegacyEvent {
             ..summary.into()
         }
     }
+}
+
+fn step() -> utoipa::openapi::Object {
+    super::one_of(vec!["start", "backfill", "drain", "finish", "rollback"])
 }

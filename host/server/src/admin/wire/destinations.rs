@@ -98,51 +98,6 @@ pub struct DestinationSettings {
     pub partitions: u16,
 }
 
-/// Request body for `PUT` and `PATCH`. Keys and validation match `[destinations.NAME]` in the configuration file.
-#[derive(Debug, ToSchema)]
-pub struct DestinationUpdate {
-    /// The URL to which messages are posted.
-    pub url: Option<String>,
-    /// Name of the signing secret.
-    pub secret: Option<String>,
-    /// Message types to receive, such as `invoice.paid`, `user.*` or `*`. Only for a tenant's own destination.
-    pub subscribe: Option<Vec<String>>,
-    /// Name of the credential to send.
-    pub credential: Option<String>,
-    /// Whether a namespace without that credential uses the shared one.
-    pub allow_shared_credential: Option<bool>,
-    /// Request rate of each namespace, such as `100/10s`.
-    pub rate_limit: Option<String>,
-    /// Request rate of all namespaces together.
-    pub total_rate_limit: Option<String>,
-    /// Timeout for one attempt, in milliseconds.
-    pub deadline_ms: Option<u64>,
-    /// Backoff after the first failed attempt, in milliseconds.
-    pub retry_initial_ms: Option<u64>,
-    /// Maximum backoff between attempts, in milliseconds.
-    pub retry_max_ms: Option<u64>,
-    /// Number of failed attempts after which a message is dead.
-    pub attempts_max: Option<u32>,
-    /// Policy for attempts with an unknown outcome: `retry`, `hold` or `end`.
-    pub uncertain: Option<String>,
-    /// HTTP statuses that make a message dead at once.
-    pub permanent_statuses: Option<Vec<String>>,
-    /// Header that carries the idempotency key of a step.
-    pub idempotency_header: Option<String>,
-    /// Maximum number of in-flight messages per lane.
-    pub in_flight_messages: Option<u32>,
-    /// Maximum in-flight data per lane, in MiB.
-    pub in_flight_mib: Option<u64>,
-    /// Ordering mode: `none`, `exact` or `hashed`.
-    pub ordering: Option<String>,
-    /// Number of ordering domains if `ordering` is `hashed`.
-    pub ordering_domains: Option<u16>,
-    /// Scheduling weight relative to the namespace's other destinations.
-    pub weight: Option<u32>,
-    /// Number of shards that each namespace's messages are spread over.
-    pub partitions: Option<u16>,
-}
-
 /// A secret that is unavailable on this host.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct MissingSecret {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::Object;
 
-use super::{one_of, rfc3339, variant_names};
+use super::{one_of, rfc3339, syntax, variant_names};
 
 /// Response to `GET /api/v1/lanes`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -127,9 +127,11 @@ pub struct GateStatus {
 #[serde(deny_unknown_fields)]
 pub struct SetGate {
     /// Destination name.
+    #[schema(value_type = syntax::DestinationName)]
     pub destination: String,
     /// Namespace to apply the gate to. Defaults to all namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<syntax::Name>)]
     pub namespace: Option<String>,
     /// New gate state: `open`, `paused` or `closed`.
     #[schema(schema_with = gate)]

@@ -126,6 +126,7 @@ pub struct Action {
 pub struct Reschedule {
     /// New due time, in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = DateTime)]
     pub due_at: Option<String>,
     /// Delay in milliseconds, relative to the host's current time.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,7 +5,7 @@ use forebay_tenants::SecretStatus;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::rfc3339;
+use super::{rfc3339, syntax};
 
 /// A namespace and its settings.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -47,7 +47,7 @@ pub struct TenantSettings {
     pub weight: Option<Option<u32>>,
     /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<String>>)]
+    #[schema(value_type = Option<Vec<syntax::Name>>)]
     pub packs: Option<Option<Vec<String>>>,
 }
 

@@ -18,8 +18,10 @@ pub struct PreviewRequest {
     /// The generation to preview.
     pub generation: u32,
     /// Number of most recent events to run.
+    #[schema(minimum = 1, maximum = 10000)]
     pub last: u32,
     /// Baseline to compare with: `active`, `recorded` or a generation number.
+    #[schema(pattern = "^(active|recorded|[+]?[0-9]+)$")]
     pub against: String,
 }
 

@@ -9,6 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use super::syntax;
+
 /// Maximum number of messages in a request.
 const SEND_BATCH_MAX: usize = 1_000;
 /// Maximum size of a message's `headers`, as JSON.
@@ -40,6 +42,7 @@ pub struct SendBatch {
 pub struct SendMessage {
     /// Destination name. If unset, each destination that subscribes to `type` gets a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<syntax::DestinationName>)]
     pub destination: Option<String>,
     /// Message type, such as `invoice.paid`. Sent as the `forebay-event-type` header.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::destinations::redact_url;
-use super::rfc3339;
+use super::{rfc3339, syntax};
 
 /// The status of a credential. Its contents are never returned.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -80,8 +80,10 @@ pub struct BindingUpdate {
     /// Base URL.
     pub url: Option<String>,
     /// Name of one of the namespace's credentials.
+    #[schema(value_type = Option<syntax::Name>)]
     pub credential: Option<String>,
     /// Request rate, such as `100/10s`.
+    #[schema(value_type = Option<syntax::RateLimit>)]
     pub rate_limit: Option<String>,
 }
 

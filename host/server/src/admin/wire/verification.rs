@@ -4,7 +4,7 @@ use forebay_core::model::reading::{Reading, RecordedReads};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Body, Outcome};
+use super::{Body, Outcome, syntax};
 use crate::supervise;
 
 /// Request body of `POST /api/v1/events/verify`.
@@ -12,9 +12,11 @@ use crate::supervise;
 #[serde(deny_unknown_fields)]
 pub struct VerifyRequest {
     /// Number of most recent events to verify.
+    #[schema(minimum = 1, maximum = 10000)]
     pub last: u32,
     /// Restricts verification to this pack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<syntax::Name>)]
     pub pack: Option<String>,
 }
 

@@ -1,0 +1,49 @@
+//! Checks the API against its OpenAPI document with Schemathesis. `make schemathesis` runs the long form.
+
+use std::path::PathBuf;
+
+use forebay_testkit::optional::skip_test;
+use forebay_tests::harness::{Harness, signed};
+use forebay_tests::{cases, paths};
+use serde_json::json;
+use tokio::process::Command;
+
+const TOKEN: &str = "token-for-schemathesis";
+/// The coverage phase tries the boundary values of every parameter and field.
+const SHORT_FORM: &str = "--phases coverage --seed 1";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
+    let Some(program) = std::env::var_os("SCHEMATHESIS").map(PathBuf::from).filter(|path| path.exists()) else {
+        skip_test("Schemathesis is not installed: set SCHEMATHESIS to its executable, or run `make test`");
+        return Ok(());
+    };
+    // Schemathesis takes IDs from the lists, and so gets to check real responses.
+    let mut harness = Harness::start(&["github", "hostile"]).await?;
+    for case in cases::github() {
+        harness.deliver(&signed(case.event.clone(), case.event, case.body)).await?;
+    }
+    harness.deliver_to("in-order", &signed("dead", "behavior", r#"{"source":"a"}"#)).await?;
+    let scheduled = json!({"destination": "sink", "body": 1, "delay_ms": 86_400_000});
+    assert_eq!(harness.admin().post("/api/v1/messages?namespace=demo", scheduled).await?.status, 202);
+    harness.settle().await?;
+    harness.stop().await?;
+    harness.deployment.host.env.push(("FOREBAY_ADMIN_TOKEN", TOKEN.to_owned()));
+    harness.restart().await?;
+
+    let flags = std::env::var("SCHEMATHESIS_FLAGS").unwrap_or_else(|_| SHORT_FORM.to_owned());
+    let output = Command::new(program)
+        .arg("--config-file")
+        .arg(paths::root().join("tests/schemathesis.toml"))
+        .args(["run", &format!("http://{}/api/v1/openapi.json", harness.deployment.host.admin)])
+        .args(flags.split_whitespace())
+        .env("TOKEN", TOKEN)
+        .current_dir(harness.deployment.path())
+        .kill_on_drop(true)
+        .output()
+        .await?;
+    println!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "Schemathesis found failures");
+    assert!(harness.stop().await?.success());
+    Ok(())
+}
