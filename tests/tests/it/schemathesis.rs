@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::process::Command;
 
 const TOKEN: &str = "token-for-schemathesis";
-/// The coverage phase tries the boundary values of every parameter and field.
-const SHORT_FORM: &str = "--phases coverage --seed 1";
+/// The boundary values of every parameter and field, and a few random requests.
+const SHORT_FORM: &str = "--phases coverage,fuzzing --max-examples 5 --no-shrink --seed 1";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {

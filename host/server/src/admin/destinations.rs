@@ -12,7 +12,7 @@ use forebay_store::{DestinationChange, DestinationRow, PENDING_COUNT_MAX, Pendin
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::parameters::{Parameters, PathId, parse_json};
+use super::parameters::{Parameters, PathId, convert_whole_floats, parse_json};
 use super::{AdminDeps, Stage, wire};
 use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
 
@@ -107,7 +107,9 @@ async fn set(
     let row = find_row(&registry, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
-    let document = Value::Object(merge(current, update)).to_string();
+    let mut document = Value::Object(merge(current, update));
+    convert_whole_floats(&mut document);
+    let document = document.to_string();
     let to_error = |problems: Vec<String>| ApiError::Unprocessable(problems.join("; "));
     let (destination, notes) = registry.check(&name, &document).map_err(to_error)?;
     let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };

@@ -12,6 +12,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_store::PageRequest;
 use http::request::Parts;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::error::ApiError;
 
@@ -150,5 +151,23 @@ pub(super) fn parse_json<T: DeserializeOwned>(body: Result<Bytes, BytesRejection
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(ApiError::Invalid("the request body must be a JSON object".to_owned()));
     }
-    serde_json::from_slice(&body).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
+    let parsed = serde_json::from_slice(&body).or_else(|error| {
+        let mut value: Value = serde_json::from_slice(&body)?;
+        if convert_whole_floats(&mut value) { serde_json::from_value(value) } else { Err(error) }
+    });
+    parsed.map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
+}
+
+/// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
+pub(super) fn convert_whole_floats(value: &mut Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values_mut().map(convert_whole_floats).filter(|found| *found).count() > 0,
+        Value::Number(number) if number.is_f64() => {
+            let is_whole = |float: &f64| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float);
+            let Some(float) = number.as_f64().filter(is_whole) else { return false };
+            *number = (float as u64).into();
+            true
+        }
+        _ => false,
+    }
 }

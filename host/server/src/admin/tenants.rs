@@ -15,7 +15,8 @@ use forebay_delivery::publish::Publisher;
 use forebay_store::PageRequest;
 use forebay_tenants::{Binding, CredentialId, Tenants};
 use http::request::Parts;
-use serde_json::json;
+use serde_json::{Value, json};
+use utoipa::PartialSchema;
 
 use super::error::ApiError;
 use super::operations::{Operation, delete, get, patch, post, put};
@@ -65,7 +66,7 @@ fn credential_operations() -> Vec<Operation> {
             .audit_values(&["type"])
             .summary("Creates or replaces a credential")
             .description("An OAuth2 grant survives if `client_id` and `token_url` are unchanged.")
-            .json_body::<wire::CredentialSpec>(),
+            .json_body_with_schema(credential_schema),
         change(delete("/api/v1/credentials/{name}", "remove_credential", remove_credential))
             .requires(Role::Admin, Scope::Namespace)
             .summary("Deletes a credential without revoking it at the provider"),
@@ -83,6 +84,20 @@ fn credential_operations() -> Vec<Operation> {
         mutation::<wire::Rekeyed>(post("/api/v1/rekey", "rekey", rekey), "Progress of the rotation.")
             .summary("Re-encrypts up to 100 credentials and secrets with the current key"),
     ]
+}
+
+/// Corrects the derived schema, in which some variants allow unknown fields and the OAuth2 variant forbids its own tag.
+fn credential_schema() -> Value {
+    let mut schema = json!(wire::CredentialSpec::schema());
+    for variant in schema["oneOf"].as_array_mut().into_iter().flatten() {
+        if let Some(tag) = variant.pointer("/allOf/1/properties/type").cloned() {
+            *variant = json!(forebay_tenants::OAuth2Spec::schema());
+            variant["properties"]["type"] = tag;
+            variant["required"].as_array_mut().expect("OAuth2 has required fields").push("type".into());
+        }
+        variant["additionalProperties"] = false.into();
+    }
+    schema
 }
 
 fn override_operations() -> Vec<Operation> {

@@ -57,6 +57,7 @@ pub struct OAuth2Spec {
     pub client_secret: Option<String>,
     /// How the client secret is sent.
     #[serde(default)]
+    #[schema(inline)]
     pub client_auth: ClientAuth,
     /// Scopes to request.
     #[serde(default)]

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::syntax;
+use crate::admin::parameters::convert_whole_floats;
 
 /// Maximum number of messages in a request.
 const SEND_BATCH_MAX: usize = 1_000;
@@ -69,6 +70,7 @@ pub struct SendMessage {
     pub due_at: Option<String>,
     /// Delay in milliseconds from the time of storage. Alternative to `due_at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "whole_number")]
     pub delay_ms: Option<u64>,
     /// Time in RFC 3339 format from which the message is no longer sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -137,6 +139,13 @@ fn bounded_headers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMa
             "`headers` must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
         ))
     })
+}
+
+/// Also accepts `5.0`. The request as a whole cannot be converted, because message bodies are kept as written.
+fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let mut value = serde_json::Value::from(Option::<serde_json::Number>::deserialize(deserializer)?);
+    convert_whole_floats(&mut value);
+    serde_json::from_value(value).map_err(Error::custom)
 }
 
 impl From<SentItem> for SendResult {
