@@ -273,6 +273,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
     if let Some(settings) = &destination.settings {
         pairs.extend([
             ("url", Some(settings.url.clone())),
+            ("subscribe", Some(settings.subscribe.join(", ")).filter(|list| !list.is_empty())),
             ("secret", settings.secret.clone()),
             ("credential", settings.credential.clone()),
             ("allow_shared_credential", settings.allow_shared_credential.map(|allowed| allowed.to_string())),
