@@ -155,8 +155,9 @@ fn main() -> ExitCode {
         Err(error) => return CliError::Failed(format!("failed to start async runtime: {error}")).report(),
     };
     let result = runtime.block_on(run(cli.command));
-    // Do not wait for tasks that ignored cancellation.
-    runtime.shutdown_background();
+    // Do not wait for tasks that ignored cancellation. After a forced shutdown, shard threads still use the runtime's
+    // timers, and would panic if it were shut down.
+    std::mem::forget(runtime);
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => error.report(),
