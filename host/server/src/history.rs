@@ -63,23 +63,23 @@ impl Series {
 
 /// Returns the name of the series that a metric such as `name{label="value"}` contributes to.
 fn series_of(metric: &str) -> Option<String> {
-    let (name, labels) = metric.strip_prefix("forebay_")?.strip_suffix('}')?.split_once('{')?;
+    let (name, labels) = metric.strip_suffix('}')?.split_once('{')?;
     let label =
         |key: &str| labels.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'));
     let series = match name {
-        "intake_responses_total" if label("status")?.starts_with('2') => Series::Accepted,
-        "intake_responses_total" => Series::Rejected,
-        "executions_total" if matches!(label("outcome")?, "done" | "ignored") => Series::Processed,
-        "executions_total" if label("outcome")?.parse::<FailureClass>().ok()? != FailureClass::NotRun => {
+        "forebay_intake_responses_total" if label("status")?.starts_with('2') => Series::Accepted,
+        "forebay_intake_responses_total" => Series::Rejected,
+        "forebay_executions_total" if matches!(label("outcome")?, "done" | "ignored") => Series::Processed,
+        "forebay_executions_total" if label("outcome")?.parse::<FailureClass>().ok()? != FailureClass::NotRun => {
             Series::FailedRuns
         }
         // Actions are handed to a flow, not delivered.
         _ if label("destination") == Some("flow") => return None,
-        "publish_attempts_total" if label("outcome")? == "published" => Series::Delivered,
-        "publish_attempts_total" => Series::FailedAttempts,
-        "intake_seconds_bucket" => Series::IntakeLatency,
-        "stage_seconds_bucket" if label("stage")? == "queued" => Series::QueueLatency,
-        "publish_seconds_bucket" => Series::DeliveryLatency,
+        "forebay_publish_attempts_total" if label("outcome")? == "published" => Series::Delivered,
+        "forebay_publish_attempts_total" => Series::FailedAttempts,
+        "forebay_intake_seconds_bucket" => Series::IntakeLatency,
+        "forebay_stage_seconds_bucket" if label("stage")? == "queued" => Series::QueueLatency,
+        "forebay_publish_seconds_bucket" => Series::DeliveryLatency,
         _ => return None,
     };
     Some(label("le").map_or_else(|| series.to_string(), |bound| format!("{series}:{bound}")))

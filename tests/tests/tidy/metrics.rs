@@ -23,12 +23,12 @@ fn documented_metrics_match_recorded_metrics() {
     assert_no_findings(missing.chain(unknown).collect(), "update docs/reference/metrics.md:");
 }
 
-/// Returns the metric names in `text` that are enclosed in `quote`.
+/// Returns the metric names in `text` that are enclosed in `quote`. A bucket counts as its histogram.
 fn names(text: &str, quote: char) -> BTreeSet<String> {
     let is_name_char =
         |character: char| character.is_ascii_lowercase() || character.is_ascii_digit() || character == '_';
     text.split(quote)
         .filter(|part| part.starts_with(PREFIX) && part.chars().all(is_name_char))
-        .map(str::to_owned)
+        .map(|name| name.trim_end_matches("_bucket").to_owned())
         .collect()
 }

@@ -80,10 +80,7 @@ impl ScheduleRunner {
         let (now, mut inputs) = (self.env.now(), (namespaces.revision(), Vec::new()));
         for ActiveGeneration { pack, number, manifest } in active {
             inputs.1.extend(
-                manifest
-                    .schedules
-                    .iter()
-                    .map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
+                manifest.schedules.iter().map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
             );
         }
         if self.settled.as_ref() == Some(&inputs) {

@@ -243,7 +243,9 @@ fn random_operations_neither_exceed_limits_nor_leak() {
         }
         (0..2).for_each(|shard| host.allocator.cancel_shard(shard));
         assert!(in_flight.into_iter().all(|(id, bytes)| !host.allocator.release(id, bytes)));
-        assert!(host.allocator.pools.iter().all(|(_, pool)| (pool.messages, pool.bytes) == (0, 0) && pool.drr.is_idle()));
+        assert!(
+            host.allocator.pools.iter().all(|(_, pool)| (pool.messages, pool.bytes) == (0, 0) && pool.drr.is_idle())
+        );
     });
 }
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{Namespace, ReaderName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::{Reading, RequestedRead};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_tenants::Settings;

@@ -3,10 +3,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::{GenerationNumber, SecretHeader};
 use forebay_core::model::reading::ReaderOrigin;
+use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
@@ -165,7 +165,13 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     let mut api = Destination::new("api".parse().unwrap(), origin(&sink).origin);
     (api.access.credential, api.access.rate_limit) = ("api".parse().ok(), "1/h burst 2".parse().ok());
     let transport = crate::execute::DestinationTransport {
-        tenants: Tenants::new(fixture.store.clone(), Namespaces::default(), secrets.clone(), client.clone().into(), fixture.env.clone()),
+        tenants: Tenants::new(
+            fixture.store.clone(),
+            Namespaces::default(),
+            secrets.clone(),
+            client.clone().into(),
+            fixture.env.clone(),
+        ),
         http: HttpReadTransport::new(client, secrets, Vec::new()),
         destinations: tokio::sync::watch::channel(Arc::new([api].into_iter().collect())).1,
     };
