@@ -130,7 +130,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, guest, inbound, intake, log, namespace_weights, namespaces, proxy, publish, readers, retention, shutdown, store, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, namespace_weights, namespaces, operational_events, proxy, publish, readers, retention, send, shutdown, store, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],
@@ -527,7 +527,7 @@ fn api_destinations_follow_file_rules() {
         "a.b": {"c": [[]]}, "retry_initial_ms": 18_446_744_073_709_551_615_u64,
     });
     expect![[r#"
-        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, idempotency_header, in_flight_messages, in_flight_mib, ordering, ordering_domains, partitions, permanent_statuses, rate_limit, retry_initial_ms, retry_max_ms, secret, total_rate_limit, uncertain, url, weight
+        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, idempotency_header, in_flight_messages, in_flight_mib, ordering, ordering_domains, partitions, permanent_statuses, rate_limit, retry_initial_ms, retry_max_ms, secret, subscribe, total_rate_limit, uncertain, url, weight
         `destinations.crm.attempts_max` must be an integer from 1 to 1000000000
         `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
         `destinations.crm.ordering` must be one of none, exact, hashed
@@ -538,7 +538,7 @@ fn api_destinations_follow_file_rules() {
         `destinations.crm.url` must not contain a user or a password: sign with `secret` instead
         `destinations.crm.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
         `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 100, or raise both to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
-    for name in ["", "a.b", "Big", "flow:github", "a/b", &"x".repeat(64)] {
+    for name in ["", "a.b.c", "Big", "flow:github", "a/b", &"x".repeat(64)] {
         let problem = parse(name, serde_json::json!({"url": "https://a/"})).unwrap_err();
         assert!(problem.contains("is not a valid destination name"), "{name}: {problem}");
     }

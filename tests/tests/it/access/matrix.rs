@@ -77,8 +77,8 @@ impl Attack {
                 line += &format!("&{name}={value}");
             }
         }
-        let body = match spec["requestBody"]["content"]["application/json"]["schema"]["$ref"].as_str() {
-            Some("#/components/schemas/Batch") => json!({"ids": [row]}),
+        let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
+            Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"namespace": VICTIM, "destination": "sink", "gate": "closed"}),
             Some(_) => json!({}),
             None => Value::Null,

@@ -92,7 +92,7 @@ async fn documented_parameters_are_accepted_and_bounded() {
             for variant in parameter["schema"]["enum"].as_array().into_iter().flatten() {
                 let response = send(variant.as_str().unwrap()).await;
                 // While the host is starting, only requests that need nothing but the store succeed.
-                let expected = if method == "GET" { 200 } else { 503 };
+                let expected = if method == "GET" && path != "/api/v1/tenants" { 200 } else { 503 };
                 assert_eq!(
                     response.status,
                     expected,
