@@ -26,6 +26,8 @@ pub struct Access {
     credential: Option<Arc<ActiveCredential>>,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
+    /// Whether the namespace has a binding for the destination.
+    is_bound: bool,
 }
 
 /// An instruction to postpone a request.
@@ -112,7 +114,7 @@ impl Tenants {
         };
         let limits = Limits { namespace: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
         let Some(name) = bound_name.or(policy.credential.as_ref()) else {
-            return Ok((Access { url, ..Access::default() }, limits));
+            return Ok((Access { url, is_bound: binding.is_some(), ..Access::default() }, limits));
         };
         // A binding must neither choose among the shared credentials nor redirect one to its own server.
         let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
@@ -121,11 +123,14 @@ impl Tenants {
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         let credential = self.credentials.try_use(if is_shared { &shared } else { &own })?;
         let is_renewable = self.credentials.is_renewable(&credential);
-        Ok((Access { url, credential: Some(credential), is_renewable }, limits))
+        Ok((Access { url, is_bound: binding.is_some(), credential: Some(credential), is_renewable }, limits))
     }
 }
 
 impl Access {
+    /// Header that marks a message as deliverable only while its namespace has a binding (ACC-3). It is never sent.
+    pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
+
     /// Returns the namespace's base URL for `destination`.
     pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {
         self.url.as_ref().unwrap_or(&destination.url)
@@ -136,8 +141,11 @@ impl Access {
     ///
     /// # Errors
     ///
-    /// Fails if the guest has set `authorization` or the credential's header.
+    /// Fails if the guest has set `authorization` or the credential's header, or if a required binding is gone.
     pub fn authenticate(&self, headers: &mut HeaderMap) -> Result<(), String> {
+        if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound {
+            return Err("the namespace is not bound to this destination: bind it, then redrive the message".to_owned());
+        }
         let Some((name, value)) = self.credential.as_ref().and_then(|credential| credential.header.as_ref()) else {
             return Ok(());
         };

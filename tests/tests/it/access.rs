@@ -2,7 +2,8 @@
 
 mod matrix;
 
-use std::net::SocketAddr;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use forebay_testkit::database::Backend;
@@ -163,11 +164,81 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
     tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
 
     let own = "destination set demo.crm url=https://example.com";
-    for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications"] {
+    for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications", "retry_initial_ms=1"] {
         assert_ne!(tenant.cli(&format!("{own} {forbidden}")).0, 0, "{forbidden}");
     }
     assert_ne!(tenant.cli("destination set demo.crm url=http://127.0.0.1:9").0, 0);
     assert_eq!(tenant.cli(own).0, 0);
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("app --role send --namespace demo");
+    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1, "delay_ms": 3_600_000})).await;
+    let path = format!("messages/{}", root.get("messages").await["items"][0]["id"].as_str().unwrap());
+    let state = async || {
+        let message = async || Ok(root.get(&path).await);
+        let finished = wait::until("the message has finished", message, |message| {
+            message["state"] == "dead" || message["state"] == "published"
+        });
+        finished.await.map(|message| message["state"].clone())
+    };
+    assert_eq!(root.cli("destination unbind sink --namespace demo").0, 0);
+    tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
+    assert_eq!(state().await?, "dead");
+    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    root.expect(200, &format!("POST {path}/redrive"), Value::Null).await;
+    assert_eq!(state().await?, "published");
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    for (status, name) in [(202, "x_custom"), (422, "forebay_namespace"), (422, "X-HTTP-Method-Override")] {
+        let message = json!({"destination": "sink", "body": 1, "headers": {name: "DELETE"}});
+        root.expect(status, "POST messages?namespace=demo", message).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removing_a_tenants_destination_removes_its_gates() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --namespace demo");
+    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    tenant.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
+    tenant.expect(200, "DELETE destinations/demo.crm", Value::Null).await;
+    assert_eq!(root.get("lanes").await["gates"], json!([]));
+    Ok(())
+}
+
+// ACC-1
+#[tokio::test(flavor = "multi_thread")]
+async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    for (path, body) in [
+        ("tokens", r#"{"name": "backdoor", "roles": ["admin"]}"#),
+        ("messages?namespace=demo", r#"{"destination": "sink", "body": 1}"#),
+    ] {
+        let (token, length) = (root.create_token("leaked --role admin").token, body.len());
+        let mut stream = TcpStream::connect(root.address)?;
+        let mut lines = BufReader::new(stream.try_clone()?).lines().map(Result::unwrap).filter(|line| !line.is_empty());
+        write!(
+            stream,
+            "POST /api/v1/{path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+             content-length: {length}\r\nexpect: 100-continue\r\n\r\n"
+        )?;
+        assert_eq!(lines.next().unwrap(), "HTTP/1.1 100 Continue");
+        root.expect(200, "DELETE tokens/leaked", Value::Null).await;
+        stream.write_all(body.as_bytes())?;
+        assert_eq!(lines.next().unwrap(), "HTTP/1.1 401 Unauthorized", "{path}");
+    }
     Ok(())
 }
 

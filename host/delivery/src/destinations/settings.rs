@@ -239,6 +239,15 @@ fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlight
             report.reject(&format!("destinations.{name}.{key}"), "cannot be set for a tenant's own destination");
         }
     }
+    let retry_min = DEFAULT_DELIVERY_POLICY.retry.initial.as_millis();
+    for key in ["retry_initial_ms", "retry_max_ms"] {
+        if document[key].as_f64().is_some_and(|value| value < retry_min as f64) {
+            report.reject(
+                &format!("destinations.{name}.{key}"),
+                format_args!("must be at least {retry_min} for a tenant's own destination"),
+            );
+        }
+    }
     let LaneLimits { messages, bytes } = DEFAULT_DELIVERY_POLICY.limits;
     let share = |limit: usize| (limit / DESTINATION_SHARE_DIVISOR).max(1) as u64;
     for (key, max) in [

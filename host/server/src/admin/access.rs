@@ -63,11 +63,24 @@ impl AccessControl {
                 mirror.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
-        if token.expires_at.is_some_and(|at| at <= self.deps.env.now()) {
-            return Err(ApiError::TokenExpired);
-        }
-        Ok(token.into())
+        let caller = token.into();
+        check_expiry(&self.deps, &caller)?;
+        Ok(caller)
     }
+}
+
+fn check_expiry(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
+    if caller.expires_at.is_some_and(|at| at <= deps.env.now()) { Err(ApiError::TokenExpired) } else { Ok(()) }
+}
+
+/// Verifies the token again once the body has arrived, since a client could withhold it until after a revocation.
+pub(super) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &HeaderMap) -> Result<(), ApiError> {
+    if caller.name != Caller::ADMIN_TOKEN
+        && let Some(presented) = bearer(headers).and_then(PresentedToken::parse)
+    {
+        tokens::mirror(deps)?.verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
+    }
+    check_expiry(deps, caller).map_err(denied)
 }
 
 /// Middleware that adds the [`Caller`] to a request. Only requests to public paths proceed without one.

@@ -6,9 +6,13 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
+use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::DestinationName;
 use forebay_delivery::publish::Publisher;
-use forebay_store::{DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount, ResourceOp, ResourceOutcome};
+use forebay_store::{
+    DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, PendingCount, ResourceOp,
+    ResourceOutcome,
+};
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
@@ -164,6 +168,13 @@ pub(super) async fn remove(
     };
     let expected = version.unwrap_or(if row.removed { 0 } else { row.version });
     let version = change(&deps, &name, operation, expected).await?;
+    if name.is_owned() && !has_pending {
+        // Every host reads all gates, so a tenant must not be able to accumulate them.
+        let (destination, origin, now) = (name.clone(), GateOrigin::Operator, deps.env.now());
+        deps.store
+            .set_gate(GateChange { destination, namespace: None, gate: Gate::Open, reason: None, origin, now })
+            .await?;
+    }
     Ok(Json(wire::DestinationRemoved { name: name.to_string(), version, pending: pending.into() }))
 }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
 
 use super::AdminDeps;
-use super::access::denied;
+use super::access::{denied, reauthenticate};
 use super::audit::Audit;
 use super::error::ApiError;
 use super::operations::Operation;
@@ -69,7 +69,10 @@ impl Endpoint {
             (Ok(_), None) => Ok(next.run(Request::from_parts(parts, body)).await),
             (Ok(namespace), Some(mut audit)) => {
                 let body = audit.begin(namespace, body).await?;
-                let response = next.run(Request::from_parts(parts, body)).await;
+                let response = match reauthenticate(deps, caller, &parts.headers) {
+                    Ok(()) => next.run(Request::from_parts(parts, body)).await,
+                    Err(error) => error.into_response(),
+                };
                 audit.finish(response.status()).await;
                 Ok(response)
             }

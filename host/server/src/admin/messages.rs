@@ -50,18 +50,20 @@ pub(super) async fn list(
 
 pub(super) async fn show(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<MessageId>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
-    Ok(Json(find(&deps, id).await?.into()))
+    detail(&deps, &caller, id).await
 }
 
 pub(super) async fn cancel(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<MessageId>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
-    Ok(Json(find(&deps, id).await?.into()))
+    detail(&deps, &caller, id).await
 }
 
 pub(super) async fn cancel_batch(
@@ -85,6 +87,7 @@ fn check_cancel(deps: &AdminDeps, id: MessageId, outcome: CancelOutcome) -> Resu
 
 pub(super) async fn reschedule(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<MessageId>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
@@ -100,17 +103,18 @@ pub(super) async fn reschedule(
         RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
         RescheduleOutcome::NotFound => return Err(deps.message_not_found(id)),
     }
-    Ok(Json(find(&deps, id).await?.into()))
+    detail(&deps, &caller, id).await
 }
 
 /// Schedules a dead message for redelivery.
 pub(super) async fn redrive(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<MessageId>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
     let results = deps.store.redrive(vec![id], deps.env.now()).await?;
     check_redrive(&deps, id, results.first().copied().unwrap_or(RedriveOutcome::NotFound))?;
-    Ok(Json(find(&deps, id).await?.into()))
+    detail(&deps, &caller, id).await
 }
 
 pub(super) async fn redrive_batch(
@@ -135,6 +139,7 @@ fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Re
 /// Records the outcome of an uncertain message.
 pub(super) async fn resolve(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     PathId(id): PathId<MessageId>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::MessageDetail>, ApiError> {
@@ -147,7 +152,7 @@ pub(super) async fn resolve(
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
         ResolveOutcome::NotFound => return Err(deps.message_not_found(id)),
     }
-    Ok(Json(find(&deps, id).await?.into()))
+    detail(&deps, &caller, id).await
 }
 
 /// Requested due time of a message.
@@ -176,6 +181,19 @@ pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Time
         time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
         time => Ok(time),
     }
+}
+
+/// Returns a message as the caller may see it.
+///
+/// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
+async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Result<Json<wire::MessageDetail>, ApiError> {
+    let message = find(deps, id).await?;
+    let is_hidden = caller.namespace.is_some() && !message.summary.destination.is_owned();
+    let mut detail = wire::MessageDetail::from(message);
+    if is_hidden {
+        detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());
+    }
+    Ok(Json(detail))
 }
 
 pub(super) async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {

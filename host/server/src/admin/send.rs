@@ -16,7 +16,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
     check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
-use forebay_core::model::message::{NewMessage, TYPE_HEADER, type_header};
+use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_reserved_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, Namespace};
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::destinations::DestinationRegistry;
@@ -24,6 +24,7 @@ use forebay_inbound::intake::retry_after;
 use forebay_platform::env::Env;
 use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
+use forebay_tenants::Access;
 use http::{HeaderMap, Method, StatusCode, header};
 use metrics::{counter, describe_counter};
 use sha2::{Digest, Sha256};
@@ -110,6 +111,7 @@ async fn accept(
     // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
     let mirror = registry.tenants().mirror();
     tokio::time::timeout_at(permit.deadline(), mirror.sync()).await.map_err(|_| ApiError::Timeout)??;
+    super::access::reauthenticate(deps, caller, headers)?;
     if !mirror.namespaces().serves(&namespace) {
         return Err(ApiError::NotFound { resource: format!("namespace `{namespace}`") });
     }
@@ -121,7 +123,7 @@ async fn accept(
     } else {
         tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
     };
-    check_bindings(deps, caller, &request)?;
+    require_bindings(deps, caller, &mut request)?;
     let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
     let _stage = span.begin("store", SpanKind::Internal);
     let outcome = sends.store(request, permit).await.map_err(ApiError::from);
@@ -130,11 +132,15 @@ async fn accept(
 
 /// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the
 /// operator's signature, credential and network access (ACC-3).
-fn check_bindings(deps: &AdminDeps, caller: &Caller, request: &SendRequest) -> Result<(), ApiError> {
+fn require_bindings(deps: &AdminDeps, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(namespace) = &caller.namespace else { return Ok(()) };
     let mirror = super::tokens::mirror(deps)?;
-    for NewMessage { destination, .. } in request.items.iter().flat_map(|item| &item.messages) {
-        if destination.owner() != caller.namespace && mirror.binding(namespace, destination)?.is_none() {
+    for NewMessage { destination, headers, .. } in request.items.iter_mut().flat_map(|item| &mut item.messages) {
+        if destination.owner() == caller.namespace {
+            continue;
+        }
+        headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
+        if mirror.binding(namespace, destination)?.is_none() {
             let command = format!("forebay destination bind {destination} --namespace {namespace}");
             return caller.require_host(&format!("send to a shared destination until an admin runs `{command}`"));
         }
@@ -245,9 +251,14 @@ impl Sender {
 
 fn custom_header((name, value): (String, String)) -> Result<Header, String> {
     let header = check_header(&name, value.into())?;
-    match header.name.as_str() {
+    // CGI-style servers treat `_` as `-`.
+    match header.name.replace('_', "-").as_str() {
         "authorization" => Err("give the destination a credential instead of setting `authorization`".to_owned()),
         TYPE_HEADER => Err(format!("use `type` instead of setting `{TYPE_HEADER}`")),
+        "x-http-method" | "x-http-method-override" | "x-method-override" => {
+            Err(format!("`{name}` would change the request's method"))
+        }
+        normalized if is_reserved_header(normalized) => Err(format!("header `{name}` is reserved")),
         _ => Ok(header),
     }
 }
