@@ -35,7 +35,7 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
             };
             format!(
                 "The secret `{secret}` differs from the provider's. Check the file `{namespace}/{secret}` in the \
-                 secrets directory, or `{secret}` if there is none.{alternative}"
+                 secrets directory, or `{secret}` if there is none. A stored secret overrides both.{alternative}"
             )
         }
         Rejection::SignatureMissing => missing_signature(&route.verification, header_names),

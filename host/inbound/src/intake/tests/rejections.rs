@@ -20,7 +20,7 @@ async fn entries_name_the_cause_and_contain_no_values() {
         ("/in/acme/github", "stripe-signature", "expects `x-hub-signature-256`, but the request has `stripe-sig"),
         ("/in/acme/github", "x-other", "No secret is set at the provider"),
         ("/hooks/in/acme/GitHub/", "x-other", "must be exactly /in/acme/github."),
-        ("/in/acme/gihtub", "x-other", "no active pack declares the route `gihtub`"),
+        ("/in/acme/gihtub", "x-other", "none of its active packs declares the route `gihtub`"),
         ("/in/acme/github/hunter2", "x-other", "The path is not /in/NAMESPACE/ROUTE"),
     ] {
         let harness = Harness::start(Setup::default()).await;
