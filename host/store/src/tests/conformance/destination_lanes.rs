@@ -32,6 +32,7 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
 #[tokio::test]
 async fn gate_persists_until_opened() {
     let fixture = start().await;
+    fixture.store.ensure_namespaces(&["umbrella".parse().unwrap()], NOW).await.unwrap();
     let mut changes = fixture.store.subscribe_gates();
     let set = async |destination, namespace, gate, origin| {
         fixture.store.set_gate(change(destination, namespace, gate, origin)).await.unwrap();
@@ -45,6 +46,8 @@ async fn gate_persists_until_opened() {
     set("sink", Some("acme"), Gate::Closed, GateOrigin::Operator).await;
     set("sink", Some("acme"), Gate::Paused, GateOrigin::Destination).await;
     set("sink", Some("umbrella"), Gate::Paused, GateOrigin::Destination).await;
+    // A late response must not leave a row behind for a tenant that no longer exists.
+    set("sink", Some("erased"), Gate::Paused, GateOrigin::Destination).await;
     let all = [
         row(None, Gate::Paused, "Operator"),
         row(Some("acme"), Gate::Closed, "Operator"),
