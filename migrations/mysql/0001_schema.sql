@@ -351,6 +351,13 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE send_counter (
+    namespace VARCHAR(63) NOT NULL,
+    stripe    BIGINT NOT NULL,
+    count     BIGINT NOT NULL,
+    PRIMARY KEY (namespace, stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE shard (
     id          BIGINT NOT NULL PRIMARY KEY,
     last_seq    BIGINT NOT NULL,

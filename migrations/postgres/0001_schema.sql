@@ -357,6 +357,13 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
+CREATE TABLE send_counter (
+    namespace TEXT COLLATE "C" NOT NULL,
+    stripe    BIGINT NOT NULL,
+    count     BIGINT NOT NULL,
+    PRIMARY KEY (namespace, stripe)
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
 CREATE TABLE shard (
     id          BIGINT PRIMARY KEY,
     last_seq    BIGINT NOT NULL,

@@ -453,6 +453,14 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) STRICT, WITHOUT ROWID;
 
+-- Unfinished messages that no flow emitted, summed over stripes. The empty namespace holds the total.
+CREATE TABLE send_counter (
+    namespace TEXT NOT NULL,
+    stripe    INTEGER NOT NULL,
+    count     INTEGER NOT NULL,
+    PRIMARY KEY (namespace, stripe)
+) STRICT, WITHOUT ROWID;
+
 -- A Delay Shard's feed position and lease. `epoch` fences former owners.
 CREATE TABLE shard (
     id          INTEGER PRIMARY KEY,

@@ -1,7 +1,6 @@
 //! `forebay audit`: lists the audit log.
 
 use clap::Args;
-use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::Namespace;
 use forebay_server::admin::wire::AuditEntry;
 use jiff::Timestamp;
@@ -38,12 +37,8 @@ pub(super) struct Arguments {
     /// Filter by time: before this time or age
     #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
     until: Option<Timestamp>,
-    /// Pagination cursor: list entries older than this one
-    #[arg(long, value_name = "ID")]
-    after: Option<AuditId>,
-    /// Maximum number of entries
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    limit: u32,
+    #[command(flatten)]
+    page: search::Page,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -55,7 +50,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         .param("operation", args.operation)
         .param("since", args.since)
         .param("until", args.until);
-    search::list(&args.host, query, args.after, args.limit, table).await
+    search::list(&args.host, query, args.page, table).await
 }
 
 fn table(entries: &[AuditEntry]) -> String {

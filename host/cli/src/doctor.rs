@@ -66,6 +66,9 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let mut findings = diagnose(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {
+        if let Some(lock) = findings.iter_mut().find(|finding| finding.name == Finding::DATABASE_LOCK) {
+            *lock = Finding::ok(lock.name, format!("{}, so it was not inspected", lock.detail));
+        }
         findings.extend(check_host(admin, args.ca_file.as_deref()).await?);
     }
     let text = if args.json { format_json(&findings)? } else { format_table(&findings) };
@@ -90,12 +93,11 @@ async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>,
     let readiness: Readiness = response.json()?;
     let reachable =
         Finding::ok("host", format_args!("{} is reachable", admin.authority().map_or("", |host| host.as_str())));
-    if readiness.ready {
-        return Ok(vec![reachable, Finding::ok("readiness", "accepting and processing webhooks")]);
-    }
+    let ready = readiness.ready.then(|| Finding::ok("readiness", "accepting and processing webhooks"));
     let remedy = "see `Health and readiness` in docs/how-to/monitor.md";
     let reasons = readiness.reasons.into_iter().map(|reason| Finding::failure("readiness", reason, remedy));
-    Ok(std::iter::once(reachable).chain(reasons).collect())
+    let notes = readiness.notes.into_iter().map(|note| Finding::warning("host", note, remedy));
+    Ok(std::iter::once(reachable).chain(ready).chain(reasons).chain(notes).collect())
 }
 
 fn status_label(health: Health) -> &'static str {

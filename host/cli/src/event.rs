@@ -82,12 +82,8 @@ Exit code 4: the work item cannot be claimed now; the error explains why.";
 pub(super) struct ListArguments {
     #[command(flatten)]
     filter: EventFilter,
-    /// Pagination cursor: list events after this ID
-    #[arg(long, value_name = "ID")]
-    after: Option<EventId>,
-    /// Maximum number of events
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    limit: u32,
+    #[command(flatten)]
+    page: search::Page,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -122,8 +118,8 @@ pub(super) struct ReplayArguments {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { filter, after, limit, host }) => {
-            search::list(&host, filter.into_query(), after, limit, event_table).await
+        Command::List(ListArguments { filter, page, host }) => {
+            search::list(&host, filter.into_query(), page, event_table).await
         }
         Command::Show(args) => show(args).await,
         Command::Run(args) => run_next(args).await,

@@ -22,6 +22,8 @@ use super::exit::CliError;
 use super::output::print;
 use super::serve::{self, LocationArguments};
 
+const SECRET_ENV_VAR: &str = "FOREBAY_FORWARD_SECRET";
+
 const HELP: &str = "\
 Examples:
   FOREBAY_FORWARD_SECRET=… forebay forward github --to http://localhost:3000/hooks
@@ -66,7 +68,9 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let (provider, data) = (&args.provider, &args.host.data);
     let secrets = data.join("secrets");
     if provider != "plain" {
-        require_secret(&secrets, provider, "FOREBAY_FORWARD_SECRET")?;
+        require_secret(&secrets, provider, SECRET_ENV_VAR)?;
+    } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
+        eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
     }
     if provider == "meta" {
         require_secret(&secrets, "meta-verify-token", "FOREBAY_FORWARD_VERIFY_TOKEN")?;
@@ -166,7 +170,8 @@ fn write_private(directory: &Path, name: &str, content: &[u8]) -> Result<(), Cli
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let mut file = NamedTempFile::new_in(directory)?;
         file.write_all(content)?;
-        file.persist(&path)?.sync_all()
+        file.as_file().sync_all()?;
+        Ok(file.into_temp_path().persist(&path)?)
     };
     write().map_err(|error| CliError::Failed(format!("failed to write {}: {error}", path.display())))
 }

@@ -130,12 +130,8 @@ pub(super) struct ResolveArguments {
 pub(super) struct ListArguments {
     #[command(flatten)]
     filter: MessageFilter,
-    /// Pagination cursor: list messages after this ID
-    #[arg(long, value_name = "ID")]
-    after: Option<MessageId>,
-    /// Maximum number of messages
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    limit: u32,
+    #[command(flatten)]
+    page: search::Page,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -174,8 +170,8 @@ struct DueTime {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Send(args) => send::run(*args).await,
-        Command::List(ListArguments { filter, after, limit, host }) => {
-            search::list(&host, filter.into_query(), after, limit, message_table).await
+        Command::List(ListArguments { filter, page, host }) => {
+            search::list(&host, filter.into_query(), page, message_table).await
         }
         Command::Show(TargetArguments { id, host }) => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}")).await?;
@@ -232,7 +228,7 @@ fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
 
 /// Formats messages as a table.
 pub(super) fn message_table(messages: &[wire::MessageSummary]) -> String {
-    let mut table = Table::new(["MESSAGE", "DUE", "NAMESPACE", "DESTINATION", "STATE", "ATTEMPT", "BYTES", "FINISHED"]);
+    let mut table = Table::new(["MESSAGE", "DUE", "NAMESPACE", "DESTINATION", "STATE", "ATTEMPT", "TYPE", "FINISHED"]);
     for message in messages {
         table.row([
             &message.id,
@@ -241,7 +237,7 @@ pub(super) fn message_table(messages: &[wire::MessageSummary]) -> String {
             &message.destination,
             &message.state,
             &message.attempt.to_string(),
-            &message.bytes.to_string(),
+            message.event_type.as_deref().unwrap_or(NONE),
             message.finished_at.as_deref().unwrap_or(NONE),
         ]);
     }

@@ -19,7 +19,7 @@ Examples:
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
     /// Namespace whose routes to list
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", default_value = "default")]
     namespace: Namespace,
     #[command(flatten)]
     host: HostArguments,

@@ -118,6 +118,17 @@ impl MessageFilter {
     }
 }
 
+/// Pagination options of a `list` command.
+#[derive(Debug, Args)]
+pub(super) struct Page {
+    /// Continue after this cursor, which the previous page printed
+    #[arg(long, value_name = "CURSOR")]
+    after: Option<String>,
+    /// Maximum number of rows
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: u32,
+}
+
 /// Fetches one page of a search.
 pub(super) async fn page<T: DeserializeOwned>(
     client: &Client,
@@ -132,12 +143,11 @@ pub(super) async fn page<T: DeserializeOwned>(
 pub(super) async fn list<T: DeserializeOwned + Serialize>(
     host: &HostArguments,
     query: Query,
-    after: Option<impl ToString>,
-    limit: u32,
+    Page { after, limit }: Page,
     table: fn(&[T]) -> String,
 ) -> Result<(), CliError> {
     let (client, limit) = (Client::new(host)?, limit as usize);
-    let mut found = List { items: Vec::new(), next: after.map(|id| id.to_string()) };
+    let mut found = List { items: Vec::new(), next: after };
     for _ in 0..LIST_PAGES_MAX {
         let page: List<T> = page(&client, &query, found.next, limit - found.items.len()).await?;
         found.items.extend(page.items);

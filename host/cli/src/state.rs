@@ -31,12 +31,8 @@ pub(super) enum Command {
     List {
         #[command(flatten)]
         owner: OwnerArguments,
-        /// Pagination cursor: list sources after this key
-        #[arg(long, value_name = "KEY")]
-        after: Option<String>,
-        /// Maximum number of sources
-        #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-        limit: u32,
+        #[command(flatten)]
+        page: search::Page,
     },
     /// Show the state of one source
     #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --namespace acme")]
@@ -75,8 +71,8 @@ impl OwnerArguments {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List { owner, after, limit } => {
-            search::list(&owner.host, owner.query("/api/v1/states"), after, limit, state_table).await
+        Command::List { owner, page } => {
+            search::list(&owner.host, owner.query("/api/v1/states"), page, state_table).await
         }
         Command::Show(SourceArguments { owner, key }) => {
             let query = owner.query("/api/v1/state").param("key", Some(key));

@@ -27,7 +27,7 @@ use crate::{Store, StoreError};
 /// Maximum number of incidents in one report. Newer ones wait for the next.
 const REPORT_ROWS_MAX: u32 = 10_000;
 
-/// What went wrong. Converts to the type of its operational event.
+/// Kind of problem. Converts to the type of its operational event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, EnumString)]
 pub enum IncidentKind {
     /// A pack's WorkItem failed for good.
@@ -50,7 +50,7 @@ pub enum IncidentKind {
 /// Identity of an incident.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IncidentKey {
-    /// What went wrong.
+    /// Kind of problem.
     pub kind: IncidentKind,
     /// The affected namespace. Empty for a shared credential.
     pub namespace: String,

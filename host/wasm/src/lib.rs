@@ -260,7 +260,7 @@ pub struct PackFile {
     pub digest: [u8; 32],
 }
 
-/// Formats a generation as `pack#number`, for logs.
+/// Formats a generation as `pack@number`, for logs.
 pub fn generation_label(pack: &PackName, number: GenerationNumber) -> String {
-    format!("{pack}#{number}")
+    format!("{pack}@{number}")
 }

@@ -113,7 +113,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a hostile client sends on connecting, and then once per [`TRICKLE_INTERVAL`].
+/// Bytes that a hostile client sends on connecting, and then once per [`TRICKLE_INTERVAL`].
 #[derive(Clone)]
 struct Attack {
     opening: Arc<str>,

@@ -30,7 +30,7 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Duration of some pauses and partitions. It exceeds the lease of a work item.
 const LONG_FAULT_MS: u64 = 7_500;
 
-/// What shows that a fault took effect, if it did.
+/// Evidence that a fault took effect, if it did.
 type Evidence = Option<String>;
 
 /// The seeded sequence of faults. Kinds are drawn from a shuffled deck, so all occur equally often.

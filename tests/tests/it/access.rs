@@ -8,10 +8,11 @@ use std::process::Command;
 
 use forebay_testkit::database::Backend;
 use forebay_testkit::http::Connection;
+use forebay_testkit::receiver::Reply;
 use forebay_testkit::{apply, local_servers};
 use forebay_tests::harness::Harness;
 use forebay_tests::{paths, wait};
-use http::Request;
+use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Value, json};
 use sqlx::{Connection as _, SqliteConnection};
 
@@ -222,11 +223,14 @@ async fn removing_a_tenants_destination_removes_its_gates() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    for (path, body) in [
-        ("tokens", r#"{"name": "backdoor", "roles": ["admin"]}"#),
-        ("messages?namespace=demo", r#"{"destination": "sink", "body": 1}"#),
+    for (role, path, body) in [
+        ("admin", "tokens", r#"{"name": "backdoor", "roles": ["admin"]}"#),
+        ("send", "messages?namespace=demo", r#"{"destination": "sink", "body": 1}"#),
+        ("send", "messages/cancel", "{}"),
+        ("send", &format!("messages/msg_{:032}/reschedule", 0), r#"{"delay_ms": 0}"#),
+        ("admin", "packs", "a pack file"),
     ] {
-        let (token, length) = (root.create_token("leaked --role admin").token, body.len());
+        let (token, length) = (root.create_token(&format!("leaked --role {role}")).token, body.len());
         let mut stream = TcpStream::connect(root.address)?;
         let mut lines = BufReader::new(stream.try_clone()?).lines().map(Result::unwrap).filter(|line| !line.is_empty());
         write!(
@@ -238,7 +242,37 @@ async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()
         root.expect(200, "DELETE tokens/leaked", Value::Null).await;
         stream.write_all(body.as_bytes())?;
         assert_eq!(lines.next().unwrap(), "HTTP/1.1 401 Unauthorized", "{path}");
+        assert!(root.with_token(&token).cli("token whoami").1.contains("revoked"));
     }
+    Ok(())
+}
+
+// ACC-2
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --namespace demo");
+    harness.sink.set_reply(Reply::Custom {
+        status: StatusCode::BAD_REQUEST,
+        headers: HeaderMap::new(),
+        body: "confidential".into(),
+    });
+    let sent = root.expect(202, "POST messages?namespace=demo", json!({"destination": "sink", "body": 1})).await;
+    let path = format!("messages/{}", sent["items"][0]["messages"][0]["id"].as_str().unwrap());
+    let has_response = |message: &Value| message["attempts"][0]["response"] == "confidential";
+    wait::until("the response is recorded", async || Ok(root.get(&path).await), has_response).await?;
+    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    for (destination, namespace, reason) in
+        [("sink", None, "confidential"), ("sink", Some("demo"), "confidential"), ("demo.crm", None, "own")]
+    {
+        let gate = json!({"destination": destination, "namespace": namespace, "gate": "paused", "reason": reason});
+        root.expect(200, "POST lanes/gate", gate).await;
+    }
+    for path in [path.as_str(), &format!("{path}/why"), "messages", "lanes"] {
+        assert!(!tenant.get(path).await.to_string().contains("confidential"), "{path}");
+    }
+    assert_eq!(tenant.get("lanes").await["gates"][0]["reason"], "own");
+    assert_eq!(root.get("lanes?namespace=demo").await["gates"][1]["reason"], "confidential");
     Ok(())
 }
 

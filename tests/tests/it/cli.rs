@@ -283,3 +283,22 @@ async fn invalid_database_url_is_rejected_and_redacted() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_suggests_admin_only_if_it_is_missing() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let (data, url) = (harness.deployment.host.data.to_string_lossy(), format!("http://{}", harness.admin().address));
+    let suggests = |args: &[&str]| String::from_utf8_lossy(&forebay(&harness, args).stdout).contains("pass --admin");
+    assert!(suggests(&["doctor", "--data", &data]));
+    assert!(!suggests(&["doctor", "--data", &data, "--admin", &url]));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_the_missing_secret_of_an_installed_pack() -> anyhow::Result<()> {
+    let harness = Harness::start_with(&[], "[forward.shop]\nverify = 'stripe'\nto = ['sink']").await?;
+    let (data, url) = (harness.deployment.host.data.to_string_lossy(), format!("http://{}", harness.admin().address));
+    let text = String::from_utf8(forebay(&harness, &["doctor", "--data", &data, "--admin", &url]).stdout)?;
+    assert!(text.contains("route `shop` of pack `forward-shop`: missing secret `shop`"), "{text}");
+    Ok(())
+}

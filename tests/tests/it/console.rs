@@ -274,7 +274,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.wait_for_text("API token").await?;
     browser.screenshot("sign-in").await?;
     browser.send_keys(&format!("wrong{}", Key::Enter)).await?;
-    browser.wait_for_text("missing or invalid admin token").await?;
+    browser.wait_for_text("the token is missing, unknown or revoked").await?;
     // The browser logs each 401 as an error. No other errors are expected.
     assert!(browser.take_errors().await?.iter().all(|error| error.contains("401")));
     browser.fill("token", TOKEN).await?;

@@ -1,9 +1,11 @@
 //! Behavior on a full disk, and recovery once space is available.
 //!
 //! A full disk is simulated by setting the running host's `RLIMIT_FSIZE` to zero, which makes every file write fail.
+//! A [`Disk`] fills only one directory.
 
 use std::time::Duration;
 
+use forebay_testkit::disk::Disk;
 use forebay_testkit::github::push_body;
 use forebay_testkit::receiver::Reply;
 use forebay_tests::admin::count;
@@ -70,5 +72,22 @@ async fn full_disk_rejects_deliveries_and_recovers() -> anyhow::Result<()> {
     assert_eq!(harness.admin().events().await?.len(), 1 + REJECTED_DELIVERIES);
     assert_eq!(received::messages(&harness.sink).len(), 1 + REJECTED_DELIVERIES);
     assert!(harness.stop().await?.success(), "{}", harness.deployment.host.log_tail());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn checkpoint_that_does_not_fit_is_not_reported_as_corrupt() -> anyhow::Result<()> {
+    let mut harness = Harness::start(&[]).await?;
+    assert!(crate::cli::forebay(&harness, &["shard", "checkpoint", "0"]).status.success());
+    harness.stop().await?;
+    let timeline = harness.deployment.host.data.join("timeline");
+    let disk = Disk::new(timeline.join("shard-00000.download"))?;
+    disk.fill()?;
+    std::fs::remove_dir_all(timeline)?;
+    harness.deployment.host.env.extend(disk.env());
+    harness.restart().await?;
+    let rejected = r#"forebay_timeline_checkpoints_rejected_total{shard="0",reason="unreachable"}"#;
+    harness.admin().wait_for_metric(rejected, 1.0).await?;
+    assert_eq!(disk.free()?, 1, "the download should end at the first failed write");
     Ok(())
 }

@@ -38,7 +38,7 @@ const STARTUP_OPERATIONS: u32 = 150;
 const CLIENTS: usize = 3;
 const CUT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What the host is doing when the power fails.
+/// The host's activity when the power fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
     Acknowledgement,

@@ -76,6 +76,7 @@ async fn scheduled_messages_survive_a_kill_and_can_be_changed() -> anyhow::Resul
     assert_eq!(headers, ["application/json", "reminder", "7"]);
     let states: Vec<_> = harness.admin().messages().await?.iter().map(|message| message["state"].clone()).collect();
     assert_eq!(states, ["expired", "cancelled", "published"]);
+    assert!(String::from_utf8(cli::forebay(&harness, &["message", "list"]).stdout)?.contains("reminder"));
     let found = &harness.admin().get("/api/v1/messages?type=reminder&key=a").await?["items"][0];
     assert_eq!((&found["type"], &found["event_id"]), (&json!("reminder"), &Value::Null));
     Ok(())
@@ -151,6 +152,37 @@ async fn full_backlog_refuses_only_new_messages() -> anyhow::Result<()> {
     assert_eq!(send(&harness, keyed("a")).await?[0]["duplicate"], true);
     assert!(cli::forebay(&harness, &["message", "cancel", id(&first[0])]).status.success());
     assert_eq!(send(&harness, keyed("b")).await?[0]["duplicate"], false);
+    Ok(())
+}
+
+// SND-3
+#[tokio::test(flavor = "multi_thread")]
+async fn one_namespace_cannot_fill_the_backlog() -> anyhow::Result<()> {
+    let harness = Harness::start_with(&[], "[send]\nbacklog_max = 16").await?;
+    assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
+    let batch = |count| json!({"messages": vec![message(json!({"delay_ms": 3_600_000})); count]});
+    for (namespace, share) in [("demo", 12), ("other", 3)] {
+        let (admin, path) = (harness.admin(), format!("/api/v1/messages?namespace={namespace}"));
+        assert_overload(&admin.post(&path, batch(share + 1)).await?, 429, "backlog_full");
+        assert_eq!(admin.post(&path, batch(share)).await?.status, 202);
+        assert_overload(&admin.post(&path, batch(1)).await?, 429, "backlog_full");
+    }
+    Ok(())
+}
+
+// SND-3, WRK-3
+#[tokio::test(flavor = "multi_thread")]
+async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "[intake]\ndeadline_ms = 300_000").await?;
+    harness.deployment.host.limits = Some("ulimit -n 1024".to_owned());
+    harness.restart().await?;
+    let head = "POST /api/v1/messages?namespace=demo HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n";
+    let mut stalled = Vec::new();
+    while stalled.len() < 16 {
+        stalled.push(PartialRequest::send(harness.admin().address, head, "{}".into()).await?);
+        harness.admin().wait_for_metric("forebay_send_in_flight", stalled.len() as f64).await?;
+    }
+    assert_overload(&post(&harness, message(json!({}))).await?, 503, "busy");
     Ok(())
 }
 

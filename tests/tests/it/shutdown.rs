@@ -117,7 +117,7 @@ async fn shutdown_timeout_exits_nonzero_without_data_loss() -> anyhow::Result<()
     let status = harness.stop().await?;
     let log = harness.deployment.host.log_tail();
     assert_eq!(status.code(), Some(1), "{log}");
-    assert!(log.contains("shutdown timed out after 1 s while "), "{log}");
+    assert!(log.contains("shutdown timed out after 1 s while ") && !log.contains("panicked"), "{log}");
     harness.sink.set_reply(Reply::OK);
     restart_and_assert_done(&mut harness, &acknowledged).await
 }

@@ -1,9 +1,13 @@
 //! Startup checks and their diagnostics.
 
+use std::os::unix::fs::MetadataExt;
+
 use forebay_tests::harness::{Harness, signed};
 use forebay_tests::{cases, wait};
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 /// Asserts that the host exits with an error at startup, and returns its log.
 async fn assert_startup_fails(harness: &Harness) -> anyhow::Result<String> {
@@ -137,5 +141,33 @@ async fn unknown_variables_only_warn() -> anyhow::Result<()> {
     harness.restart().await?;
     let log = std::fs::read_to_string(&harness.deployment.host.log)?;
     assert!(log.contains("enableServiceLinks") && log.contains("did you mean `FOREBAY_LOG_LEVEL`"), "{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovering_postgres_is_not_blamed_on_the_password() -> anyhow::Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let settings = format!("[database]\nurl = 'postgres://a@{}/a?sslmode=disable'", listener.local_addr()?);
+    let harness = Harness::prepare(&[], &settings).await?;
+    let refuse = async {
+        let fields = b"SFATAL\0C57P03\0Mthe database system is starting up\0\0";
+        let error_response = [b"E".as_slice(), &(fields.len() as u32 + 4).to_be_bytes(), fields].concat();
+        let (mut stream, _) = listener.accept().await?;
+        stream.write_all(&error_response).await?;
+        anyhow::Ok(stream)
+    };
+    let (log, _stream) = tokio::try_join!(assert_startup_fails(&harness), refuse)?;
+    assert!(log.contains("try again when it is ready") && !log.contains("password"), "{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_files_are_private_whatever_the_umask() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "").await?;
+    harness.deployment.host.limits = Some("umask 0".to_owned());
+    harness.restart().await?;
+    for name in ["forebay.sqlite", "forebay.sqlite-wal", "checkpoints", "timeline", "cache"] {
+        assert_eq!(std::fs::metadata(harness.deployment.host.data.join(name))?.mode() & 0o077, 0, "{name}");
+    }
     Ok(())
 }

@@ -139,7 +139,7 @@ pub struct Destination {
     pub partitions: u16,
 }
 
-/// What a request to a destination needs before it may be sent. A namespace's binding can override it.
+/// Requirements for sending a request to a destination. A namespace's binding can override them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessPolicy {
     /// Credential to send, looked up in the sender's namespace.

@@ -237,7 +237,7 @@ pub struct Route {
     pub event_list: Option<EventList>,
     /// Location of the deduplication key. Without one, every request is a new delivery.
     pub delivery_key: Option<KeyRule>,
-    /// What happens to a delivery that has a known key but a different payload.
+    /// Policy for a delivery that has a known key but a different payload.
     pub reused_key: ReusedKey,
     /// Location of the event's type.
     pub event_type: Option<KeyRule>,
@@ -261,7 +261,7 @@ pub struct Route {
     pub handshake: Option<Handshake>,
 }
 
-/// What happens to a delivery that has a known key but a different payload.
+/// Policy for a delivery that has a known key but a different payload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReusedKey {

@@ -117,13 +117,12 @@ impl RouteSecret {
         self.verification.is_none()
     }
 
-    /// Returns whether the signature covers the request URL.
-    pub fn signs_uri(&self) -> bool {
-        self.verification.as_ref().is_some_and(Verification::signs_uri)
-    }
-
-    /// Checks that the secret exists and is a valid key for the scheme. The error is a message for the operator.
-    pub fn check(&self, secrets: &Secrets) -> Result<(), String> {
+    /// Checks that the secret exists and is a valid key for the scheme, and that `public_url` is set if the scheme signs
+    /// it. The error is a message for the operator.
+    pub fn check(&self, secrets: &Secrets, public_url: Option<&str>) -> Result<(), String> {
+        if public_url.is_none() && self.verification.as_ref().is_some_and(Verification::signs_uri) {
+            return Err("the signature covers the webhook URL: set `intake.public_url`".to_owned());
+        }
         let (namespace, name) = (&self.namespace, &self.name);
         let values = secrets.get(namespace, name).map_err(|error| error.to_string())?;
         let Some(verification) = &self.verification else { return Ok(()) };

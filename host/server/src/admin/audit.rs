@@ -9,7 +9,6 @@
 use std::net::SocketAddr;
 
 use axum::Json;
-use axum::body::{Body, to_bytes};
 use axum::extract::{Query, State};
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::Namespace;
@@ -20,11 +19,11 @@ use http::request::Parts;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::operations::{Content, Operation, get};
+use super::operations::{Operation, get};
 use super::parameters::Parameters;
 use super::routes::{id_schema, name_schema};
 use super::scope::{Caller, Role};
-use super::{AdminDeps, REQUEST_BYTES_MAX, error_codes as codes, wire};
+use super::{AdminDeps, error_codes as codes, wire};
 
 /// Replaces the value of a field that is recorded only by name.
 const OMITTED: &str = "…";
@@ -64,26 +63,20 @@ impl<'a> Audit<'a> {
         Some(audit)
     }
 
-    /// Stores the entry of an authorized request, and hands its body back.
-    pub(super) async fn begin(&mut self, namespace: Option<Namespace>, mut body: Body) -> Result<Body, ApiError> {
-        let mut fields = Map::new();
-        if let Some(Content::Json { .. }) = self.operation.body {
-            let too_large = |_| ApiError::TooLarge { bytes_max: REQUEST_BYTES_MAX };
-            let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
-            match serde_json::from_slice(&bytes) {
-                Ok(Value::Object(object)) => fields = object,
-                // Serde also reads structs from arrays, whose fields would go unrecorded.
-                Ok(_) => return Err(ApiError::Invalid("the request body must be a JSON object".to_owned())),
-                Err(_) => {}
-            }
-            body = bytes.into();
-        }
+    /// Stores the entry of an authorized request.
+    pub(super) async fn begin(&mut self, namespace: Option<Namespace>, json: &[u8]) -> Result<(), ApiError> {
+        let fields = match serde_json::from_slice(json) {
+            Ok(Value::Object(fields)) => fields,
+            // Serde also reads structs from arrays, whose fields would go unrecorded.
+            Ok(_) => return Err(ApiError::Invalid("the request body must be a JSON object".to_owned())),
+            Err(_) => Map::new(),
+        };
         self.entry.namespace = namespace.or_else(|| fields.get("namespace")?.as_str()?.parse().ok());
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
         self.store.save_audit(self.redacted()).await.map_err(unavailable)?;
-        Ok(body)
+        Ok(())
     }
 
     /// Records and logs the outcome. A failure to do so must not hide that outcome from the client.

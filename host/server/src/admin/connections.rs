@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::quota::{Permit, Quota};
 
-/// What a connection was first used for. Each kind has its own limit, so that senders cannot lock out operators.
+/// Kind of a connection's first request. Each kind has its own limit, so that senders cannot lock out operators.
 #[derive(Clone, Copy)]
 pub(super) enum Traffic {
     Admin,

@@ -1,5 +1,7 @@
 //! Diagnoses why a message has not been sent, and suggests an action.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use forebay_core::lanes::BlockReason;
@@ -13,6 +15,9 @@ use super::lanes::timeline;
 use super::messages::find;
 use super::parameters::PathId;
 use super::{AdminDeps, Stage, wire};
+
+/// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
+const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The first applicable reason, with an explanation and advice. Advice that ends in a command has no trailing period,
 /// so that it can be copied.
@@ -73,8 +78,16 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         None => None,
     };
     if let Some(reason) = block_reason {
-        let mut diagnosis = diagnose_blocked(reason, entry);
-        if let (BlockReason::CircuitOpen | BlockReason::RetryBackoff, Some(error)) = (reason, &detail.error) {
+        let is_imminent = reason == BlockReason::Capacity
+            && (entry.eligible_at..entry.eligible_at + ADMISSION_WAIT_MAX).contains(&deps.env.now());
+        let mut diagnosis = if is_imminent {
+            Diagnosis { reason: None, explanation: "The next attempt has just become due.".to_owned(), advice: None }
+        } else {
+            diagnose_blocked(reason, entry)
+        };
+        if let (None | Some(BlockReason::CircuitOpen | BlockReason::RetryBackoff), Some(error)) =
+            (diagnosis.reason, &detail.error)
+        {
             diagnosis.explanation = format!("{} Last error: {error}.", diagnosis.explanation);
         }
         return Ok(match local_problem(deps, reason, entry) {

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::{Bytes, to_bytes};
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
 
-use super::AdminDeps;
 use super::access::{denied, reauthenticate};
 use super::audit::Audit;
 use super::error::ApiError;
-use super::operations::Operation;
+use super::operations::{Content, Operation};
 use super::quota::Quota;
 use super::scope::{self, Caller, Role};
+use super::{AdminDeps, REQUEST_BYTES_MAX};
 
 /// Maximum number of concurrent requests, excluding public paths. Excess requests receive `503`.
 pub(super) const REQUESTS_MAX: usize = 32;
@@ -52,7 +53,10 @@ async fn limit(
     next: Next,
 ) -> Result<Response, ApiError> {
     if super::send::is_send(&request) {
-        return endpoint.call(&caller, request, next).await;
+        // The handler reads the body, under intake's limits.
+        let (mut parts, body) = request.into_parts();
+        scope::authorize(&endpoint.deps, &endpoint.operation, &caller, &mut parts).await.map_err(denied)?;
+        return Ok(next.run(Request::from_parts(parts, body)).await);
     }
     let _permit = endpoint.quota.try_acquire(caller.namespace.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
     let path = endpoint.operation.path;
@@ -63,24 +67,32 @@ async fn limit(
 impl Endpoint {
     async fn call(&self, caller: &Caller, request: Request, next: Next) -> Result<Response, ApiError> {
         let Self { operation, deps, .. } = self;
-        let (mut parts, body) = request.into_parts();
+        let (mut parts, mut body) = request.into_parts();
         let authorized = scope::authorize(deps, operation, caller, &mut parts).await.map_err(denied);
-        match (authorized, Audit::new(deps, operation, caller, &parts)) {
-            (Ok(_), None) => Ok(next.run(Request::from_parts(parts, body)).await),
-            (Ok(namespace), Some(mut audit)) => {
-                let body = audit.begin(namespace, body).await?;
-                let response = match reauthenticate(deps, caller, &parts.headers) {
-                    Ok(()) => next.run(Request::from_parts(parts, body)).await,
-                    Err(error) => error.into_response(),
-                };
-                audit.finish(response.status()).await;
-                Ok(response)
-            }
+        let (namespace, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
+            (Ok(namespace), audit) => (namespace, audit),
             (Err(error), Some(audit)) if error.code().status_code().is_client_error() => {
                 audit.finish(error.code().status_code()).await;
-                Err(error)
+                return Err(error);
             }
-            (Err(error), _) => Err(error),
+            (Err(error), _) => return Err(error),
+        };
+        let mut json = Bytes::new();
+        if let Some(Content::Json { .. }) = operation.body {
+            let too_large = |_| ApiError::TooLarge { bytes_max: REQUEST_BYTES_MAX };
+            json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
+            body = json.clone().into();
         }
+        if let Some(audit) = &mut audit {
+            audit.begin(namespace, &json).await?;
+        }
+        let response = match reauthenticate(deps, caller, &parts.headers) {
+            Ok(()) => next.run(Request::from_parts(parts, body)).await,
+            Err(error) => error.into_response(),
+        };
+        if let Some(audit) = audit {
+            audit.finish(response.status()).await;
+        }
+        Ok(response)
     }
 }

@@ -25,7 +25,7 @@ pub(super) enum ApiError {
     #[error("{0}")]
     Unprocessable(String),
     /// The bearer token is missing or invalid.
-    #[error("missing or invalid admin token: send `Authorization: Bearer <token>`")]
+    #[error("the token is missing, unknown or revoked: send `Authorization: Bearer <token>`")]
     Unauthorized,
     /// The bearer token is genuine, but past its expiry.
     #[error("the token has expired: create a new one with `forebay token create`")]
@@ -131,8 +131,8 @@ pub(super) enum ApiError {
     /// The idempotency key of the message at this position stands for other content.
     #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
     IdempotencyConflict(usize),
-    /// The number of unfinished messages is at its limit.
-    #[error("too many messages are unfinished: retry later, cancel some, or raise `send.backlog_max`")]
+    /// The namespace has used its share of the backlog.
+    #[error("the namespace has too many unfinished messages: retry later, cancel some, or raise `send.backlog_max`")]
     BacklogFull,
     /// A send was not admitted.
     #[error(transparent)]

@@ -97,13 +97,14 @@ pub(super) async fn readyz(
         Stage::Stopping => {
             reasons.insert("the host is shutting down".to_owned());
         }
-        Stage::Serving { supervisor, timeline, destinations, .. } => {
+        Stage::Serving { supervisor, timeline, destinations, intake, .. } => {
             if authorized.is_some() {
                 // A store failure is already reported in `reasons`.
                 let warnings = destinations.warnings(supervisor.declared_destinations());
                 notes =
                     tokio::time::timeout(PROBE_TIMEOUT, warnings).await.ok().and_then(Result::ok).unwrap_or_default();
                 notes.extend(supervisor.notes());
+                notes.extend(intake.warnings());
             }
             reasons.extend(supervisor.readiness().reasons);
             reasons.extend(timeline_failures(timeline.active_faults(), timeline.all_shards_owned()));

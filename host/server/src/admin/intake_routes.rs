@@ -16,7 +16,7 @@ use super::routes::name_schema;
 use super::scope::{Role, Scope};
 use super::{AdminDeps, Stage, console, error_codes as codes, wire};
 
-/// What the admin API knows about the intake listener.
+/// The intake listener's address and routes.
 pub struct IntakeRoutes {
     /// The open routes.
     pub table: RouteTable,
@@ -31,6 +31,22 @@ pub struct IntakeRoutes {
 }
 
 impl IntakeRoutes {
+    /// Describes the routes that cannot verify requests in any configured namespace. One that works in some may be meant
+    /// for those alone.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let warning = |route: &[RouteSecret]| {
+            let namespaces = route.chunk_by(|a, b| a.namespace == b.namespace);
+            let problems: Option<Vec<_>> =
+                namespaces.map(|secrets| secrets.iter().find_map(|secret| self.problem(secret))).collect();
+            Some(format!("route `{}` of pack `{}`: {}", route[0].route, route[0].pack, problems?[0]))
+        };
+        self.table.secrets().chunk_by(|a, b| a.route == b.route).filter_map(warning).collect()
+    }
+
+    fn problem(&self, secret: &RouteSecret) -> Option<String> {
+        secret.check(&self.secrets, self.public_url.as_deref()).err()
+    }
+
     fn describe(&self, entry: &RouteEntry) -> wire::Route {
         let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
         let verification = match entry.route.verification {
@@ -39,7 +55,6 @@ impl IntakeRoutes {
             Verification::Basic { .. } => "basic",
             Verification::Signature { .. } => "signature",
         };
-        let lacks_url = entry.route.verification.signs_uri() && self.public_url.is_none();
         wire::Route {
             name: entry.route.path.to_string(),
             url: format!("{base}/in/{}/{}", entry.namespace, entry.route.path),
@@ -47,9 +62,7 @@ impl IntakeRoutes {
             generation: entry.generation.0,
             verification: verification.to_owned(),
             secret: entry.route.verification.secret().map(ToString::to_string),
-            problem: RouteSecret::for_route(entry).find_map(|secret| secret.check(&self.secrets).err()).or_else(|| {
-                lacks_url.then(|| "the signature covers the webhook URL: set `intake.public_url`".to_owned())
-            }),
+            problem: RouteSecret::for_route(entry).find_map(|secret| self.problem(&secret)),
         }
     }
 }

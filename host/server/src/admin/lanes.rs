@@ -26,6 +26,7 @@ pub(super) const GAPS_DEFAULT_HOURS: u16 = 24;
 
 pub(super) async fn list(
     State(deps): State<AdminDeps>,
+    caller: Caller,
     mut parameters: Parameters,
 ) -> Result<Json<wire::Lanes>, ApiError> {
     let namespace: Option<Namespace> = parameters.take("namespace")?;
@@ -55,7 +56,8 @@ pub(super) async fn list(
                 gate.destination.is_usable_by(namespace) && gate.namespace.as_ref().is_none_or(|own| own == namespace)
             })
     });
-    let gates = gates.map(wire::GateStatus::from).collect();
+    let redact = |gate: GateRow| GateRow { reason: gate.reason.filter(|_| caller.manages(&gate.destination)), ..gate };
+    let gates = gates.map(redact).map(wire::GateStatus::from).collect();
     Ok(Json(wire::Lanes { items, has_more, gates, remote_shards }))
 }
 

@@ -188,7 +188,7 @@ pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Time
 /// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
 async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Result<Json<wire::MessageDetail>, ApiError> {
     let message = find(deps, id).await?;
-    let is_hidden = caller.namespace.is_some() && !message.summary.entry.destination.is_owned();
+    let is_hidden = !caller.manages(&message.summary.entry.destination);
     let mut detail = wire::MessageDetail::from(message);
     if is_hidden {
         detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());

@@ -90,7 +90,7 @@ const REQUEST_BYTES_MAX: usize = 16 * 1_024;
 pub struct AdminOptions {
     /// Bearer token. May be `None` only if the listener is bound to loopback.
     pub token: Option<Secret>,
-    /// Maximum number of authenticated connections, and again of anonymous ones.
+    /// Maximum number of connections of each kind: anonymous, admin and send.
     pub connections_max: usize,
 }
 

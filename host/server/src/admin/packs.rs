@@ -1,17 +1,19 @@
 //! Handlers for installing, activating, draining and previewing pack generations.
 
 use axum::Json;
-use axum::body::{Body, to_bytes};
-use axum::extract::State;
+use axum::body::to_bytes;
 use axum::extract::rejection::BytesRejection;
+use axum::extract::{Request, State};
 use bytes::Bytes;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_store::DrainTarget;
 use forebay_wasm::PACK_BYTES_MAX;
 
+use super::access::reauthenticate;
 use super::error::ApiError;
 use super::parameters::{Parameters, PathId, parse_json};
+use super::scope::Caller;
 use super::{AdminDeps, Stage, wire};
 use crate::supervise::{PREVIEW_EVENTS_MAX, PreviewBaseline, Supervisor};
 
@@ -29,14 +31,16 @@ pub(super) async fn list(
 pub(super) async fn install(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
-    body: Body,
+    caller: Caller,
+    request: Request,
 ) -> Result<Json<wire::InstallResponse>, ApiError> {
     let activate = parameters.take("activate")?.unwrap_or(false);
     parameters.finish()?;
     let supervisor = supervisor(&deps)?;
     // Acquire the permit before buffering the body, to bound the memory used by uploads.
     let permit = supervisor.rollouts().try_acquire_upload()?;
-    let installation = supervisor.rollouts().install(pack_bytes(body).await?, &permit).await?;
+    let file = read_upload(&deps, &caller, request).await?;
+    let installation = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
     let switch = match activate {
         true => Some(supervisor.rollouts().activate(&installation.pack, installation.installed.number, None).await?),
@@ -114,7 +118,8 @@ pub(super) async fn preview_generation(
 pub(super) async fn preview_file(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
-    body: Body,
+    caller: Caller,
+    request: Request,
 ) -> Result<Json<wire::Preview>, ApiError> {
     let last = parameters.take("last")?.map_or(Ok(PREVIEW_EVENTS_MAX), check_last)?;
     let against: Option<String> = parameters.take("against")?;
@@ -122,7 +127,8 @@ pub(super) async fn preview_file(
     let against = parse_baseline(against.as_deref().unwrap_or("active"))?;
     let supervisor = supervisor(&deps)?;
     let permit = supervisor.rollouts().try_acquire_upload()?;
-    Ok(Json(supervisor.previewer().preview_file(pack_bytes(body).await?, against, last, &permit).await?.into()))
+    let file = read_upload(&deps, &caller, request).await?;
+    Ok(Json(supervisor.previewer().preview_file(file, against, last, &permit).await?.into()))
 }
 
 /// Checks the number of events to preview or verify.
@@ -159,8 +165,9 @@ pub(super) fn supervisor(deps: &AdminDeps) -> Result<Supervisor, ApiError> {
 }
 
 /// Buffers an uploaded pack file of up to [`PACK_BYTES_MAX`] bytes.
-pub(super) async fn pack_bytes(body: Body) -> Result<Bytes, ApiError> {
-    to_bytes(body, PACK_BYTES_MAX).await.map_err(|error| {
+async fn read_upload(deps: &AdminDeps, caller: &Caller, request: Request) -> Result<Bytes, ApiError> {
+    let (parts, body) = request.into_parts();
+    let file = to_bytes(body, PACK_BYTES_MAX).await.map_err(|error| {
         let too_large =
             std::error::Error::source(&error).is_some_and(|cause| cause.is::<http_body_util::LengthLimitError>());
         if too_large {
@@ -168,5 +175,7 @@ pub(super) async fn pack_bytes(body: Body) -> Result<Bytes, ApiError> {
         } else {
             ApiError::Invalid("the pack file upload was incomplete".to_owned())
         }
-    })
+    })?;
+    reauthenticate(deps, caller, &parts.headers)?;
+    Ok(file)
 }

@@ -64,6 +64,11 @@ impl Caller {
         self.roles.iter().any(|own| own.includes(role))
     }
 
+    /// Returns `false` for a tenant that merely uses `destination`.
+    pub(super) fn manages(&self, destination: &DestinationName) -> bool {
+        self.namespace.is_none() || self.namespace == destination.owner()
+    }
+
     /// Fails if the caller may not use an operation with these requirements, whatever its arguments.
     pub(super) fn check(&self, role: Option<Role>, scope: Scope) -> Result<(), ApiError> {
         if let Some(role) = role.filter(|role| !self.has_role(*role)) {

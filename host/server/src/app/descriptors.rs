@@ -14,14 +14,22 @@ use crate::config::{Config, PublishConfig};
 
 /// Descriptors reserved for connections to destinations.
 const RESERVED_CHANNELS: usize = 32;
-/// Allowance for listeners, admin connections, tokio internals and standard streams.
-const OVERHEAD: usize = 64;
+/// Allowance for listeners, tokio internals and standard streams.
+const OVERHEAD: usize = 24;
+/// The admin listener limits anonymous, admin and send connections separately.
+const ADMIN_KINDS: usize = 3;
+/// Range of the limit for each of these kinds.
+const ADMIN_CONNECTIONS_MIN: usize = 16;
+const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 
 /// Raises and logs the descriptor limit. Fails if the configuration needs more.
 pub(super) fn ensure_limit(config: &Config) -> Result<(), StartError> {
     let limit = raise_limit();
     match limit {
-        Some(limit) => tracing::info!(limit, intake_connections = intake_connections(config), "file descriptor limit"),
+        Some(limit) => {
+            let ConnectionLimits { intake, admin } = ConnectionLimits::current(config);
+            tracing::info!(limit, intake_connections = intake, admin_connections = admin, "file descriptor limit");
+        }
         None => tracing::info!("file descriptors are unlimited"),
     }
     check(config, limit)
@@ -47,7 +55,7 @@ fn raise_limit() -> Option<u64> {
 /// A limit that is only too low for peak publishing logs a warning instead, since failed attempts are retried.
 fn check(config: &Config, limit: Option<u64>) -> Result<(), StartError> {
     let Some(limit) = limit else { return Ok(()) };
-    let needed = required(config, connections_min(config));
+    let needed = ConnectionLimits::minimum(config).required(config);
     if needed as u64 > limit {
         return Err(StartError::Descriptors { requests_max: config.intake.requests_max, needed, limit });
     }
@@ -74,7 +82,7 @@ impl DescriptorBudget {
     }
 
     fn with_limit(config: &Config, limit: Option<u64>) -> Self {
-        let needed = required(config, connections_within(config, limit));
+        let needed = ConnectionLimits::within(config, limit).required(config);
         let PublishConfig { in_flight_max, idle_connections_max, .. } = config.publish;
         let baseline = needed.saturating_sub(reserved_channels(config));
         Self { limit, baseline, in_flight_max, idle_connections_max }
@@ -93,36 +101,47 @@ impl DescriptorBudget {
     }
 }
 
-/// Returns the admin listener's limit for each kind of connection: anonymous, admin and send.
-pub(super) fn admin_connections() -> usize {
-    (getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16).clamp(64, 1_024) as usize
+/// Connection limits of the listeners.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectionLimits {
+    pub(super) intake: usize,
+    /// Applies to each kind of connection.
+    pub(super) admin: usize,
 }
 
-/// Returns intake's connection limit under the current descriptor limit.
-pub(super) fn intake_connections(config: &Config) -> usize {
-    connections_within(config, getrlimit(Resource::Nofile).current)
+impl ConnectionLimits {
+    /// Returns the limits that fit the process's descriptor limit.
+    pub(super) fn current(config: &Config) -> Self {
+        Self::within(config, getrlimit(Resource::Nofile).current)
+    }
+
+    /// Allows intake one connection per admitted request, and as many again for new clients.
+    fn minimum(config: &Config) -> Self {
+        Self { intake: 2 * config.intake.requests_max, admin: ADMIN_CONNECTIONS_MIN }
+    }
+
+    /// Each kind of admin connection gets up to a sixteenth of `limit`. Beyond its minimum, intake gets half of what
+    /// publishing then leaves spare. A connection flood therefore cannot starve destinations or readers.
+    fn within(config: &Config, limit: Option<u64>) -> Self {
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let mut limits = Self::minimum(config);
+        let spare = limit.saturating_sub(limits.required(config));
+        limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, limits.admin + spare / ADMIN_KINDS);
+        let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
+        limits.intake = config.intake.connections_max.clamp(limits.intake, limits.intake + spare / 2);
+        limits
+    }
+
+    /// Returns the descriptors that the host needs with these limits.
+    fn required(self, config: &Config) -> usize {
+        internal_descriptors(config)
+            + publish_reserve(config)
+            + intake::descriptors(self.intake)
+            + ADMIN_KINDS * self.admin
+    }
 }
 
-/// Beyond its minimum, intake gets half of the descriptors that publishing leaves spare. A connection flood therefore
-/// cannot starve destinations or readers.
-fn connections_within(config: &Config, limit: Option<u64>) -> usize {
-    let minimum = connections_min(config);
-    let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-    let spare = limit.saturating_sub(required(config, minimum) + config.publish.in_flight_max);
-    config.intake.connections_max.clamp(minimum, minimum + spare / 2)
-}
-
-/// Allows one connection per admitted request, and as many again for new clients.
-fn connections_min(config: &Config) -> usize {
-    2 * config.intake.requests_max
-}
-
-/// Returns the descriptors that the host needs with this many intake connections.
-fn required(config: &Config, connections: usize) -> usize {
-    internal_descriptors(config) + publish_reserve(config) + intake::descriptors(connections)
-}
-
-/// Returns the descriptors needed apart from provider and destination connections.
+/// Returns the descriptors needed apart from client and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
     forebay_store::descriptors_max(config.store.writers, config.store.readers)
         + timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
@@ -152,7 +171,7 @@ mod tests {
         assert!(check(&defaults, Some(1_024)).is_ok(), "defaults should fit the common limit");
 
         let large = config(&[("intake.requests_max", "1000")]);
-        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64;
+        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 48;
         assert!(check(&large, Some(needed as u64)).is_ok());
         let error = check(&large, Some(1_024)).unwrap_err().to_string();
         let expected = format!(
@@ -165,7 +184,8 @@ mod tests {
     // ADM-8
     #[test]
     fn intake_connections_fit_the_limit() {
-        let [low, medium, high] = [1_024, 4_096, 65_536].map(|limit| connections_within(&config(&[]), Some(limit)));
+        let [low, medium, high] =
+            [1_024, 4_096, 65_536].map(|limit| ConnectionLimits::within(&config(&[]), Some(limit)).intake);
         assert_eq!((low, high), (512, 8_192));
         assert!((1_024..2_048).contains(&medium), "{medium}");
     }

@@ -42,6 +42,7 @@ pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, StartError>
     };
     create_private_dir(&directories.data)?;
     create_private_dir(&directories.timeline)?;
+    create_private_dir(&directories.checkpoints)?;
     create_private_dir(&directories.cache)?;
     if launch.secrets.is_none() {
         create_private_dir(&directories.secrets)?;

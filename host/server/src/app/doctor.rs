@@ -48,6 +48,9 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Name of the warning that a running host prevents the inspection of its database.
+    pub const DATABASE_LOCK: &str = "database lock";
+
     /// Creates a passing finding.
     pub fn ok(name: &'static str, detail: impl Display) -> Self {
         Self { name, health: Health::Ok, detail: detail.to_string(), remedy: None }
@@ -121,7 +124,7 @@ async fn check_database(config: &Config, launch: &LaunchOptions, env: &Env) -> V
         Ok(Inspection::InUse) => {
             let detail = format!("data directory {} is in use by a running host (forebay.lock)", launch.data.display());
             let remedy = "pass --admin URL to check the running host, or stop it to inspect the database";
-            vec![Finding::warning("database", detail, remedy)]
+            vec![Finding::warning(Finding::DATABASE_LOCK, detail, remedy)]
         }
         Ok(Inspection::Found(inspection)) => {
             let mut findings = check_inspection(config, &inspection);
@@ -304,7 +307,7 @@ mod tests {
         let options = options::store(&config, &directories::prepare(&launch).unwrap()).unwrap();
         let store = forebay_store::Store::open(options, Env::system()).await.unwrap();
         let findings = diagnose(Ok(config.clone()), &launch).await;
-        let database = findings.iter().find(|finding| finding.name == "database").unwrap();
+        let database = findings.iter().find(|finding| finding.name == Finding::DATABASE_LOCK).unwrap();
         assert_eq!(database.health, Health::Warning);
         assert!(database.detail.contains("forebay.lock"), "{database:?}");
 

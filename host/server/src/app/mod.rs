@@ -179,7 +179,8 @@ impl App {
         let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
         let shards = store.shard_count();
         let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
-        running.serve_admin(admin.listener, AdminOptions { token, connections_max: descriptors::admin_connections() });
+        let connections_max = descriptors::ConnectionLimits::current(&config).admin;
+        running.serve_admin(admin.listener, AdminOptions { token, connections_max });
         match start_services(&mut running, &config, &directories, packs, intake.listener).await {
             Ok(()) => {
                 options::log_startup(&config, &running, shards);

@@ -187,7 +187,7 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
 
 pub(super) fn intake(config: &Config, namespaces: &Namespaces) -> IntakeOptions {
     IntakeOptions {
-        connections_max: super::descriptors::intake_connections(config),
+        connections_max: super::descriptors::ConnectionLimits::current(config).intake,
         upload_bytes_max: config.intake.bytes_max,
         // The store's queue has no per-namespace shares, so it must not be the tighter limit.
         requests_max: config.intake.requests_max.min(config.store.queue_requests_max),

@@ -37,11 +37,7 @@ pub(super) fn check_all(
     for secret in routes.secrets() {
         let prefix = if secret.is_handshake_token() { "the handshake of " } else { "" };
         let consumer = format!("{prefix}route `{}` of pack `{}`", secret.route, secret.pack);
-        let result = if secret.signs_uri() && config.intake.public_url.is_none() {
-            Err("the signature covers the webhook URL: set `intake.public_url`".to_owned())
-        } else {
-            secret.check(secrets)
-        };
+        let result = secret.check(secrets, config.intake.public_url.as_deref());
         let failure = result.err().map(|reason| (secret.namespace, reason));
         match requirements.last_mut() {
             // Entries for the same route are adjacent.

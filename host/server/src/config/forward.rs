@@ -39,7 +39,8 @@ impl RawForward {
         let pack = self.build(name, self.verify.as_deref()?, self.to.as_deref()?);
         let pack = pack.map_err(|(key, reason)| report.reject(&format!("forward.{name}{key}"), reason)).ok()?;
         if intake.public_url.is_none() && pack.manifest.routes.iter().any(|route| route.verification.signs_uri()) {
-            report.reject(&format!("forward.{name}.verify"), "signs the webhook's URL: set `intake.public_url`");
+            let reason = "signs the webhook's URL: set `intake.public_url`, or pass --public-url to `forebay forward`";
+            report.reject(&format!("forward.{name}.verify"), reason);
         }
         if intake.body_bytes_max > FORWARD_BYTES_MAX {
             let reason =

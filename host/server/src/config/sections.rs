@@ -58,8 +58,8 @@ section! {
 section! {
     /// The send API. Its requests have a budget of their own, with the limits of `[intake]`.
     pub struct SendConfig {
-        /// Number of unfinished messages, including scheduled ones, at which the send API responds with `429`. It is
-        /// counted across all namespaces and hosts. Webhooks and flows are not limited by it.
+        /// Maximum number of unfinished messages from the send API, including scheduled ones, across all hosts. A
+/// namespace gets `429` once it holds three quarters of what the others leave. Messages of flows do not count.
         #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
         pub backlog_max: u64 = 10_000_000,
     }

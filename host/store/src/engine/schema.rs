@@ -1,7 +1,7 @@
 //! SQLite setup: the data directory lock, connection options and migrations.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -105,6 +105,8 @@ impl DataDir {
     pub(crate) async fn connect_or_create(&self) -> Result<SqliteConnection, StoreError> {
         let path = self.database_path();
         self.check_writable()?;
+        // SQLite would make the file world-readable, and gives its journals the same mode. `connect` reports any failure.
+        let _ = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let result = writer_options(&path).create_if_missing(true).connect().await;
         result.map_err(|error| open_error(&path, &error))
     }

@@ -16,6 +16,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
+use crate::messages::backlog::COUNT_SENT;
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -39,8 +40,9 @@ pub struct CounterMismatch {
     pub rows: i64,
 }
 
-/// Tag in the first column that marks a WorkItem counter.
+/// Tags in the first column that give the kind of counter.
 const WORK_ITEMS: i64 = 0;
+const MESSAGES: i64 = 1;
 
 /// Only covers known work types.
 const MISMATCHES: &str = sql!(
@@ -52,7 +54,12 @@ const MISMATCHES: &str = sql!(
     UNION ALL SELECT 1, '', 0, 0, state, sum(counted), sum(actual) FROM (\
     SELECT state, count AS counted, 0 AS actual FROM message_counter \
     UNION ALL SELECT state, 0, count(*) FROM message GROUP BY state) AS compared_messages \
-    GROUP BY state HAVING sum(counted) <> sum(actual)"
+    GROUP BY state HAVING sum(counted) <> sum(actual) \
+    UNION ALL SELECT 2, namespace, 0, 0, 0, sum(counted), sum(actual) FROM (\
+    SELECT namespace, count AS counted, 0 AS actual FROM send_counter \
+    UNION ALL SELECT '', 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
+    UNION ALL SELECT namespace, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
+    GROUP BY namespace) AS compared_sends GROUP BY namespace HAVING sum(counted) <> sum(actual)"
 );
 
 /// Makes repairs take turns. Hosts never lock this row.
@@ -120,15 +127,24 @@ async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>,
 enum Counter {
     WorkItems(Scope, WorkState),
     Messages(MessageState),
+    /// The backlog of a namespace, or the total if the name is empty.
+    Sent(String),
 }
 
 impl FromColumns for Counter {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        if columns.next::<i64>()? == WORK_ITEMS {
-            return Ok(Self::WorkItems(columns.next()?, columns.next()?));
+        match columns.next::<i64>()? {
+            WORK_ITEMS => Ok(Self::WorkItems(columns.next()?, columns.next()?)),
+            MESSAGES => {
+                columns.skip(3);
+                Ok(Self::Messages(columns.next()?))
+            }
+            _ => {
+                let namespace = columns.next()?;
+                columns.skip(3);
+                Ok(Self::Sent(namespace))
+            }
         }
-        columns.skip(3);
-        Ok(Self::Messages(columns.next()?))
     }
 }
 
@@ -143,10 +159,10 @@ impl Counter {
                 COUNT_WORK_ITEMS.write(connection, vec![(scope, *state)], bind).await
             }
             Counter::Messages(state) => {
-                let bind = |values: &mut Values, state: MessageState| {
-                    values.push(state).push(STRIPE).push(delta);
-                };
-                COUNT_MESSAGES.write(connection, vec![*state], bind).await
+                COUNT_MESSAGES.write(connection, vec![values![*state, STRIPE, delta]], Values::append).await
+            }
+            Counter::Sent(name) => {
+                COUNT_SENT.write(connection, vec![values![name.as_str(), STRIPE, delta]], Values::append).await
             }
         }
     }
@@ -166,6 +182,8 @@ impl CounterMismatch {
                 work_type.as_str()
             ),
             Counter::Messages(state) => format!("{} messages", state.as_str()),
+            Counter::Sent(name) if name.is_empty() => "unfinished sent messages".to_owned(),
+            Counter::Sent(name) => format!("unfinished sent messages of namespace `{name}`"),
         };
         Self { name, value, rows }
     }

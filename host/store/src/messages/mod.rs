@@ -2,6 +2,7 @@
 
 pub(super) mod actions;
 pub(super) mod attempts;
+pub(crate) mod backlog;
 pub(super) mod bodies;
 pub(super) mod feed;
 pub(super) mod outbox;

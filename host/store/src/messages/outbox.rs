@@ -68,6 +68,9 @@ pub(crate) async fn emit(
         let shard_count = tx.context.shard_count;
         let shard = tx.partitions.spread(emitted.shard(shard_count), &emitted.message, shard_count);
         tx.count_message(None, MessageState::Scheduled);
+        if emitted.event_id.is_none() {
+            tx.send_backlog.add(&emitted.namespace, 1);
+        }
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
         let mut emitted = emitted;

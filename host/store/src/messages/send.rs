@@ -14,11 +14,11 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
-use crate::engine::codes::sql;
+use super::backlog::SendBacklog;
 use crate::engine::dialect::Conflict;
-use crate::engine::row::{FromColumns, Sum};
+use crate::engine::row::FromColumns;
 use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::{Values, values};
+use crate::engine::values::Values;
 use crate::transaction::{Results, Transaction};
 use crate::work::finalize::EmittedMessage;
 
@@ -27,9 +27,9 @@ use crate::work::finalize::EmittedMessage;
 pub struct SendRequest {
     /// Namespace that owns the messages.
     pub namespace: Namespace,
-    /// What to send, in order.
+    /// Items to send, in order.
     pub items: Vec<SendItem>,
-    /// Number of unfinished messages, across all namespaces, at which new ones are refused.
+    /// Limit on the unfinished messages that all namespaces have sent. Each gets only a share of it.
     pub backlog_max: Option<u64>,
     /// The current time.
     pub now: Timestamp,
@@ -69,7 +69,7 @@ pub enum SendOutcome {
         /// Position of the first such item.
         index: usize,
     },
-    /// The request has new messages, and the backlog is at its limit. Nothing was stored.
+    /// The request's new messages exceed the namespace's share of the backlog. Nothing was stored.
     BacklogFull,
 }
 
@@ -103,18 +103,16 @@ static SELECT_KEYS: Statement = Statement::select(
 
 static INSERT_KEYS: Statement = Statement::insert("message_key (ordinal, id, number, fingerprint)", Conflict::Fail);
 
-const BACKLOG: &str = sql!("SELECT coalesce(sum(count), 0) FROM message_counter WHERE state < {message_published}");
-
 /// The first use of an idempotency key.
 struct UsedKey {
     fingerprint: [u8; 32],
     messages: Vec<(MessageId, DestinationName)>,
 }
 
-/// What a group's requests are checked against. It includes the effects of the group's earlier requests.
+/// The keys and backlog that a group's requests are checked against, including the effects of its earlier requests.
 struct SendState {
     keys: HashMap<[u8; 32], UsedKey>,
-    backlog: u64,
+    backlog: SendBacklog,
 }
 
 /// Decides the requests in order. The writer stores their messages, so a later call in `tx` does not see their keys.
@@ -153,7 +151,7 @@ impl SendState {
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
         let mut reads = ReadBatch::new(tx.connection.engine());
         let rows = reads.push(&SELECT_KEYS, ids.into_iter().collect(), Values::bind_one);
-        let backlog = reads.push_sql(BACKLOG, values![]);
+        let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.namespace));
         let namespaces =
             tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.namespace));
         let results = reads.fetch(&mut tx.connection).await?;
@@ -164,7 +162,7 @@ impl SendState {
         for (_, id, fingerprint, message) in rows {
             keys.entry(id).or_insert(UsedKey { fingerprint, messages: Vec::new() }).messages.push(message);
         }
-        Ok(Self { keys, backlog: results.decode(backlog, Sum::read)?.pop().map_or(0, |sum| sum.0) })
+        Ok(Self { keys, backlog: SendBacklog::receive(&results, backlog)? })
     }
 
     fn decide(&mut self, request: SendRequest, emitted: &mut Vec<EmittedMessage>) -> SendOutcome {
@@ -195,10 +193,11 @@ impl SendState {
                 now,
             }));
         }
-        if !new_messages.is_empty() && backlog_max.is_some_and(|limit| self.backlog >= limit) {
+        let added = new_messages.len() as i64;
+        if added > 0 && backlog_max.is_some_and(|limit| !self.backlog.has_room(&namespace, added, limit)) {
             return SendOutcome::BacklogFull;
         }
-        self.backlog += new_messages.len() as u64;
+        self.backlog.add(&namespace, added);
         self.keys.extend(new_keys);
         emitted.append(&mut new_messages);
         SendOutcome::Accepted(results)

@@ -22,6 +22,7 @@ use std::time::Duration;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
 use forebay_core::model::message::{AttemptCompletion, Lifecycle, MessageState, RedriveRejection, Resolution};
+use forebay_core::model::names::Namespace;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 
@@ -101,7 +102,8 @@ static LOAD: Statement = Statement::lock(
     "SELECT message.id, message.ordinal, message.shard, message.state, message.generation, message.attempt, \
      message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
      coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
-     message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END \
+     message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END, \
+     CASE WHEN message.event_id IS NULL THEN message.namespace END \
      FROM requested {join} message {index:message_id} ON message.id = requested.id",
     Lock::Update,
 );
@@ -171,6 +173,8 @@ struct Entry {
     step: Option<(StepTag, WorkItemId)>,
     /// For a step, the response that this transaction records.
     step_outcome: Option<StepOutcome>,
+    /// The namespace, if the message was sent directly.
+    sender: Option<Namespace>,
     change: Change,
 }
 
@@ -440,6 +444,11 @@ impl<'s> MessageSet<'s> {
                 Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
             tx.count_message(Some(entry.original.state), entry.lifecycle.state);
+            match (&entry.sender, entry.original.state.is_terminal(), entry.lifecycle.state.is_terminal()) {
+                (Some(sender), false, true) => tx.send_backlog.add(sender, -1),
+                (Some(sender), true, false) => tx.send_backlog.add(sender, 1),
+                _ => {}
+            }
             if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
                 && entry.step.is_none()
             {
@@ -486,6 +495,7 @@ fn decode_entry(columns: &mut Columns<'_>) -> Result<(MessageId, Entry), sqlx::E
         failed_attempts: columns.next()?,
         step: columns.next::<Option<_>>()?.zip(columns.next::<Option<_>>()?),
         step_outcome: None,
+        sender: columns.next()?,
         success: None,
         lane_seq,
         action_generation,

@@ -57,10 +57,11 @@ const STATES: &str = "SELECT namespace, pack, source_key FROM source_state WHERE
 static DELETE_LANES: Statement = Statement::delete("lane", "id");
 
 /// Tables with few rows per namespace.
-static SMALL_TABLES: [Statement; 4] = [
+static SMALL_TABLES: [Statement; 5] = [
     Statement::delete("destination_gate", "namespace"),
     Statement::delete("incident", "namespace"),
     Statement::delete("schedule_tick", "namespace"),
+    Statement::delete("send_counter", "namespace"),
     Statement::delete("service_window", "namespace"),
 ];
 /// Tables with keys of the form `NAMESPACE.…` or `NAMESPACE/…`. Both sort between `NAMESPACE.` and `NAMESPACE0`.

@@ -21,6 +21,7 @@ use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
 use crate::incidents::IncidentDeltas;
+use crate::messages::backlog::SendBacklog;
 use crate::messages::feed::FeedUpdates;
 use crate::shards::Partitions;
 use crate::work::finalize::EmittedMessage;
@@ -93,6 +94,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
+    /// Changes to the counts of unfinished sent messages.
+    pub(crate) send_backlog: SendBacklog,
     work_items: BTreeMap<(Scope, WorkState), i64>,
     messages: BTreeMap<MessageState, i64>,
 }
@@ -121,6 +124,7 @@ impl<'c> Transaction<'c> {
             gates_changed: false,
             resources_changed: false,
             incidents: IncidentDeltas::default(),
+            send_backlog: SendBacklog::default(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
         }
@@ -194,7 +198,7 @@ impl<'c> Transaction<'c> {
                 values.push(state).push(stripe).push(delta);
             })
             .await?;
-        Ok(())
+        std::mem::take(&mut self.send_backlog).write(&mut self.connection, stripe).await
     }
 }
 

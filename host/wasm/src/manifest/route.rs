@@ -37,7 +37,7 @@ pub(super) struct RawRoute {
     event_list: Option<RawEventList>,
     /// Identifies duplicate deliveries. `body` hashes the body.
     delivery_key: Option<NameOr<BodyKey, RawKey>>,
-    /// What happens to a known delivery key with a different payload. Defaults to `new_event`.
+    /// Policy for a known delivery key with a different payload. Defaults to `new_event`.
     reused_key: Option<ReusedKey>,
     /// Location of the event's type.
     event_type: Option<RawKey>,

@@ -195,10 +195,9 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn uncertain_head_blocks_lane_until_resolved() {
     let mut harness = Harness::new().await;
-    harness.add_destination("ordered", "hold", |destination| {
+    harness.add_destination("ordered", "drop", |destination| {
         destination.ordering = Ordering::Exact;
         destination.uncertain = UncertainPolicy::Hold;
-        destination.deadline = Duration::from_millis(50);
     });
     let node = harness.start().await;
     let ids = harness.emit(vec![harness.ordered("a", "ordered"), harness.ordered("a", "ordered")]).await;
@@ -208,7 +207,7 @@ async fn uncertain_head_blocks_lane_until_resolved() {
     node.stop().await;
     // The successor must stay blocked after a restart and an index rebuild.
     std::fs::remove_dir_all(harness.fixture.directory.path().join("timeline")).unwrap();
-    harness.receiver.release();
+    harness.receiver.recover();
     let node = harness.start().await;
     harness.barrier().await;
     assert_eq!(harness.entry(ids[1]).await.attempt, 0);
@@ -232,10 +231,9 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
     // Enough rows between the two messages to exceed the feed's read-ahead.
     const FILLER_MESSAGES: usize = 4_000;
     let mut harness = Harness::new().await;
-    harness.add_destination("ordered", "hold", |destination| {
+    harness.add_destination("ordered", "drop", |destination| {
         destination.ordering = Ordering::Exact;
         destination.uncertain = UncertainPolicy::Hold;
-        destination.deadline = Duration::from_millis(50);
     });
     let node = harness.start().await;
     let ids = harness.emit(vec![harness.ordered("a", "ordered"), harness.ordered("a", "ordered")]).await;
@@ -251,7 +249,7 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
         harness.store.resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap(),
         ResolveOutcome::Resolved
     );
-    harness.receiver.release();
+    harness.receiver.recover();
     let node = harness.start().await;
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], [ids[0], ids[1]]);
     node.stop().await;
@@ -261,15 +259,15 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     let mut harness = Harness::new().await;
-    harness.add_destination("slow", "hold", |destination| destination.deadline = Duration::from_millis(50));
+    harness.add_destination("drops", "drop", |destination| destination.retry.initial = 60 * SECOND);
     let node = harness.start().await;
-    let ids = harness.emit((0..3).map(|_| harness.message("slow", harness.now())).collect()).await;
+    let ids = harness.emit((0..3).map(|_| harness.message("drops", harness.now())).collect()).await;
     for id in &ids {
         harness.wait_for_state(*id, MessageState::RetryWait).await;
         let too_late = TooLate::MayHaveArrived(MessageState::RetryWait);
         assert_eq!(harness.store.cancel(*id, harness.now()).await.unwrap(), CancelOutcome::TooLate(too_late));
     }
-    harness.receiver.release();
+    harness.receiver.recover();
     for (id, resolution) in ids.iter().zip([Resolution::Published, Resolution::Dead, Resolution::Retry]) {
         assert_eq!(harness.store.resolve(*id, resolution, harness.now()).await.unwrap(), ResolveOutcome::Resolved);
     }

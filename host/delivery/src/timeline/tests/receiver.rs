@@ -2,7 +2,7 @@
 //!
 //! - `ok` returns 200.
 //! - `hold` blocks until [`Receiver::release`] is called.
-//! - `fail` returns 500 and `gone` returns 410, until [`Receiver::recover`] is called.
+//! - `fail` returns 500, `gone` returns 410 and `drop` hangs up, until [`Receiver::recover`] is called.
 //! - `busy` returns 429 with `Retry-After`.
 //! - `reject` returns 400.
 
@@ -99,6 +99,8 @@ async fn handle(Path(behavior): Path<String>, State(shared): State<Arc<Shared>>,
         }
         "fail" if shared.is_failing.load(Ordering::SeqCst) => return StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         "gone" if shared.is_failing.load(Ordering::SeqCst) => return StatusCode::GONE.into_response(),
+        // Unwinding ends the connection's task without a panic message.
+        "drop" if shared.is_failing.load(Ordering::SeqCst) => std::panic::resume_unwind(Box::new(())),
         "busy" => return (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "30")]).into_response(),
         "reject" => return StatusCode::BAD_REQUEST.into_response(),
         _ => {}

@@ -27,7 +27,7 @@ pub struct Cutover {
     pub uncovered: u64,
     /// The step that advances the cutover.
     pub next_step: String,
-    /// What prevents that step, with remedies.
+    /// Obstacles to that step, with remedies.
     pub blockers: Vec<String>,
 }
 
@@ -115,7 +115,7 @@ pub struct LegacyUpdate {
     pub worker: String,
     /// The event's `attempts`, as returned by the claim.
     pub attempts: u32,
-    /// What to do.
+    /// Operation to apply.
     pub action: LegacyAction,
     /// Error to record with `retry` or `fail`.
     pub error: Option<String>,
@@ -124,7 +124,7 @@ pub struct LegacyUpdate {
     pub delay_ms: u32,
 }
 
-/// What a legacy worker does with an event that it holds.
+/// A legacy worker's operation on an event that it holds.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "the variants are those of `forebay_store::LegacyAction`, documented there")]

@@ -26,7 +26,7 @@ pub struct EventSummary {
     #[serde(rename = "type")]
     #[schema(required = true)]
     pub event_type: Option<String>,
-    /// What was unexpected about the delivery, such as `delivery_key_missing`.
+    /// Anomalies of the delivery, such as `delivery_key_missing`.
     pub anomalies: Vec<String>,
     /// When the event was admitted.
     pub received_at: String,
@@ -73,7 +73,7 @@ pub struct EventDetail {
     #[serde(rename = "type")]
     #[schema(required = true)]
     pub event_type: Option<String>,
-    /// What was unexpected about the delivery, such as `delivery_key_missing`.
+    /// Anomalies of the delivery, such as `delivery_key_missing`.
     pub anomalies: Vec<String>,
     /// When the event was admitted.
     pub received_at: String,

@@ -63,7 +63,7 @@ pub struct Scenario {
     pub settings: BTreeMap<String, String>,
     /// Initial state by source key.
     pub state: BTreeMap<String, Content>,
-    /// What happens, in order.
+    /// The fixture's steps, in order.
     pub scenario: Vec<Entry>,
 }
 
@@ -112,7 +112,7 @@ with_body! {
     }
 }
 
-/// What the host assigned to an event. The IDs and the generation seed the guest's random numbers.
+/// Values that the host assigned to an event. The IDs and the generation seed the guest's random numbers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredEvent {

@@ -115,7 +115,7 @@ pub struct GateStatus {
     pub namespace: Option<String>,
     /// Gate state: `paused` or `closed`.
     pub gate: String,
-    /// Reason recorded when the gate was set.
+    /// Reason recorded when the gate was set. A namespace's token sees it only for its own destinations.
     #[schema(required = true)]
     pub reason: Option<String>,
     /// When the gate was last changed.

@@ -154,7 +154,7 @@ pub struct MessageDiagnosis {
     pub shard: u16,
     /// Current state of the message.
     pub state: String,
-    /// Code of the first applicable blocking reason, or null if the message is not due, in flight or terminal.
+    /// Code of the first applicable blocking reason, or null if the message is not held up by any.
     #[schema(required = true)]
     pub reason: Option<String>,
     /// Human-readable explanation.

@@ -92,7 +92,7 @@ pub struct SendResponse {
     pub items: Vec<SendResult>,
 }
 
-/// What was stored for one message of a request.
+/// Result for one message of a request.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct SendResult {
     /// Whether the idempotency key was already known. If so, `messages` are the original ones.

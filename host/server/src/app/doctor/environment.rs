@@ -48,7 +48,7 @@ fn retention_summary(config: &Config) -> Finding {
 
 /// Checks that the secrets directory contains every referenced secret.
 ///
-/// Packs that exist only in the store are not covered; startup warns about their secrets.
+/// Packs that exist only in the store are not covered; a running host warns about their secrets.
 pub(super) fn check_secrets(config: &Config, launch: &LaunchOptions, env: &Env) -> Vec<Finding> {
     const NAME: &str = "secrets";
     let directory = directories::secrets(launch);
@@ -83,7 +83,10 @@ pub(super) fn check_secrets(config: &Config, launch: &LaunchOptions, env: &Env) 
     if findings.is_empty() {
         findings.push(match (will_create, requirements.len()) {
             (true, _) => Finding::ok(NAME, format_args!("{display_path} will be created at startup")),
-            (false, 0) => Finding::ok(NAME, format_args!("{display_path} is readable; no secrets are referenced")),
+            (false, 0) => Finding::ok(
+                NAME,
+                format_args!("{display_path} is readable; the configuration and --pack files need no secrets"),
+            ),
             (false, count) => {
                 Finding::ok(NAME, format_args!("{display_path} contains all referenced secrets ({count} checked)"))
             }

@@ -27,7 +27,8 @@ async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
     );
     let tables: Vec<String> = raw.connection().read_all(list_tables, Values::default()).await.unwrap();
     for table in tables.into_iter().filter(|table| HOST_TABLES.split(' ').all(|host| host != table)) {
-        let count = raw.count(&format!("SELECT count(*) FROM {table}")).await;
+        let filter = if table == "send_counter" { "WHERE namespace <> ''" } else { "" };
+        let count = raw.count(&format!("SELECT count(*) FROM {table} {filter}")).await;
         counts.insert(table, count);
     }
     counts

@@ -1,8 +1,10 @@
 //! Messages that are sent directly.
 
+use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;
 use futures_util::future::join_all;
 
+use super::publishing::{admit, outcome};
 use super::retention::{POLICY, run_retention};
 use super::*;
 
@@ -42,5 +44,33 @@ async fn concurrent_sends_share_transactions_and_keys() {
     let sent = join_all(["a", "b"].repeat(50).into_iter().map(|key| send(&fixture, key, &["sink"]))).await;
     assert_eq!(sent.iter().filter(|item| !item.is_duplicate).count(), 2);
     assert!(fixture.store.attempts_and_conflicts().0 - before < 100);
+    fixture.assert_counters_match().await;
+}
+
+// SND-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn backlog_follows_sent_messages_and_ignores_flows() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let (store, now) = (&fixture.store, fixture.now());
+    let lease = store.acquire_shard(ShardId(0), fixture.node_id(), LEASE, now).await.unwrap().unwrap();
+    let is_accepted = async |count: usize| {
+        let items = vec![SendItem { key: None, messages: (0..count).map(|_| fixture.message("a", now)).collect() }];
+        let request = SendRequest { namespace: namespace(), items, backlog_max: Some(4), now };
+        store.send(request).await.unwrap() != SendOutcome::BacklogFull
+    };
+    let id = send(&fixture, "key", &["a"]).await.messages[0].0;
+    fixture.emit((0..4).map(|_| fixture.message("a", now)).collect()).await;
+    assert_eq!([is_accepted(3).await, is_accepted(2).await, is_accepted(1).await], [false, true, false]);
+    admit(&fixture, lease, id, 1).await;
+    store.record_outcomes(lease, vec![outcome(id, 1, 1, AfterAttempt::Dead)], now).await.unwrap();
+    assert!(is_accepted(1).await);
+    store.redrive(vec![id], now).await.unwrap();
+    fixture.assert_counters_match().await;
+
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("DELETE FROM send_counter").await;
+    let repaired = crate::maintenance::counters::recount(&mut raw.connection()).await.unwrap();
+    assert_eq!(repaired.iter().map(|counter| counter.rows).collect::<Vec<_>>(), [4, 4]);
     fixture.assert_counters_match().await;
 }

@@ -1,0 +1,69 @@
+//! Counts of unfinished messages that were sent directly, by namespace and in total (SND-3).
+//!
+//! The messages of flows are not counted. They cannot be refused, so one namespace's webhooks could otherwise block the
+//! sends of all others.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::names::Namespace;
+
+use crate::engine::connection::Connection;
+use crate::engine::dialect::Conflict;
+use crate::engine::row::FromColumns;
+use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement, sorted};
+use crate::engine::values::Values;
+
+/// Key of the count over all namespaces.
+const TOTAL: &str = "";
+/// Rows per namespace. The number is fixed, because there can be too many namespaces to fold their stripes at startup.
+const STRIPES: i64 = 32;
+/// A namespace may hold this multiple of what remains free, as in intake's budget.
+const HELD_PER_FREE_MAX: i64 = 3;
+
+static SELECT: Statement = Statement::select(
+    "(name)",
+    "SELECT send_counter.namespace, send_counter.count FROM requested \
+     {join} send_counter ON send_counter.namespace = requested.name",
+);
+
+pub(crate) static COUNT_SENT: Statement =
+    Statement::insert("send_counter (namespace, stripe, count)", Conflict::Add("namespace, stripe", "count"));
+
+/// The counts of some namespaces and the total, or a transaction's changes to them.
+#[derive(Default)]
+pub(crate) struct SendBacklog(BTreeMap<String, i64>);
+
+impl SendBacklog {
+    /// Adds the query for `namespaces` to `reads`. Pass its results to [`Self::receive`].
+    pub(super) fn look_up<'a>(reads: &mut ReadBatch, namespaces: impl Iterator<Item = &'a Namespace>) -> ReadHandle {
+        reads.push(&SELECT, sorted(namespaces.map(Namespace::as_str).chain([TOTAL]).collect()), Values::bind_one)
+    }
+
+    pub(super) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+        let mut counts = BTreeMap::new();
+        for (key, count) in results.decode(handle, <(String, i64)>::read)? {
+            *counts.entry(key).or_default() += count;
+        }
+        Ok(Self(counts))
+    }
+
+    pub(super) fn add(&mut self, namespace: &Namespace, messages: i64) {
+        for key in [TOTAL, namespace.as_str()] {
+            *self.0.entry(key.to_owned()).or_default() += messages;
+        }
+    }
+
+    /// Returns `true` if `namespace` would still be below its share of `limit` before the last of `messages`.
+    pub(super) fn has_room(&self, namespace: &Namespace, messages: i64, limit: u64) -> bool {
+        let [held, total] = [namespace.as_str(), TOTAL].map(|key| self.0.get(key).unwrap_or(&0) + messages - 1);
+        held / HELD_PER_FREE_MAX < (-total).saturating_add_unsigned(limit)
+    }
+
+    /// Adds these changes to the stored counts, in key order so that writers cannot deadlock.
+    pub(crate) async fn write(self, connection: &mut Connection<'_>, stripe: i64) -> Result<(), sqlx::Error> {
+        let bind = |values: &mut Values, (key, delta): (String, i64)| {
+            values.push(key).push(stripe % STRIPES).push(delta);
+        };
+        COUNT_SENT.write(connection, self.0.into_iter().collect(), bind).await
+    }
+}
