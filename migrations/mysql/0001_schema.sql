@@ -441,6 +441,7 @@ CREATE TABLE resource (
     namespace  VARCHAR(63) NOT NULL,
     name       VARCHAR(63) NOT NULL,
     document   MEDIUMTEXT NOT NULL,
+    id         BIGINT NOT NULL,
     version    BIGINT NOT NULL,
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
@@ -457,6 +458,11 @@ CREATE TABLE resource_head (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+CREATE TABLE resource_purge (
+    version     BIGINT NOT NULL PRIMARY KEY,
+    resource_id BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE rate_bucket (
     id         VARCHAR(191) NOT NULL PRIMARY KEY,
@@ -490,6 +496,13 @@ CREATE TABLE destination_gate (
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, namespace)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE gate_head (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    version BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 CREATE TABLE cutover (
     pack     VARCHAR(63) NOT NULL PRIMARY KEY,

@@ -449,6 +449,7 @@ CREATE TABLE resource (
     namespace  TEXT COLLATE "C" NOT NULL,
     name       TEXT COLLATE "C" NOT NULL,
     document   TEXT NOT NULL,
+    id         BIGINT NOT NULL,
     version    BIGINT NOT NULL,
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
@@ -466,6 +467,11 @@ CREATE TABLE resource_head (
 );
 
 INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+CREATE TABLE resource_purge (
+    version     BIGINT NOT NULL PRIMARY KEY,
+    resource_id BIGINT NOT NULL
+);
 
 CREATE TABLE rate_bucket (
     id         TEXT COLLATE "C" NOT NULL PRIMARY KEY,
@@ -499,6 +505,13 @@ CREATE TABLE destination_gate (
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, namespace)
 );
+
+CREATE TABLE gate_head (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    version BIGINT NOT NULL
+);
+
+INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 CREATE TABLE cutover (
     pack     TEXT COLLATE "C" NOT NULL PRIMARY KEY,

@@ -560,6 +560,8 @@ CREATE TABLE resource (
     name       TEXT NOT NULL,
     -- JSON. Secret fields are encrypted.
     document   TEXT NOT NULL,
+    -- The version that created the row.
+    id         INTEGER NOT NULL,
     version    INTEGER NOT NULL,
     -- A destination removed while it has pending messages leaves a tombstone, which preserves their ordering.
     removed    INTEGER NOT NULL,
@@ -579,6 +581,12 @@ CREATE TABLE resource_head (
 ) STRICT, WITHOUT ROWID;
 
 INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
+
+-- Recent deletions of resources. They are logged by ID, so that no name of an erased tenant remains.
+CREATE TABLE resource_purge (
+    version     INTEGER NOT NULL PRIMARY KEY,
+    resource_id INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
 
 -- Leaky buckets of rate limits.
 CREATE TABLE rate_bucket (
@@ -622,6 +630,14 @@ CREATE TABLE destination_gate (
     changed_at  INTEGER NOT NULL,
     PRIMARY KEY (destination, namespace)
 ) STRICT, WITHOUT ROWID;
+
+-- Counts the changes to gates, so that hosts need not poll all of them.
+CREATE TABLE gate_head (
+    id      INTEGER NOT NULL PRIMARY KEY,
+    version INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 -- The next three tables belong to host/store/src/compat. They are empty unless a pack has had legacy workers.
 

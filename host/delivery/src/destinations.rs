@@ -23,7 +23,7 @@ use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, Namespace, PackName};
 use forebay_platform::env::{self, TaskDisabled};
 use forebay_platform::secrets::Secrets;
-use forebay_store::{DESTINATION_KIND, DestinationRow, Store, StoreError};
+use forebay_store::{DestinationRow, Store, StoreError};
 use forebay_tenants::Tenants;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
@@ -33,9 +33,6 @@ use crate::publish::{self, Publisher};
 
 /// Upper bound on the delay before a change made on another node is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A snapshot costs time in proportion to its size, so with many destinations, changes are applied in batches.
-const PAUSE_PER_DESTINATION: Duration = Duration::from_micros(25);
 
 /// Returns a warning if the host lacks the resources for the given number of destinations.
 pub type CapacityCheck = Arc<dyn Fn(usize) -> Option<String> + Send + Sync + 'static>;
@@ -79,7 +76,7 @@ struct Shared {
 #[derive(Default)]
 struct PollState {
     /// Mirror revision of the destinations that were last applied.
-    revision: Option<u64>,
+    revision: u64,
     /// Errors already logged, to avoid repeating them.
     logged_errors: BTreeMap<DestinationName, String>,
 }
@@ -156,13 +153,10 @@ impl DestinationRegistry {
             if let Err(error) = self.refresh(publisher.as_ref()).await {
                 tracing::warn!(%error, "failed to load destinations and credentials; keeping the previous ones");
             }
-            let count = u32::try_from(self.shared.current.borrow().len()).unwrap_or(u32::MAX);
-            let pause = POLL_INTERVAL.min(PAUSE_PER_DESTINATION * count);
-            env::sleep(pause).await;
             tokio::select! {
                 () = stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
-                () = env::sleep(POLL_INTERVAL.saturating_sub(pause)) => {}
+                () = env::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -283,20 +277,44 @@ impl DestinationRegistry {
         senders.iter().filter_map(|namespace| Some((namespace.clone(), check(namespace)?))).collect()
     }
 
-    /// Reloads and applies the stored destinations if they may have changed.
+    /// Applies the stored destinations that have changed.
     async fn refresh(&self, publisher: Option<&Publisher>) -> Result<(), StoreError> {
         let store = &self.shared.deps.store;
         let mut poll_state = self.shared.poll_state.lock().await;
         let mirror = self.tenants().mirror();
         mirror.sync().await?;
-        let revision = Some(mirror.revision(DESTINATION_KIND));
-        if poll_state.revision != revision {
-            let rows = store.destinations(None).await?;
-            let destinations = self.merge(rows, &mut poll_state.logged_errors);
-            self.apply(destinations, publisher);
+        let mut revision = poll_state.revision;
+        let changed = mirror.changed_destinations(&mut revision);
+        if revision == poll_state.revision {
+            return Ok(());
         }
+        let previous = Arc::clone(&self.shared.current.borrow());
+        let mut destinations = match &changed {
+            Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
+            Some(_) | None => self.merge(store.destinations(None).await?, &mut poll_state.logged_errors),
+        };
+        if changed.is_some() {
+            destinations.copy_owned_from(&previous);
+        }
+        for name in changed.unwrap_or_else(|| mirror.owned_destinations()).iter().filter(|name| name.is_owned()) {
+            match mirror.owned_destination(name, |document| self.parse_or_log(name, document)) {
+                Some(destination) => destinations.insert(destination),
+                // Its ordering is fixed, and need not be remembered.
+                None => destinations.remove(name, Ordering::None),
+            }
+        }
+        self.apply(destinations, publisher);
         poll_state.revision = revision;
         Ok(())
+    }
+
+    fn parse_or_log(&self, destination: &DestinationName, document: &str) -> Option<Destination> {
+        let parsed = parse_destination(destination, document, self.shared.deps.in_flight_max);
+        parsed
+            .map_err(
+                |problems| tracing::error!(%destination, error = problems.join("; "), "ignoring stored destination"),
+            )
+            .ok()
     }
 
     /// Merges stored rows into the configured destinations, logging each new error once.
@@ -327,11 +345,6 @@ impl DestinationRegistry {
             tracing::error!(%destination, error = error, "ignoring stored destination");
         }
         *logged_errors = errors;
-        let parse = |name: &DestinationName, document: &str| {
-            let log = |problems: Vec<String>| tracing::error!(destination = %name, error = problems.join("; "), "ignoring stored destination");
-            parse_destination(name, document, *in_flight_max).map_err(log).ok()
-        };
-        self.tenants().mirror().owned_destinations(parse).into_iter().for_each(|owned| destinations.insert(owned));
         destinations
     }
 

@@ -18,7 +18,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
-use forebay_tenants::{CredentialState, Credentials};
+use forebay_tenants::{CredentialState, Credentials, Listing};
 use serde_json::{Value, json};
 
 use crate::admin::wire::rfc3339;
@@ -88,7 +88,7 @@ impl OperationalEvents {
 
     async fn lost_authorizations(&self) -> Vec<IncidentKey> {
         let mut keys = Vec::new();
-        for id in self.credentials.ids() {
+        for id in self.credentials.ids(&Listing::ALL) {
             // A credential that awaits its first authorization has neither an error nor an expired token.
             if let Ok(status) = self.credentials.status(&id)
                 && status.state == CredentialState::NeedsAuthorization

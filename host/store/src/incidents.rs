@@ -7,11 +7,12 @@
 //! - Reports are at least an interval apart across all hosts, by a compare-and-swap on the time of the last one.
 //! - A condition keeps its row for a while after its report, so that other hosts cannot raise it again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Display;
 use std::time::Duration;
 
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
 use strum::{EnumString, IntoStaticStr};
 
@@ -22,6 +23,7 @@ use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::messages::send::{self, SendOutcome, SendRequest};
 use crate::transaction::Transaction;
+use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
 
 /// Maximum number of incidents in one report. Newer ones wait for the next.
@@ -93,7 +95,8 @@ const LAST_REPORT: &str = "SELECT reported_at FROM incident_report WHERE id = 1"
 const SET_LAST_REPORT: &str = "UPDATE incident_report SET reported_at = ? WHERE id = 1 AND reported_at = ?";
 
 impl Store {
-    /// Records conditions that hold at `now`, except those that any host has raised within `repeat`.
+    /// Records conditions that hold at `now`, except those that any host has raised within `repeat`, and those of
+    /// deleted namespaces.
     pub async fn raise_incidents(
         &self,
         keys: Vec<IncidentKey>,
@@ -141,6 +144,10 @@ async fn raise(
     let now = tx.time(now);
     keys.sort_unstable();
     keys.dedup();
+    let mut existing: Vec<Namespace> = keys.iter().filter_map(|key| key.namespace.parse().ok()).collect();
+    retain_existing(&mut tx.connection, &mut existing, |namespace| namespace).await?;
+    let existing: HashSet<&str> = existing.iter().map(Namespace::as_str).collect();
+    keys.retain(|key| key.namespace.is_empty() || existing.contains(key.namespace.as_str()));
     tx.connection.write(PRUNE, values![now]).await?;
     let once = Occurrences { count: 1, since: now, example: None };
     RAISE.write(&mut tx.connection, keys, |values, key| bind(values, (key, once.clone()), now + repeat)).await

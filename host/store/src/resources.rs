@@ -9,12 +9,13 @@
 //!   and removing it marks the namespace as deleted.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
 
+use crate::engine::dialect::{Conflict, Lock};
 use crate::engine::row::{Columns, FromColumns};
+use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Transaction, check_row_count};
 use crate::{Store, StoreError};
@@ -23,6 +24,8 @@ use crate::{Store, StoreError};
 pub const TENANT_KIND: &str = "tenant";
 
 const PAGE_ROWS: u32 = 1_000;
+/// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
+const PURGE_LOG_VERSIONS: u64 = 1 << 16;
 
 /// Identity of a resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,6 +56,8 @@ impl ResourceKey {
 pub struct Resource {
     /// Identity.
     pub key: ResourceKey,
+    /// The version that created the resource. It differs for a later resource with the same key.
+    pub id: u64,
     /// Contents, as JSON.
     pub document: String,
     /// Version assigned by the last change.
@@ -72,6 +77,8 @@ pub enum ResourceOp {
     Remove,
     /// Deletes the row entirely.
     Purge,
+    /// Like `Purge`, and also deletes every namespace's resource that has this kind and the same name.
+    PurgeWith(&'static str),
 }
 
 /// A request to change a resource.
@@ -111,27 +118,40 @@ pub struct ResourceDelta {
     pub version: u64,
     /// Created and changed resources, oldest first. Those newer than `version` appear in the next delta too.
     pub changed: Vec<Resource>,
-    /// The keys of all resources, if some were purged.
-    pub remaining: Option<BTreeSet<ResourceKey>>,
+    /// IDs of deleted resources, which may include some of `changed`.
+    pub purged: Vec<u64>,
+    /// Whether `changed` lists all resources, so that any others no longer exist.
+    pub is_snapshot: bool,
 }
 
 const HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1";
 const LOCK_HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1 {for_update}";
 const SET_HEAD: &str = "UPDATE resource_head SET version = ?, purged_version = ? WHERE id = 1 AND version = ?";
-const CHANGED: &str = "SELECT kind, namespace, name, document, version, removed, changed_at FROM resource \
+const CHANGED: &str = "SELECT kind, namespace, name, id, document, version, removed, changed_at FROM resource \
     WHERE version > ? ORDER BY version {limit}";
-const KEYS: &str = "SELECT kind, namespace, name FROM resource";
-const LOCK: &str = "SELECT version, removed FROM resource WHERE kind = ? AND namespace = ? AND name = ? {for_update}";
+const LOCK: &str =
+    "SELECT version, removed, id FROM resource WHERE kind = ? AND namespace = ? AND name = ? {for_update}";
 const COUNT_OTHERS: &str = "SELECT COUNT(*) FROM resource WHERE kind = ? AND namespace = ? AND name <> ?";
-const INSERT: &str = "INSERT INTO resource (document, version, removed, created_at, changed_at, kind, namespace, name) \
-    VALUES (?, ?, 0, ?, ?, ?, ?, ?)";
+const INSERT: &str = "INSERT INTO resource (document, id, version, removed, created_at, changed_at, kind, namespace, name) \
+    VALUES (?, ?, ?, 0, ?, ?, ?, ?, ?)";
 const UPDATE: &str = "UPDATE resource SET document = ?, version = ?, removed = 0, changed_at = ? \
     WHERE kind = ? AND namespace = ? AND name = ?";
 const REMOVE: &str =
     "UPDATE resource SET version = ?, removed = 1, changed_at = ? WHERE kind = ? AND namespace = ? AND name = ?";
 const PURGE: &str = "DELETE FROM resource WHERE kind = ? AND namespace = ? AND name = ?";
+const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = ? AND name = ? {for_update}";
+const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = ? AND name = ?";
+static LOCK_OWNED: Statement = Statement::lock(
+    "(namespace)",
+    "SELECT resource.id FROM requested {join} resource ON resource.namespace = requested.namespace",
+    Lock::Update,
+);
+static PURGE_OWNED: Statement = Statement::delete("resource", "namespace");
 
-const PURGE_NAMESPACE: &str = "DELETE FROM resource WHERE namespace = ?";
+const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > ?";
+static LOG_PURGES: Statement = Statement::insert("resource_purge (version, resource_id)", Conflict::Fail);
+const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= ?";
+
 const LOCK_NAMESPACE: &str = "SELECT deleted_at FROM namespace WHERE name = ? {for_update}";
 const CREATE_NAMESPACE: &str = "INSERT INTO namespace (name, created_at) VALUES (?, ?)";
 const DELETE_NAMESPACE: &str = "UPDATE namespace SET deleted_at = ? WHERE name = ?";
@@ -143,10 +163,30 @@ impl Store {
         let (version, purged): (u64, u64) = self
             .read_with_timeout("resources_since", async |connection| Ok(connection.read_one(HEAD, values![]).await?))
             .await?;
-        let mut delta = ResourceDelta { version, ..ResourceDelta::default() };
+        if after == version {
+            return Ok(ResourceDelta { version, ..ResourceDelta::default() });
+        }
         // A version from the future means that the database was restored from a backup.
-        let is_restored = after > version;
-        let mut cursor = (after != version).then_some(if is_restored { 0 } else { after });
+        if (1..version).contains(&after) {
+            let (changed, mut purges) = (self.changed_resources(after).await?, Vec::<(u64, u64)>::new());
+            if purged > after {
+                purges = self
+                    .read_durable("resources_since", async |connection| {
+                        Ok(connection.read_all(PURGES, values![after]).await?)
+                    })
+                    .await?;
+            }
+            // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
+            if purges.iter().all(|(version, _)| *version <= after + PURGE_LOG_VERSIONS) {
+                let purged = purges.into_iter().map(|(_, id)| id).collect();
+                return Ok(ResourceDelta { version, changed, purged, is_snapshot: false });
+            }
+        }
+        Ok(ResourceDelta { version, changed: self.changed_resources(0).await?, purged: Vec::new(), is_snapshot: true })
+    }
+
+    async fn changed_resources(&self, after: u64) -> Result<Vec<Resource>, StoreError> {
+        let (mut changed, mut cursor) = (Vec::new(), Some(after));
         while let Some(from) = cursor {
             // Resources cause external side effects, so they must be durable before they are used.
             let page: Vec<Resource> = self
@@ -155,15 +195,9 @@ impl Store {
                 })
                 .await?;
             cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
-            delta.changed.extend(page);
+            changed.extend(page);
         }
-        if purged > after || is_restored {
-            let keys: Vec<ResourceKey> = self
-                .read_durable("resources_since", async |connection| Ok(connection.read_all(KEYS, values![]).await?))
-                .await?;
-            delta.remaining = Some(keys.into_iter().collect());
-        }
-        Ok(delta)
+        Ok(changed)
     }
 }
 
@@ -180,6 +214,7 @@ impl FromColumns for Resource {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self {
             key: ResourceKey::read(columns)?,
+            id: columns.next()?,
             document: columns.next()?,
             version: columns.next()?,
             removed: columns.next::<i64>()? != 0,
@@ -203,8 +238,8 @@ pub(crate) async fn apply(
 async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
     let ResourceChange { key, op, expected, count_max, now } = change;
     let (head, purged): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
-    let row: Option<(u64, i64)> = tx.connection.read_all(LOCK, key.bind(values![])).await?.pop();
-    let current = row.filter(|(_, removed)| *removed == 0).map_or(0, |(version, _)| version);
+    let row: Option<(u64, i64, u64)> = tx.connection.read_all(LOCK, key.bind(values![])).await?.pop();
+    let current = row.filter(|(_, removed, _)| *removed == 0).map_or(0, |(version, ..)| version);
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
@@ -223,33 +258,52 @@ async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<R
             (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoNamespace),
         }
     }
-    let version = head + 1;
-    let purged = if op == ResourceOp::Purge { version } else { purged };
+    let (version, mut ids) = (head + 1, Vec::new());
     let (sql, values) = match (op, row) {
-        (ResourceOp::Remove | ResourceOp::Purge, None) => return Ok(ResourceOutcome::NotFound),
+        (ResourceOp::Remove | ResourceOp::Purge | ResourceOp::PurgeWith(_), None) => {
+            return Ok(ResourceOutcome::NotFound);
+        }
         (ResourceOp::Set(document), None) => {
             let others: u64 = tx.connection.read_one(COUNT_OTHERS, key.bind(values![])).await?;
             if count_max.is_some_and(|max| others >= max as u64) {
                 return Ok(ResourceOutcome::TooMany);
             }
-            (INSERT, values![document, version, now, now])
+            (INSERT, values![document, version, version, now, now])
         }
         (ResourceOp::Set(document), Some(_)) => (UPDATE, values![document, version, now]),
         (ResourceOp::Remove, Some(_)) => (REMOVE, values![version, now]),
-        (ResourceOp::Purge, Some(_)) => (PURGE, values![]),
+        (op @ (ResourceOp::Purge | ResourceOp::PurgeWith(_)), Some((.., id))) => {
+            if let ResourceOp::PurgeWith(kind) = op {
+                ids = tx.connection.read_all(LOCK_NAMED, values![kind, key.name.as_str()]).await?;
+                tx.connection.write(PURGE_NAMED, values![kind, key.name.as_str()]).await?;
+            }
+            ids.push(id);
+            (PURGE, values![])
+        }
     };
     tx.connection.write(sql, key.bind(values)).await?;
+    if !ids.is_empty() {
+        return log_purges(tx, head, ids).await.map(ResourceOutcome::Applied);
+    }
     check_row_count(tx.connection.execute(SET_HEAD, values![version, purged, head]).await?, 1)?;
     tx.resources_changed = true;
     Ok(ResourceOutcome::Applied(version))
 }
 
-/// Deletes all resources of `namespaces` as one change.
+/// Deletes all resources of `namespaces`.
 pub(crate) async fn purge_namespaces(tx: &mut Transaction<'_>, namespaces: &[Namespace]) -> Result<(), sqlx::Error> {
     let (head, _): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
-    for namespace in namespaces {
-        tx.connection.write(PURGE_NAMESPACE, values![namespace]).await?;
-    }
+    let ids = LOCK_OWNED.fetch(&mut tx.connection, Vec::from_iter(namespaces), Values::bind_one, u64::read).await?;
+    PURGE_OWNED.write(&mut tx.connection, Vec::from_iter(namespaces), Values::bind_one).await?;
+    log_purges(tx, head, ids).await.map(drop)
+}
+
+/// Gives each deletion a version after `head`, which must be locked. Returns the last one.
+async fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> Result<u64, sqlx::Error> {
+    let (last, rows) = (head + ids.len() as u64, (head + 1..).zip(ids).collect());
+    LOG_PURGES.write(&mut tx.connection, rows, |values, (version, id)| _ = values.push(version).push(id)).await?;
+    tx.connection.write(TRIM_PURGES, values![last.saturating_sub(PURGE_LOG_VERSIONS)]).await?;
+    tx.connection.write_expecting(SET_HEAD, values![last, last, head], 1).await?;
     tx.resources_changed = true;
-    tx.connection.write_expecting(SET_HEAD, values![head + 1, head + 1, head], 1).await
+    Ok(last)
 }

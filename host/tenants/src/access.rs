@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::{DestinationName, Namespace};
 use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, HeaderValue, Uri};
 use metrics::counter;
@@ -86,6 +86,11 @@ impl Tenants {
         result
     }
 
+    /// Returns `true` if the store confirms that there is no binding. This host may not have seen a new one yet.
+    pub async fn confirm_unbound(&self, namespace: &Namespace, destination: &DestinationName) -> bool {
+        self.mirror.sync().await.is_ok() && matches!(self.mirror.binding(namespace, destination), Ok(None))
+    }
+
     /// Returns the problem with the credential or binding that holds all requests of `namespace`, if any.
     pub fn problem(&self, namespace: &Namespace, destination: &Destination) -> Option<String> {
         match self.resolve(namespace, destination, Traffic::Messages).err()?.reason {
@@ -130,6 +135,11 @@ impl Tenants {
 impl Access {
     /// Header that marks a message as deliverable only while its namespace has a binding (ACC-3). It is never sent.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
+
+    /// Returns `true` if the namespace has a binding for the destination.
+    pub fn is_bound(&self) -> bool {
+        self.is_bound
+    }
 
     /// Returns the namespace's base URL for `destination`.
     pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {

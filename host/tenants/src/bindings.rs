@@ -11,9 +11,10 @@ use http::Uri;
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::mirror::{Entry, Mirror};
+use crate::mirror::{Entry, Listing, Mirror};
 
-const KIND: &str = "binding";
+/// Resource kind of bindings. Each has the name of its destination.
+pub const BINDING_KIND: &str = "binding";
 
 /// A namespace's overrides for one destination. `None` keeps the destination's setting.
 #[derive(Clone)]
@@ -54,7 +55,7 @@ impl Binding {
 }
 
 fn key(namespace: &Namespace, destination: &DestinationName) -> ResourceKey {
-    ResourceKey::new(KIND, Some(namespace), destination.as_str())
+    ResourceKey::new(BINDING_KIND, Some(namespace), destination.as_str())
 }
 
 impl Mirror {
@@ -68,9 +69,11 @@ impl Mirror {
     }
 
     /// Returns the namespaces that have a binding for `destination`, in order.
-    pub fn bound_namespaces(&self, destination: &DestinationName) -> Vec<Namespace> {
-        let entries = self.list(KIND).into_iter().filter(|entry| entry.resource.key.name == destination.as_str());
-        entries.filter_map(|entry| entry.resource.key.namespace.clone()).collect()
+    pub fn bound_namespaces(&self, destination: &DestinationName, listing: &Listing) -> Vec<Namespace> {
+        self.page(BINDING_KIND, listing, |entry| {
+            let ResourceKey { namespace, name, .. } = &entry.resource.key;
+            namespace.as_ref().filter(|_| name == destination.as_str()).cloned()
+        })
     }
 
     /// Creates or replaces a binding.

@@ -7,7 +7,7 @@ use forebay_core::model::names::{DestinationName, MessageType, Namespace, TypePa
 use forebay_store::{DESTINATION_KIND, ResourceKey};
 use serde::Deserialize;
 
-use crate::mirror::{Entry, Mirror};
+use crate::mirror::{Entry, Listing, Mirror};
 
 struct Owned {
     name: DestinationName,
@@ -19,6 +19,10 @@ struct Owned {
 #[derive(Deserialize)]
 struct Document {
     subscribe: Option<Vec<String>>,
+}
+
+fn key(name: &DestinationName) -> ResourceKey {
+    ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name())
 }
 
 /// Returns `None` for a shared, removed or damaged destination.
@@ -46,19 +50,21 @@ impl Mirror {
 
     /// Returns `true` if the destination, shared or owned, is stored and has not been removed.
     pub fn has_destination(&self, name: &DestinationName) -> bool {
-        let entry = self.get(&ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name()));
-        entry.is_some_and(|entry| !entry.resource.removed)
+        self.get(&key(name)).is_some_and(|entry| !entry.resource.removed)
     }
 
-    /// Returns the valid destinations of all tenants. Calls `parse` only for documents that have changed.
-    pub fn owned_destinations(
+    /// Returns the names of all tenants' destinations.
+    pub fn owned_destinations(&self) -> Vec<DestinationName> {
+        self.page(DESTINATION_KIND, &Listing::ALL, |entry| Some(load(entry)?.name.clone()))
+    }
+
+    /// Returns a tenant's destination, if it exists and is valid. Calls `parse` once per version of its document.
+    pub fn owned_destination(
         &self,
-        parse: impl Fn(&DestinationName, &str) -> Option<Destination>,
-    ) -> Vec<Arc<Destination>> {
-        let settings = |entry: Arc<Entry>| {
-            let owned = load(&entry)?;
-            owned.settings.get_or_init(|| parse(&owned.name, &entry.resource.document).map(Arc::new)).clone()
-        };
-        self.list(DESTINATION_KIND).into_iter().filter_map(settings).collect()
+        name: &DestinationName,
+        parse: impl FnOnce(&str) -> Option<Destination>,
+    ) -> Option<Arc<Destination>> {
+        let entry = self.get(&key(name))?;
+        load(&entry)?.settings.get_or_init(|| parse(&entry.resource.document).map(Arc::new)).clone()
     }
 }

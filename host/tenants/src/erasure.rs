@@ -16,7 +16,7 @@ use crate::mirror::Mirror;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of tenants that share one scan of the messages.
-const BATCH_MAX: usize = 4_096;
+const BATCH_MAX: usize = 16_384;
 
 impl Mirror {
     /// Erases deleted tenants and counts all tenants, until `stop` is cancelled.
@@ -42,7 +42,7 @@ impl Mirror {
         let is_due = |namespace: &Namespace| {
             self.get(&lifecycle::key(namespace)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)
         };
-        let mut deleted = self.namespaces().select(|tenant| tenant.state == TenantState::Deleting);
+        let mut deleted = self.namespaces().in_state(TenantState::Deleting);
         deleted.retain(is_due);
         for batch in deleted.chunks(BATCH_MAX) {
             for namespace in self.store.erase(batch, &self.env).await? {

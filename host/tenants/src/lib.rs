@@ -31,13 +31,13 @@ use forebay_store::{Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge};
 
 pub use self::access::{Access, Hold, HoldReason};
-pub use self::bindings::Binding;
+pub use self::bindings::{BINDING_KIND, Binding};
 pub use self::credentials::{
     ClientAuth, CredentialId, CredentialSpec, CredentialState, CredentialStatus, Credentials, OAuth2Spec, TokenClients,
 };
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;
-pub use self::mirror::Mirror;
+pub use self::mirror::{Listing, Mirror};
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::secrets::{RekeyProgress, SecretStatus};

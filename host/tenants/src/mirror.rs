@@ -3,17 +3,19 @@
 //! Whatever is derived from a document is cached on its entry, and is released when the resource changes or is deleted.
 
 use std::any::Any;
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::change_log::ChangeLog;
+use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env::Env;
 use forebay_store::{
-    Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError, TENANT_KIND,
+    DESTINATION_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError,
+    TENANT_KIND,
 };
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
@@ -41,9 +43,26 @@ pub struct Mirror {
 #[derive(Default)]
 struct State {
     entries: BTreeMap<ResourceKey, Arc<Entry>>,
-    revisions: BTreeMap<Cow<'static, str>, u64>,
+    by_id: BTreeMap<u64, Arc<Entry>>,
+    destination_changes: ChangeLog<DestinationName>,
     /// Monotonic time of the last store failure.
     failed_at: Duration,
+}
+
+/// A range of resources, ordered by namespace and name.
+#[derive(Debug, Clone)]
+pub struct Listing {
+    /// The only namespace to list, if any.
+    pub namespace: Option<Namespace>,
+    /// The namespace and name after which to start.
+    pub after: Option<(Option<Namespace>, String)>,
+    /// Maximum number of results.
+    pub limit: usize,
+}
+
+impl Listing {
+    /// Lists everything.
+    pub const ALL: Self = Self { namespace: None, after: None, limit: usize::MAX };
 }
 
 /// One version of a resource.
@@ -97,24 +116,50 @@ impl Mirror {
         let calls = self.calls.load(Ordering::SeqCst);
         let delta = self.store.resources_since(*version).await.inspect_err(|_| self.record_failure())?;
         let seen_at = self.env.clock.monotonic();
-        let State { entries, revisions, .. } = &mut *self.state.write();
-        let mut touch = |key: &ResourceKey, resource: Option<&Resource>| {
-            *revisions.entry(key.kind.clone()).or_default() += 1;
-            if let Some(namespace) = key.namespace.as_ref().filter(|_| key.kind == TENANT_KIND) {
-                self.namespaces.set(namespace, resource.map(|resource| self.decode_tenant(namespace, resource)));
-            }
-        };
+        let state = &mut *self.state.write();
+        if delta.is_snapshot {
+            let existing: HashSet<_> = delta.changed.iter().map(|resource| &resource.key).collect();
+            let deleted: Vec<_> = state.entries.keys().filter(|key| !existing.contains(key)).cloned().collect();
+            deleted.into_iter().for_each(|key| self.set_entry(state, key, None));
+        }
         for resource in delta.changed {
-            if entries.get(&resource.key).is_none_or(|entry| entry.resource != resource) {
-                touch(&resource.key, Some(&resource));
-                entries.insert(resource.key.clone(), Arc::new(Entry { resource, seen_at, derived: OnceLock::new() }));
+            if state.entries.get(&resource.key).is_none_or(|entry| entry.resource != resource) {
+                self.set_entry(
+                    state,
+                    resource.key.clone(),
+                    Some(Entry { resource, seen_at, derived: OnceLock::new() }),
+                );
             }
         }
-        if let Some(remaining) = delta.remaining {
-            entries.extract_if(.., |key, _| !remaining.contains(key)).for_each(|(key, _)| touch(&key, None));
+        for id in delta.purged {
+            if let Some(key) = state.by_id.get(&id).map(|entry| entry.resource.key.clone()) {
+                self.set_entry(state, key, None);
+            }
         }
         (*version, *satisfied) = (delta.version, calls);
         Ok(())
+    }
+
+    /// Inserts, replaces or removes an entry.
+    fn set_entry(&self, state: &mut State, key: ResourceKey, entry: Option<Entry>) {
+        if let Some(namespace) = key.namespace.as_ref().filter(|_| key.kind == TENANT_KIND) {
+            self.namespaces.set(namespace, entry.as_ref().map(|entry| self.decode_tenant(namespace, &entry.resource)));
+        }
+        if key.kind == DESTINATION_KIND
+            && let Ok(name) = DestinationName::within(key.namespace.as_ref(), &key.name)
+        {
+            state.destination_changes.record(name);
+        }
+        // After a restore from a backup, the ID may already belong to another key.
+        if let Some(old) = state.entries.remove(&key)
+            && state.by_id.get(&old.resource.id).is_some_and(|entry| Arc::ptr_eq(entry, &old))
+        {
+            state.by_id.remove(&old.resource.id);
+        }
+        if let Some(entry) = entry.map(Arc::new) {
+            state.by_id.insert(entry.resource.id, Arc::clone(&entry));
+            state.entries.insert(key, entry);
+        }
     }
 
     /// Returns the tenants.
@@ -122,9 +167,9 @@ impl Mirror {
         &self.namespaces
     }
 
-    /// Returns a number that changes whenever a resource of `kind` does.
-    pub fn revision(&self, kind: &str) -> u64 {
-        self.state.read().revisions.get(kind).copied().unwrap_or(0)
+    /// Returns the destinations that changed after `revision`, which starts at 0. See [`ChangeLog::catch_up`].
+    pub fn changed_destinations(&self, revision: &mut u64) -> Option<Vec<DestinationName>> {
+        self.state.read().destination_changes.catch_up(revision)
     }
 
     pub(crate) fn get(&self, key: &ResourceKey) -> Option<Arc<Entry>> {
@@ -133,17 +178,32 @@ impl Mirror {
 
     /// Returns the resources of `kind`, ordered by namespace and name.
     pub(crate) fn list(&self, kind: &'static str) -> Vec<Arc<Entry>> {
-        let state = self.state.read();
-        let entries = state.entries.range(ResourceKey::new(kind, None, "")..).take_while(|(key, _)| key.kind == kind);
-        entries.map(|(_, entry)| Arc::clone(entry)).collect()
+        self.page(kind, &Listing::ALL, |entry| Some(Arc::clone(entry)))
     }
 
     /// Returns one namespace's resources of `kind`, ordered by name.
     pub(crate) fn list_in(&self, kind: &'static str, namespace: &Namespace) -> Vec<Arc<Entry>> {
-        let (state, first) = (self.state.read(), ResourceKey::new(kind, Some(namespace), ""));
+        self.page(kind, &Listing { namespace: Some(namespace.clone()), ..Listing::ALL }, |entry| {
+            Some(Arc::clone(entry))
+        })
+    }
+
+    /// Returns what `select` makes of the listed resources of `kind`. It runs under the lock, and must not use the mirror.
+    pub(crate) fn page<T>(
+        &self,
+        kind: &'static str,
+        listing: &Listing,
+        select: impl Fn(&Arc<Entry>) -> Option<T>,
+    ) -> Vec<T> {
+        let Listing { namespace, after, limit } = listing;
+        let after = after.as_ref().map(|(namespace, name)| ResourceKey::new(kind, namespace.as_ref(), name));
+        // No resource has an empty name.
+        let start = after.into_iter().fold(ResourceKey::new(kind, namespace.as_ref(), ""), Ord::max);
+        let state = self.state.read();
+        let entries = state.entries.range((Bound::Excluded(start), Bound::Unbounded));
         let entries =
-            state.entries.range(&first..).take_while(|(key, _)| key.kind == kind && key.namespace == first.namespace);
-        entries.map(|(_, entry)| Arc::clone(entry)).collect()
+            entries.take_while(|(key, _)| key.kind == kind && (namespace.is_none() || key.namespace == *namespace));
+        entries.filter_map(|(_, entry)| select(entry)).take(*limit).collect()
     }
 
     /// Returns for how long this host has seen `entry` unchanged while the store was working.

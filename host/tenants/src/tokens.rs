@@ -11,7 +11,7 @@ use forebay_store::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::mirror::{Entry, Mirror};
+use crate::mirror::{Entry, Listing, Mirror};
 use crate::{TenantError, random_token};
 
 const KIND: &str = "token";
@@ -73,10 +73,9 @@ impl Mirror {
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
-    /// Returns the tokens of one namespace, or all tokens.
-    pub fn tokens(&self, namespace: Option<&Namespace>) -> Vec<Token> {
-        let entries = namespace.map_or_else(|| self.list(KIND), |namespace| self.list_in(KIND, namespace));
-        entries.iter().filter_map(|entry| Some(load(entry)?.0)).collect()
+    /// Lists tokens.
+    pub fn tokens(&self, listing: &Listing) -> Vec<Token> {
+        self.page(KIND, listing, |entry| Some(load(entry)?.0))
     }
 
     /// Stores a new token, and returns the text that clients send.

@@ -175,6 +175,68 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
 
 // ACC-3
 #[tokio::test(flavor = "multi_thread")]
+async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("app --role send --namespace demo");
+    let settings = json!({"url": format!("http://{}/", harness.sink.address())});
+    root.expect(200, "PUT destinations/crm", settings.clone()).await;
+    root.expect(200, "PUT destinations/crm/bindings/demo", json!({})).await;
+    root.expect(200, "DELETE destinations/crm", Value::Null).await;
+    root.expect(200, "PUT destinations/crm", settings).await;
+    tenant.expect(403, "POST messages", json!({"destination": "crm", "body": 1})).await;
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyhow::Result<()> {
+    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::Postgres.create_database());
+    let hosts = [start(&[], &settings).await?, start(&[], &settings).await?];
+    for (number, (_, root)) in hosts.iter().cycle().take(6).enumerate() {
+        root.expect(200, &format!("PUT tenants/t{number}"), json!({})).await;
+        let tenant = root.create_token(&format!("app --role send --namespace t{number}"));
+        root.expect(200, &format!("PUT destinations/sink/bindings/t{number}"), json!({})).await;
+        tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
+        let newest = async || Ok(root.get("messages").await["items"][0]["state"].clone());
+        let state = wait::until("the message has finished", newest, |state| state == "dead" || state == "published");
+        assert_eq!(state.await?, "published");
+    }
+    Ok(())
+}
+
+// TEN-9
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    for name in ["b0", "b-1", "b", "a"] {
+        root.expect(200, &format!("PUT tenants/{name}"), json!({})).await;
+        root.expect(200, &format!("PUT destinations/sink/bindings/{name}"), json!({})).await;
+        root.expect(200, &format!("PUT credentials/crm?namespace={name}"), json!({"type": "bearer", "token": "t"}))
+            .await;
+        root.create_token(&format!("app --role send --namespace {name}"));
+    }
+    root.expect(200, "POST tenants/b-1/suspend", Value::Null).await;
+    for (path, field, expected) in [
+        ("tenants?", "name", json!(["a", "b", "b-1", "b0", "demo"])),
+        ("tenants?prefix=b&state=active&", "name", json!(["b", "b0"])),
+        ("tokens?", "namespace", json!(["a", "b", "b-1", "b0"])),
+        ("credentials?", "namespace", json!(["a", "b", "b-1", "b0"])),
+        ("credentials?namespace=b&", "namespace", json!(["b"])),
+        ("destinations/sink/bindings?", "namespace", json!(["a", "b", "b-1", "b0"])),
+    ] {
+        let (mut listed, mut cursor) = (Vec::new(), Some(String::new()));
+        while let Some(after) = cursor {
+            let page = root.get(&format!("{path}limit=1{after}")).await;
+            listed.push(page["items"][0][field].clone());
+            cursor = page["next"].as_str().map(|next| format!("&after={next}"));
+        }
+        assert_eq!(json!(listed), expected, "{path}");
+    }
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
 async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("app --role send --namespace demo");

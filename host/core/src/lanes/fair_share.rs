@@ -68,20 +68,17 @@ impl FairShare {
 
     /// Applies changed weights, and forgets idle namespaces that no longer exist.
     fn refresh(&mut self) {
-        let revision = self.namespaces.revision();
-        if std::mem::replace(&mut self.revision, revision) == revision {
-            return;
-        }
-        self.keys.retain(|namespace, &mut key| {
-            let is_needed = self.backlogs[key].1 > 0 || self.namespaces.serves(namespace);
-            if is_needed {
-                self.drr.set_weight(key, self.namespaces.weight(namespace));
+        let changed = self.namespaces.catch_up(&mut self.revision);
+        for namespace in changed.unwrap_or_else(|| self.tracked().cloned().collect()) {
+            let Some(&key) = self.keys.get(&namespace) else { continue };
+            if self.backlogs[key].1 > 0 || self.namespaces.serves(&namespace) {
+                self.drr.set_weight(key, self.namespaces.weight(&namespace));
             } else {
                 self.drr.remove(key);
                 self.backlogs.remove(key);
+                self.keys.remove(&namespace);
             }
-            is_needed
-        });
+        }
     }
 
     fn key(&mut self, namespace: &Namespace) -> usize {

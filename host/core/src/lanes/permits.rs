@@ -299,6 +299,11 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         pools.any(|pool| !self.pools[*pool].waiters.is_empty())
     }
 
+    /// Returns the number of flows that take up memory.
+    pub fn flow_count(&self) -> usize {
+        self.flows.len()
+    }
+
     /// Returns the number of outstanding permits and unused grants.
     pub fn in_flight(&self) -> usize {
         self.pool_ids.get(&(None, None)).map_or(0, |host| self.pools[*host].messages)

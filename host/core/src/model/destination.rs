@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::destination_lane::Ordering;
+use super::hash::fnv1a;
 use super::message::UncertainPolicy;
 use super::names::{CredentialName, DestinationName, SecretName, TypePattern};
 use super::rate_limit::RateLimit;
@@ -19,12 +20,23 @@ pub const OWNED_DESTINATIONS_MAX: usize = 16;
 /// Ordering of every owned destination. It is fixed, because a change would rebuild indexes that all tenants share.
 pub const OWNED_ORDERING: Ordering = Ordering::Exact;
 
+/// Number of buckets for owned destinations. Bucket 0 has the shared ones.
+const OWNED_BUCKETS: u64 = 128;
+
+type Bucket = BTreeMap<DestinationName, Arc<Destination>>;
+
+fn bucket_of(name: &DestinationName) -> u64 {
+    if name.is_owned() { 1 + fnv1a(name.as_str().bytes()) % OWNED_BUCKETS } else { 0 }
+}
+
 /// Snapshot of all destinations by name, including removed ones that still have pending messages.
 ///
-/// A published snapshot is immutable; subscribers receive a new one on every change.
+/// A published snapshot is immutable; subscribers receive a new one on every change. Snapshots share their
+/// unchanged hash buckets, so neither cloning nor comparing them visits every tenant's destinations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Destinations {
-    active: BTreeMap<DestinationName, Arc<Destination>>,
+    /// No bucket is empty.
+    active: BTreeMap<u64, Arc<Bucket>>,
     /// Ordering of removed destinations, retained so that their pending messages stay in the same lanes.
     removed: BTreeMap<DestinationName, Ordering>,
 }
@@ -37,22 +49,52 @@ impl Destinations {
 
     /// Returns the destination called `name`, unless it is unknown or removed.
     pub fn get(&self, name: &DestinationName) -> Option<&Destination> {
-        self.active.get(name).map(Arc::as_ref)
+        self.get_arc(name).map(Arc::as_ref)
+    }
+
+    /// Like [`Destinations::get`], for callers that keep the destination.
+    pub fn get_arc(&self, name: &DestinationName) -> Option<&Arc<Destination>> {
+        self.active.get(&bucket_of(name))?.get(name)
     }
 
     /// Mutable version of [`Destinations::get`].
     pub fn get_mut(&mut self, name: &DestinationName) -> Option<&mut Destination> {
-        self.active.get_mut(name).map(Arc::make_mut)
+        Arc::make_mut(self.active.get_mut(&bucket_of(name))?).get_mut(name).map(Arc::make_mut)
     }
 
-    /// Iterates over the active destinations in name order.
+    /// Iterates over the active destinations, starting with the shared ones in name order.
     pub fn values(&self) -> impl Iterator<Item = &Arc<Destination>> {
-        self.active.values()
+        self.active.values().flat_map(|bucket| bucket.values())
+    }
+
+    /// Iterates over the active shared destinations in name order.
+    pub fn shared(&self) -> impl Iterator<Item = &Arc<Destination>> {
+        self.values().take_while(|destination| !destination.name.is_owned())
+    }
+
+    /// Returns the names for which [`Destinations::get`] differs from `previous`.
+    pub fn changed_since<'a>(&'a self, previous: &'a Self) -> Vec<&'a DestinationName> {
+        let changed = self.unshared_names(previous).filter(|name| self.get_arc(name) != previous.get_arc(name));
+        changed.chain(previous.unshared_names(self).filter(|name| self.get(name).is_none())).collect()
+    }
+
+    /// Iterates over the names in the buckets that `other` does not point to.
+    fn unshared_names<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a DestinationName> {
+        let buckets = self.active.iter();
+        let buckets =
+            buckets.filter(|(key, ours)| other.active.get(key).is_none_or(|theirs| !Arc::ptr_eq(ours, theirs)));
+        buckets.flat_map(|(_, bucket)| bucket.keys())
+    }
+
+    /// Replaces the owned destinations with those of `other`.
+    pub fn copy_owned_from(&mut self, other: &Self) {
+        self.active.retain(|key, _| *key == 0);
+        self.active.extend(other.active.range(1..).map(|(key, bucket)| (*key, Arc::clone(bucket))));
     }
 
     /// Returns the number of active destinations.
     pub fn len(&self) -> usize {
-        self.active.len()
+        self.active.values().map(|bucket| bucket.len()).sum()
     }
 
     /// Returns `true` if there are no active destinations.
@@ -64,12 +106,18 @@ impl Destinations {
     pub fn insert(&mut self, destination: impl Into<Arc<Destination>>) {
         let destination: Arc<Destination> = destination.into();
         self.removed.remove(&destination.name);
-        self.active.insert(destination.name.clone(), destination);
+        let bucket = self.active.entry(bucket_of(&destination.name)).or_default();
+        Arc::make_mut(bucket).insert(destination.name.clone(), destination);
     }
 
     /// Removes a destination. Its pending messages keep `ordering`; with [`Ordering::None`] it is forgotten entirely.
     pub fn remove(&mut self, name: &DestinationName, ordering: Ordering) {
-        self.active.remove(name);
+        if let Some(bucket) = self.active.get_mut(&bucket_of(name)) {
+            Arc::make_mut(bucket).remove(name);
+            if bucket.is_empty() {
+                self.active.remove(&bucket_of(name));
+            }
+        }
         if ordering == Ordering::None {
             self.removed.remove(name);
         } else {
@@ -90,16 +138,16 @@ impl Destinations {
         if name.is_owned() {
             return OWNED_ORDERING;
         }
-        let active = self.active.get(name).map(|destination| destination.ordering);
+        let active = self.get(name).map(|destination| destination.ordering);
         active.or_else(|| self.removed.get(name).copied()).unwrap_or(Ordering::None)
     }
 }
 
 impl FromIterator<Destination> for Destinations {
     fn from_iter<T: IntoIterator<Item = Destination>>(destinations: T) -> Self {
-        let active =
-            destinations.into_iter().map(|destination| (destination.name.clone(), destination.into())).collect();
-        Self { active, removed: BTreeMap::new() }
+        let mut all = Self::new();
+        destinations.into_iter().for_each(|destination| all.insert(destination));
+        all
     }
 }
 
@@ -279,5 +327,18 @@ mod tests {
         assert_eq!(destinations.ordering_of(&"other".parse().unwrap()), Ordering::None);
         destinations.remove(&name, Ordering::None);
         assert_eq!(destinations, Destinations::new(), "a removed unordered destination is forgotten");
+    }
+
+    // TEN-9
+    #[test]
+    fn snapshots_share_all_but_the_changed_buckets() {
+        let before: Destinations = (0..10_000).map(|n| destination(&format!("t{n}.hooks"), OWNED_ORDERING)).collect();
+        let mut after = before.clone();
+        after.insert(destination("crm", Ordering::None));
+        after.get_mut(&"t1.hooks".parse().unwrap()).unwrap().weight = 2;
+        after.remove(&"t2.hooks".parse().unwrap(), Ordering::None);
+        let changed: Vec<_> = after.changed_since(&before).into_iter().map(DestinationName::as_str).collect();
+        assert_eq!(changed, ["crm", "t1.hooks", "t2.hooks"]);
+        assert!(after.unshared_names(&before).count() < 250);
     }
 }

@@ -7,6 +7,7 @@
 //! own boundaries and converted to these types.
 
 pub mod anomaly;
+pub mod change_log;
 pub mod destination;
 pub mod destination_lane;
 pub mod event;

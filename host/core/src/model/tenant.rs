@@ -1,11 +1,13 @@
 //! Tenants: the namespaces that a host serves, from its configuration or created at runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 use strum::{IntoStaticStr, VariantArray};
 
+use super::change_log::ChangeLog;
 use super::names::{Namespace, PackName};
 
 /// Lifecycle state of a tenant.
@@ -53,7 +55,9 @@ pub struct Namespaces(Arc<RwLock<State>>);
 struct State {
     configured: Option<BTreeMap<Namespace, u32>>,
     tenants: BTreeMap<Namespace, Tenant>,
-    revision: u64,
+    /// Indexed by [`TenantState`].
+    by_state: [BTreeSet<Namespace>; TenantState::VARIANTS.len()],
+    changes: ChangeLog<Namespace>,
 }
 
 impl Namespaces {
@@ -92,9 +96,18 @@ impl Namespaces {
         self.0.read().configured.iter().flat_map(BTreeMap::keys).cloned().collect()
     }
 
-    /// Returns the names of the tenants that match `filter`, in order.
-    pub fn select(&self, filter: impl Fn(&Tenant) -> bool) -> Vec<Namespace> {
-        self.0.read().tenants.iter().filter(|(_, tenant)| filter(tenant)).map(|(name, _)| name.clone()).collect()
+    /// Returns the names of the tenants in `state`, in order.
+    pub fn in_state(&self, state: TenantState) -> Vec<Namespace> {
+        self.page(Some(state), Bound::Unbounded, usize::MAX)
+    }
+
+    /// Returns up to `limit` names from `start` on, in order, of all tenants or of those in `state`.
+    pub fn page(&self, state: Option<TenantState>, start: Bound<&Namespace>, limit: usize) -> Vec<Namespace> {
+        let (all, range) = (self.0.read(), (start, Bound::Unbounded));
+        match state {
+            Some(state) => all.by_state[state as usize].range(range).take(limit).cloned().collect(),
+            None => all.tenants.range(range).take(limit).map(|(name, _)| name.clone()).collect(),
+        }
     }
 
     /// Returns the number of tenants.
@@ -104,22 +117,30 @@ impl Namespaces {
 
     /// Returns the number of tenants in `state`.
     pub fn count_in(&self, state: TenantState) -> usize {
-        self.0.read().tenants.values().filter(|tenant| tenant.state == state).count()
+        self.0.read().by_state[state as usize].len()
     }
 
     /// Returns a number that changes whenever a tenant does.
     pub fn revision(&self) -> u64 {
-        self.0.read().revision
+        self.0.read().changes.revision()
+    }
+
+    /// Returns the tenants that changed after `revision`. See [`ChangeLog::catch_up`].
+    pub fn catch_up(&self, revision: &mut u64) -> Option<Vec<Namespace>> {
+        self.0.read().changes.catch_up(revision)
     }
 
     /// Sets or removes a tenant's runtime settings. Without them, a configured namespace reverts to its defaults.
     pub fn set(&self, namespace: &Namespace, tenant: Option<Tenant>) {
         let mut state = self.0.write();
-        match tenant.or_else(|| state.configured_weight(namespace).map(Tenant::with_weight)) {
-            Some(tenant) => state.tenants.insert(namespace.clone(), tenant),
-            None => state.tenants.remove(namespace),
-        };
-        state.revision += 1;
+        if let Some(previous) = state.tenants.remove(namespace) {
+            state.by_state[previous.state as usize].remove(namespace);
+        }
+        if let Some(tenant) = tenant.or_else(|| state.configured_weight(namespace).map(Tenant::with_weight)) {
+            state.by_state[tenant.state as usize].insert(namespace.clone());
+            state.tenants.insert(namespace.clone(), tenant);
+        }
+        state.changes.record(namespace.clone());
     }
 }
 
@@ -131,8 +152,9 @@ impl State {
 
 impl FromIterator<(Namespace, u32)> for Namespaces {
     fn from_iter<T: IntoIterator<Item = (Namespace, u32)>>(weights: T) -> Self {
-        let configured = BTreeMap::from_iter(weights);
-        let tenants = configured.iter().map(|(name, weight)| (name.clone(), Tenant::with_weight(*weight))).collect();
-        Self(Arc::new(RwLock::new(State { configured: Some(configured), tenants, revision: 0 })))
+        let namespaces = Self::default();
+        namespaces.0.write().configured = Some(BTreeMap::from_iter(weights));
+        namespaces.configured().iter().for_each(|name| namespaces.set(name, None));
+        namespaces
     }
 }

@@ -172,3 +172,18 @@ async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     let error = harness.registry.readiness_error().expect("readiness should report the disabled task");
     assert!(error.contains("no longer applied") && error.contains("8 consecutive panics"), "{error}");
 }
+
+// TEN-9
+#[tokio::test]
+async fn changes_leave_the_other_destinations_in_place() {
+    let harness = Harness::open().await;
+    for name in ["acme.a", "acme.b", "crm"] {
+        harness.set(name, r#"{"url":"https://a.example/"}"#).await;
+    }
+    harness.change("acme.a", ResourceOp::Purge).await;
+    assert_eq!(harness.names(), ["crm", "fixed", "acme.b"]);
+    // A deletion must not hit a later destination of the same name.
+    harness.write("acme.b", ResourceOp::Purge).await;
+    harness.set("acme.b", r#"{"url":"https://b.example/"}"#).await;
+    assert_eq!(harness.names(), ["crm", "fixed", "acme.b"]);
+}

@@ -61,6 +61,13 @@ impl HttpDestination {
         payload: Payload,
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
+        // A missing binding makes the message dead, so that decision must not rest on a stale copy.
+        if !access.is_bound()
+            && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
+            && !Box::pin(self.tenants.confirm_unbound(&message.namespace, &self.destination.name)).await
+        {
+            return AttemptResult::aborted("this host had not loaded the namespace's binding yet").into();
+        }
         let Some(name) = &self.destination.secret else {
             return self.http.call(&self.destination, &message.namespace, access, &[], payload, send_deadline).await;
         };

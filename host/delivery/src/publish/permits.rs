@@ -74,6 +74,11 @@ impl ShardPermits {
         self.shared.state.lock().allocator.unregister(self.shard, spec);
     }
 
+    #[cfg(test)]
+    pub(crate) fn flow_count(&self) -> usize {
+        self.shared.state.lock().allocator.flow_count()
+    }
+
     /// Limits the number of permits that this shard may hold.
     pub fn set_limit(&self, messages: usize) {
         self.shared.state.lock().allocator.set_shard_limit(self.shard, messages);

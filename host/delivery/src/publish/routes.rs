@@ -4,11 +4,10 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use forebay_core::model::destination::{Destination, Destinations, FLOW_DELIVERY_POLICY};
 use forebay_core::model::names::DestinationName;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::adapter::{Adapter, FlowAdapter};
 use super::claim::Route;
@@ -22,17 +21,12 @@ pub(super) type MakeAdapter = Box<dyn Fn(&Arc<Destination>) -> Box<dyn Adapter> 
 
 /// Routes by destination name.
 pub(super) struct Routes {
-    table: RwLock<Arc<HashMap<DestinationName, RouteEntry>>>,
+    table: RwLock<HashMap<DestinationName, Arc<Route>>>,
+    /// The settings that `table` was built from.
+    applied: Mutex<Destinations>,
     /// Route shared by the flows of all packs.
     flow: Arc<Route>,
     make_adapter: MakeAdapter,
-    pool_count: AtomicUsize,
-}
-
-/// A route and the settings it was built from.
-struct RouteEntry {
-    destination: Arc<Destination>,
-    route: Arc<Route>,
 }
 
 impl Routes {
@@ -42,29 +36,26 @@ impl Routes {
             policy: FLOW_DELIVERY_POLICY,
             metrics: DestinationMetrics::new(metrics::FLOW),
         };
-        let routes = Self { table: RwLock::default(), flow: Arc::new(flow), make_adapter, pool_count: 0.into() };
+        let routes = Self { table: RwLock::default(), applied: Mutex::default(), flow: Arc::new(flow), make_adapter };
         routes.set_destinations(destinations);
         routes
     }
 
-    /// Replaces the table, reusing the routes of unchanged destinations.
+    /// Replaces the routes of the destinations that have changed.
     pub(super) fn set_destinations(&self, destinations: &Destinations) {
-        let previous = self.snapshot();
-        let route = |destination: &Arc<Destination>| match previous.get(&destination.name) {
-            Some(entry) if entry.destination == *destination => Arc::clone(&entry.route),
-            Some(_) | None => Arc::new(Route {
+        let mut applied = self.applied.lock();
+        for name in destinations.changed_since(&applied) {
+            let route = destinations.get_arc(name).map(|destination| Route {
                 adapter: (self.make_adapter)(destination),
                 policy: destination.policy(),
-                metrics: DestinationMetrics::new(destination.name.metric_label()),
-            }),
-        };
-        let entry = |destination: &Arc<Destination>| {
-            let entry = RouteEntry { destination: Arc::clone(destination), route: route(destination) };
-            (destination.name.clone(), entry)
-        };
-        let table = Arc::new(destinations.values().map(entry).collect());
-        *self.table.write() = table;
-        self.pool_count.store(pool_count(destinations), Ordering::Relaxed);
+                metrics: DestinationMetrics::new(name.metric_label()),
+            });
+            match route {
+                Some(route) => self.table.write().insert(name.clone(), Arc::new(route)),
+                None => self.table.write().remove(name),
+            };
+        }
+        *applied = destinations.clone();
     }
 
     /// Returns the current route to `destination`, if any.
@@ -72,21 +63,17 @@ impl Routes {
         if destination.is_flow() {
             return Some(Arc::clone(&self.flow));
         }
-        self.snapshot().get(destination).map(|entry| Arc::clone(&entry.route))
+        self.table.read().get(destination).cloned()
     }
 
     /// Returns the [`pool_count`] of the current destinations.
     pub(super) fn pool_count(&self) -> usize {
-        self.pool_count.load(Ordering::Relaxed)
-    }
-
-    fn snapshot(&self) -> Arc<HashMap<DestinationName, RouteEntry>> {
-        Arc::clone(&self.table.read())
+        pool_count(&self.applied.lock())
     }
 }
 
 /// Returns the number of idle connection pools that `destinations` can have.
 pub fn pool_count(destinations: &Destinations) -> usize {
-    let owned = destinations.values().filter(|destination| destination.name.is_owned()).count();
-    destinations.len() - owned + owned.min(TENANT_HOSTS_MAX)
+    let shared = destinations.shared().count();
+    shared + (destinations.len() - shared).min(TENANT_HOSTS_MAX)
 }

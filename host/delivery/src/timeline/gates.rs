@@ -1,7 +1,7 @@
 //! Keeps a snapshot of the lane gates in the store.
 //!
-//! The snapshot is reloaded after every local change, and polled to pick up changes made by other nodes. It is also
-//! published again when a tenant changes, which makes the shards reapply suspensions and weights.
+//! The snapshot is reloaded after every local change, and its version is polled for those of other nodes. It is also
+//! published again when a tenant changes, which makes the shards apply its suspension and weight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::tenant::Namespaces;
 use forebay_platform::env;
-use forebay_store::{GateRow, Store};
+use forebay_store::{GateRow, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,11 @@ impl Gates {
     pub(super) fn for_lane(&self, lane: &LaneName) -> Gate {
         let Some(gates) = self.0.get(&lane.destination) else { return Gate::Open };
         gates.by_namespace.get(&lane.namespace).copied().max(gates.all_namespaces).unwrap_or(Gate::Open)
+    }
+
+    /// Iterates over the destinations whose gates differ from `previous`, possibly twice.
+    pub(super) fn changed_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a DestinationName> {
+        self.0.keys().chain(previous.0.keys()).filter(|name| self.0.get(name) != previous.0.get(name))
     }
 }
 
@@ -60,19 +65,8 @@ pub(super) async fn watch_gates(
     let (mut changes, mut published) = (store.subscribe_gates(), None);
     while !stop.is_cancelled() {
         changes.mark_unchanged();
-        match store.gates().await {
-            Ok(rows) => {
-                let snapshot: Gates = rows.into_iter().collect();
-                let revision = namespaces.revision();
-                gates.send_if_modified(|gates| {
-                    let changed = published.replace(revision) != Some(revision) || gates.as_deref() != Some(&snapshot);
-                    if changed {
-                        *gates = Some(Arc::new(snapshot));
-                    }
-                    changed
-                });
-            }
-            Err(error) => tracing::warn!(%error, "failed to read lane gates"),
+        if let Err(error) = refresh(&store, &namespaces, &gates, &mut published).await {
+            tracing::warn!(%error, "failed to read lane gates");
         }
         tokio::select! {
             () = stop.cancelled() => {}
@@ -80,4 +74,21 @@ pub(super) async fn watch_gates(
             () = env::sleep(POLL_INTERVAL) => {}
         }
     }
+}
+
+/// Publishes a snapshot, unless `published` still has the version of the gates and the revision of the tenants.
+async fn refresh(
+    store: &Store,
+    namespaces: &Namespaces,
+    gates: &watch::Sender<Option<Arc<Gates>>>,
+    published: &mut Option<(u64, u64)>,
+) -> Result<(), StoreError> {
+    let (version, revision) = (store.gates_version().await?, namespaces.revision());
+    if published.is_none_or(|(published, _)| published != version) {
+        gates.send_replace(Some(Arc::new(store.gates().await?.into_iter().collect())));
+    } else {
+        gates.send_if_modified(|_| *published != Some((version, revision)));
+    }
+    *published = Some((version, revision));
+    Ok(())
 }

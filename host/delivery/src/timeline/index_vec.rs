@@ -53,11 +53,6 @@ impl<N: Idx, T> IndexVec<N, T> {
     pub(super) fn numbers_from(&self, from: N) -> impl Iterator<Item = N> + use<N, T> {
         (from.index()..self.items.len()).map(N::from_index)
     }
-
-    /// Iterates mutably over numbers and items, starting at `from`.
-    pub(super) fn iter_mut_from(&mut self, from: N) -> impl Iterator<Item = (N, &mut T)> {
-        self.items.iter_mut().enumerate().skip(from.index()).map(|(index, item)| (N::from_index(index), item))
-    }
 }
 
 impl<N, T> FromIterator<T> for IndexVec<N, T> {

@@ -18,7 +18,7 @@ use forebay_core::lanes::{
     AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, FlowSpec, MESSAGE_COST_MAX, Offer, Permit,
     Turn, TurnLimits, message_cost,
 };
-use forebay_core::model::destination::{DeliveryPolicy, Destination, Destinations, LaneLimits, delivery_policy};
+use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
 use forebay_core::model::names::{DestinationName, Namespace};
@@ -93,6 +93,8 @@ pub(super) struct Schedule {
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
     namespaces: Namespaces,
+    /// Revision of `namespaces` up to which changes have been queued.
+    revision: u64,
     /// Maximum active claims per destination.
     destination_max: usize,
     /// Position up to which the ready set has been scanned.
@@ -108,6 +110,7 @@ impl Schedule {
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
+            revision: namespaces.revision(),
             namespaces,
             destination_max,
             cursor: start,
@@ -513,7 +516,7 @@ fn circuit_policy(policy: Option<&DeliveryPolicy>) -> CircuitPolicy {
     CircuitPolicy { ramp_messages, ..CIRCUIT_POLICY }
 }
 
-/// Destination changes not yet applied to endpoints and their lanes.
+/// Changes to destinations, gates and tenants not yet applied to endpoints and their lanes.
 #[derive(Debug, Default)]
 pub(super) struct PendingChanges {
     /// Endpoints to update. The value is `true` if the URL changed.
@@ -525,6 +528,10 @@ pub(super) struct PendingChanges {
 impl PendingChanges {
     pub(super) fn is_empty(&self) -> bool {
         self.endpoints.is_empty() && self.cursor.is_none()
+    }
+
+    fn extend(&mut self, endpoints: impl Iterator<Item = EndpointNumber>) {
+        endpoints.for_each(|endpoint| _ = self.endpoints.entry(endpoint).or_default());
     }
 }
 
@@ -549,19 +556,16 @@ impl Schedule {
         previous: &Destinations,
         destinations: &Destinations,
     ) {
-        for (destination, endpoints) in self.endpoints.by_destination() {
+        for destination in destinations.changed_since(previous) {
             let (new, old) = (destinations.get(destination), previous.get(destination));
-            if new == old {
-                continue;
-            }
             let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
-            for endpoint in endpoints {
-                *changes.endpoints.entry(*endpoint).or_default() |= url_changed;
+            for endpoint in self.endpoints.of_destination(destination) {
+                *changes.endpoints.entry(endpoint).or_default() |= url_changed;
             }
         }
     }
 
-    /// Applies new limits, weights and policies to up to `updates_max` endpoints and lanes. Returns the number updated.
+    /// Applies limits, gates, weights and policies to up to `updates_max` endpoints and lanes. Returns how many.
     pub(super) fn apply_changes(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -572,24 +576,40 @@ impl Schedule {
     ) -> usize {
         let mut updates = 0;
         while updates < updates_max {
+            // Between two turns, the feed can reuse released lanes, which shrinks or removes their endpoint.
             let (endpoint, from) = match changes.cursor.take() {
+                Some((endpoint, from)) if from >= self.endpoints.lanes(endpoint).len() => continue,
                 Some(cursor) => cursor,
                 None => {
                     let Some((endpoint, url_changed)) = changes.endpoints.pop_first() else { break };
+                    if self.endpoints.lanes(endpoint).is_empty() {
+                        continue;
+                    }
                     self.update_endpoint(endpoint, url_changed, destinations, now);
                     updates += 1;
                     (endpoint, 0)
                 }
             };
-            let limits = destinations.get(self.endpoints.destination(endpoint)).map(|destination| destination.limits);
+            let limits =
+                delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
             let lanes = self.endpoints.lanes(endpoint);
             let end = lanes.len().min(from + (updates_max - updates));
-            for number in &lanes[from..end] {
-                self.lanes[*number].lane.set_limits(limits);
-                batch.mark_dirty(*number);
+            let mut is_newly_gated = false;
+            for &number in &lanes[from..end] {
+                let (lane, gate) = (
+                    &mut self.lanes[number].lane,
+                    effective_gate(&self.gates, &self.namespaces, &batch.lane(number).name),
+                );
+                is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
+                lane.set_gate(gate);
+                lane.set_limits(limits);
+                batch.mark_dirty(number);
             }
             updates += end - from;
             changes.cursor = (end < lanes.len()).then_some((endpoint, end));
+            if is_newly_gated {
+                self.endpoints.request_recall(endpoint);
+            }
         }
         updates
     }
@@ -601,7 +621,7 @@ impl Schedule {
         destinations: &Destinations,
         now: Timestamp,
     ) {
-        let policy = destinations.get(self.endpoints.destination(endpoint)).map(Destination::policy);
+        let policy = delivery_policy(destinations, self.endpoints.destination(endpoint));
         if policy.is_none() {
             self.endpoints.request_recall(endpoint);
         }
@@ -612,40 +632,18 @@ impl Schedule {
             }
         });
         let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
-        self.endpoints.set_weight(endpoint, weight);
+        self.endpoints.set_weights(endpoint, &self.namespaces, weight);
     }
 
-    /// Replaces the gate snapshot. Existing lanes keep their gates until [`Self::apply_gates`] reaches them.
-    pub(super) fn set_gates(&mut self, gates: Arc<Gates>) {
-        self.gates = gates;
-    }
-
-    /// Applies the gate snapshot and the namespace weights to up to `lanes_max` lanes starting at `from`.
-    ///
-    /// Returns the number of lanes visited and the lane to resume from, if any.
-    pub(super) fn apply_gates(
-        &mut self,
-        batch: &mut IndexBatch<'_>,
-        from: LaneNumber,
-        lanes_max: usize,
-    ) -> (usize, Option<LaneNumber>) {
-        let mut visited = 0;
-        for (number, ScheduledLane { lane, endpoint, .. }) in self.lanes.iter_mut_from(from) {
-            if visited == lanes_max {
-                return (visited, Some(number));
-            }
-            visited += 1;
-            let name = &batch.lane(number).name;
-            self.endpoints.set_namespace_weight(*endpoint, self.namespaces.weight(&name.namespace));
-            let gate = effective_gate(&self.gates, &self.namespaces, name);
-            if lane.gate() != gate {
-                if lane.gate() == Gate::Open {
-                    self.endpoints.request_recall(*endpoint);
-                }
-                lane.set_gate(gate);
-                batch.mark_dirty(number);
-            }
+    /// Replaces the gate snapshot, and adds the endpoints whose gates or tenants have changed to `changes`.
+    pub(super) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
+        if !Arc::ptr_eq(&gates, &self.gates) {
+            changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
         }
-        (visited, None)
+        match self.namespaces.catch_up(&mut self.revision) {
+            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_namespace(name))),
+            None => changes.extend(self.endpoints.all()),
+        }
+        self.gates = gates;
     }
 }

@@ -13,6 +13,7 @@ use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, PendingCount, ResourceOp,
     ResourceOutcome,
 };
+use forebay_tenants::BINDING_KIND;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
@@ -155,7 +156,8 @@ pub(super) async fn remove(
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.truncated);
     let operation = match (has_pending, row.removed) {
-        (false, _) => ResourceOp::Purge,
+        (false, _) if configured || name.is_owned() => ResourceOp::Purge,
+        (false, _) => ResourceOp::PurgeWith(BINDING_KIND),
         (true, true) => return Err(not_found(&name)),
         (true, false) if keep_pending => ResourceOp::Remove,
         (true, false) => {

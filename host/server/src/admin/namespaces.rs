@@ -1,6 +1,7 @@
 //! Operations on tenants and their secrets.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
@@ -38,7 +39,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists tenants by name")
             .query_param("state", "Filter by state.", json!({"type": "string", "enum": states}))
             .query_param("prefix", "Filter by the start of the name.", json!({"type": "string"}))
-            .paginated(json!({"type": "string"}))
+            .paginated(name_schema())
             .page_response::<wire::Tenant>("A page of tenants."),
         tenant(get("/api/v1/tenants/{namespace}", "show_tenant", show))
             .requires(Role::Read, Scope::Namespace)
@@ -94,11 +95,17 @@ async fn describe_one(deps: &AdminDeps, services: &Services, name: Namespace) ->
 
 async fn list(State(deps): State<AdminDeps>, mut parameters: Parameters) -> Reply<wire::List<wire::Tenant>> {
     let state = parameters.take_enum("state", TenantState::VARIANTS, Into::into)?;
-    let (prefix, page) = (parameters.take::<String>("prefix")?.unwrap_or_default(), parameters.take_page()?);
+    let (prefix, page) =
+        (parameters.take::<String>("prefix")?.unwrap_or_default(), parameters.take_page::<Namespace>()?);
     parameters.finish()?;
     let services = Services::synced(&deps).await?;
-    let mut names =
-        services.tenants.mirror().namespaces().select(|tenant| state.is_none_or(|state| tenant.state == state));
+    // A prefix of a name is empty or a valid name itself.
+    let first = prefix.parse::<Namespace>().ok();
+    let start = match (&page.after, &first) {
+        (Some(after), _) if page.after >= first => Bound::Excluded(after),
+        (_, first) => first.as_ref().map_or(Bound::Unbounded, Bound::Included),
+    };
+    let mut names = services.tenants.mirror().namespaces().page(state, start, page.limit as usize + 1);
     names.retain(|name| name.as_str().starts_with(&prefix));
     let next = paginate(&mut names, &page, Namespace::to_string);
     Ok(Json(wire::List { items: describe(&deps, &services, names).await?, next }))
@@ -159,11 +166,12 @@ async fn list_secrets(
     PathId(namespace): PathId<Namespace>,
     mut parameters: Parameters,
 ) -> Reply<wire::List<wire::StoredSecret>> {
-    let page = parameters.take_page()?;
+    let page = parameters.take_page::<String>()?;
     parameters.finish()?;
     let services = Services::synced(&deps).await?;
     services.check_namespace(&namespace)?;
     let mut secrets = services.tenants.secrets(&namespace);
+    secrets.retain(|secret| Some(&secret.name) > page.after.as_ref());
     let next = paginate(&mut secrets, &page, |secret| secret.name.clone());
     Ok(Json(wire::List { items: secrets.into_iter().map(Into::into).collect(), next }))
 }

@@ -13,7 +13,7 @@ use forebay_core::model::url;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_delivery::publish::Publisher;
 use forebay_store::PageRequest;
-use forebay_tenants::{Binding, CredentialId, Tenants};
+use forebay_tenants::{Binding, CredentialId, Listing, Tenants};
 use http::request::Parts;
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
@@ -226,14 +226,19 @@ pub(super) fn invalid(error: impl Display) -> ApiError {
     ApiError::Invalid(error.to_string())
 }
 
-/// Cuts one page out of `items` in the order of `cursor`, and returns the cursor of the next page.
-pub(super) fn paginate<T>(
+/// Returns the range for a page whose cursors are `NAMESPACE/NAME`, with one more item for [`paginate`].
+pub(super) fn listing(namespace: Option<Namespace>, page: &PageRequest<String>) -> Listing {
+    let after = page.after.as_ref().and_then(|after| after.split_once('/'));
+    let after = after.map(|(namespace, name)| (namespace.parse().ok(), name.to_owned()));
+    Listing { namespace, after, limit: page.limit as usize + 1 }
+}
+
+/// Truncates the `items` after a cursor to one page, and returns the cursor of the next page.
+pub(super) fn paginate<T, Id>(
     items: &mut Vec<T>,
-    page: &PageRequest<String>,
+    page: &PageRequest<Id>,
     cursor: impl Fn(&T) -> String,
 ) -> Option<String> {
-    items.retain(|item| Some(cursor(item)) > page.after);
-    items.sort_by_cached_key(&cursor);
     let has_more = items.len() > page.limit as usize;
     items.truncate(page.limit as usize);
     items.last().filter(|_| has_more).map(cursor)
@@ -246,8 +251,7 @@ async fn list_credentials(
     let (namespace, page) = (parameters.take::<Namespace>("namespace")?, parameters.take_page()?);
     parameters.finish()?;
     let services = Services::synced(&deps).await?;
-    let mut ids = services.tenants.credentials().ids();
-    ids.retain(|id| namespace.is_none() || id.namespace == namespace);
+    let mut ids = services.tenants.credentials().ids(&listing(namespace, &page));
     let next =
         paginate(&mut ids, &page, |id| format!("{}/{}", id.namespace.as_ref().map_or("", Namespace::as_str), id.name));
     Ok(Json(wire::List { items: ids.iter().filter_map(|id| Some(services.credential(id).ok()?.0)).collect(), next }))
@@ -319,8 +323,8 @@ async fn list_bindings(
     let page = parameters.take_page()?;
     parameters.finish()?;
     let Services { tenants, .. } = Services::synced(&deps).await?;
-    let mut namespaces = tenants.mirror().bound_namespaces(&name);
-    let next = paginate(&mut namespaces, &page, Namespace::to_string);
+    let mut namespaces = tenants.mirror().bound_namespaces(&name, &listing(None, &page));
+    let next = paginate(&mut namespaces, &page, |namespace| format!("{namespace}/{name}"));
     let binding = |namespace| Ok(wire::Binding::new(namespace, tenants.mirror().binding(namespace, &name)?.as_deref()));
     Ok(Json(wire::List { items: namespaces.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
 }
@@ -337,12 +341,18 @@ async fn bind(
     if let Some(url) = &binding.url {
         services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
     }
-    if !services.destinations.is_configured(&name)
-        && deps.store.destinations(None).await?.iter().all(|row| row.name != name)
-    {
-        return Err(ApiError::NotFound { resource: format!("destination `{name}`") });
-    }
+    let check_destination = async || {
+        let exists = services.destinations.is_configured(&name)
+            || deps.store.destinations(None).await?.iter().any(|row| row.name == name);
+        exists.then_some(()).ok_or_else(|| ApiError::NotFound { resource: format!("destination `{name}`") })
+    };
+    check_destination().await?;
     services.tenants.mirror().bind(&namespace, &name, &binding).await?;
+    // A concurrent removal of the destination may have missed this binding.
+    if let Err(error @ ApiError::NotFound { .. }) = check_destination().await {
+        services.tenants.mirror().unbind(&namespace, &name).await?;
+        return Err(error);
+    }
     Ok(Json(wire::Binding::new(&namespace, Some(&binding))))
 }
 

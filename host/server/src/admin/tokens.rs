@@ -20,7 +20,7 @@ use super::operations::{Operation, delete, get, post};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{self, mutation, name_schema};
 use super::scope::{Caller, Role, Scope};
-use super::tenants::paginate;
+use super::tenants::{listing, paginate};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -82,7 +82,7 @@ async fn list(
     parameters.finish()?;
     let mirror = mirror(&deps)?;
     mirror.sync().await?;
-    let mut tokens = mirror.tokens(namespace.as_ref());
+    let mut tokens = mirror.tokens(&listing(namespace, &page));
     let cursor = |token: &Token| format!("{}/{}", token.namespace.as_ref().map_or("", Namespace::as_str), token.name);
     let next = paginate(&mut tokens, &page, cursor);
     Ok(Json(wire::List { items: tokens.into_iter().map(Into::into).collect(), next }))

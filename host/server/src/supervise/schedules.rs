@@ -10,10 +10,10 @@ use std::time::Duration;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::flow::tick_body;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::PackName;
+use forebay_core::model::names::{Namespace, PackName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::tenant::{Namespaces, TenantState};
+use forebay_core::model::tenant::{Namespaces, Tenant, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
@@ -37,8 +37,8 @@ pub(super) struct ScheduleRunner {
     store: Store,
     env: Env,
     /// The latest tick of each schedule that is known to be handled, and the generation that declared it.
-    handled: HashMap<ScheduleId, (GenerationNumber, Timestamp)>,
-    /// The state in which nothing was due. While it lasts, a poll does not visit the tenants.
+    handled: HashMap<Namespace, HashMap<ScheduleId, (GenerationNumber, Timestamp)>>,
+    /// The state in which nothing was due. Until the next tick, a poll visits only the tenants that changed.
     settled: Option<Inputs>,
 }
 
@@ -83,32 +83,48 @@ impl ScheduleRunner {
                 manifest.schedules.iter().map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
             );
         }
-        if self.settled.as_ref() == Some(&inputs) {
-            return Ok(());
-        }
-        self.handled.retain(|schedule, _| namespaces.serves(&schedule.namespace));
-        let mut due = self.due_ticks(active, namespaces, now);
-        self.settled = due.is_empty().then_some(inputs);
-        if !due.is_empty() && self.store.uses_database_clock() {
+        let settled = self.settled.as_ref().filter(|(_, ticks)| *ticks == inputs.1);
+        let names = settled.and_then(|&(mut revision, _)| namespaces.catch_up(&mut revision)).unwrap_or_else(|| {
+            self.handled.retain(|name, _| namespaces.serves(name));
+            namespaces.in_state(TenantState::Active)
+        });
+        names.iter().filter(|name| !namespaces.serves(name)).for_each(|name| _ = self.handled.remove(name));
+        let mut due = self.due_ticks(active, namespaces, &names, now);
+        if due.is_empty() {
+            self.settled = Some(inputs);
+        } else if self.store.uses_database_clock() {
             // A host whose clock is ahead must not fire early.
             let now = self.store.database_time(&*self.env.clock).await?.now;
-            due = self.due_ticks(active, namespaces, now);
+            due = self.due_ticks(active, namespaces, &names, now);
         }
         for batch in due.chunks(BATCH_MAX) {
             self.enqueue(batch).await?;
-            self.handled.extend(batch.iter().map(|tick| (tick.schedule.clone(), (tick.generation, tick.at))));
+            for Tick { schedule, generation, at, .. } in batch {
+                self.handled
+                    .entry(schedule.namespace.clone())
+                    .or_default()
+                    .insert(schedule.clone(), (*generation, *at));
+            }
         }
         Ok(())
     }
 
-    fn due_ticks(&self, active: &[ActiveGeneration], namespaces: &Namespaces, now: Timestamp) -> Vec<Tick> {
+    fn due_ticks(
+        &self,
+        active: &[ActiveGeneration],
+        namespaces: &Namespaces,
+        names: &[Namespace],
+        now: Timestamp,
+    ) -> Vec<Tick> {
         let mut due = Vec::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for declared in &manifest.schedules {
                 let Some(at) = latest_tick(&declared.cadence, now) else { continue };
-                for namespace in namespaces.select(|tenant| tenant.state == TenantState::Active && tenant.uses(pack)) {
+                let runs = |tenant: Tenant| tenant.state == TenantState::Active && tenant.uses(pack);
+                for namespace in names.iter().filter(|name| namespaces.get(name).is_some_and(runs)).cloned() {
                     let schedule = ScheduleId { namespace, pack: pack.clone(), name: declared.name.clone() };
-                    if self.handled.get(&schedule) != Some(&(*number, at)) {
+                    let handled = self.handled.get(&schedule.namespace).and_then(|handled| handled.get(&schedule));
+                    if handled != Some(&(*number, at)) {
                         due.push(Tick { schedule, generation: *number, cadence: declared.cadence.to_string(), at });
                     }
                 }

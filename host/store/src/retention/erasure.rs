@@ -1,4 +1,4 @@
-//! Erases the data of deleted namespaces, one page per transaction (TEN-6).
+//! Erases the data of deleted namespaces, one page per transaction (TEN-6). Small namespaces share pages.
 //!
 //! A deleted namespace accepts no new input (see `transaction::authority`). Each stage then removes the only source of
 //! new rows for the later ones:
@@ -10,10 +10,10 @@
 //!
 //! Invariants:
 //! - The remaining rows are the only state, so any host can resume an erasure at any point.
-//! - Every page locks the namespace's row and checks that it is still the same deletion. A host that was frozen
+//! - Every page locks its namespaces' rows and checks that these are the same deletions. A host that was frozen
 //!   therefore cannot touch a new tenant of the same name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_core::model::flow::SourceId;
@@ -23,7 +23,7 @@ use forebay_core::model::names::Namespace;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 
-use super::{DeletedRows, events, messages};
+use super::{events, messages, sorted_unique};
 use crate::engine::connection::database_now;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
@@ -31,6 +31,7 @@ use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::state;
 use crate::messages::transitions::Discard;
+use crate::shards::gates;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError, resources};
 
@@ -45,15 +46,26 @@ const DELETIONS: &str = "SELECT namespace.name, deleted_at, erased_events, erase
     {join} namespace ON namespace.name = requested.name AND deleted_at IS NOT NULL";
 static SELECT_DELETIONS: Statement = Statement::select("(name)", DELETIONS);
 static LOCK_DELETIONS: Statement = Statement::lock("(name)", DELETIONS, Lock::Update);
-const RECORD_PROGRESS: &str = "UPDATE namespace SET erased_events = erased_events + ?, \
-    erased_messages = erased_messages + ? WHERE name = ? AND deleted_at = ?";
+static RECORD_PROGRESS: Statement = Statement::update(
+    "namespace",
+    "erased_events = erased_events + progress.event_rows, erased_messages = erased_messages + progress.message_rows",
+    "progress (name, seen_deleted_at, event_rows, message_rows)",
+    "namespace.name = progress.name AND namespace.deleted_at = progress.seen_deleted_at",
+);
 
-const EVENTS_SQLITE: &str = "SELECT ordinal FROM event WHERE namespace = ? ORDER BY ordinal DESC {limit}";
-const EVENTS_SERVER: &str = "SELECT ordinal FROM event WHERE namespace = ? ORDER BY route, delivery_key {limit}";
+static EVENTS_SQLITE: Statement =
+    Statement::union("SELECT namespace, ordinal FROM event WHERE namespace = ? ORDER BY ordinal DESC {limit}");
+static EVENTS_SERVER: Statement =
+    Statement::union("SELECT namespace, ordinal FROM event WHERE namespace = ? ORDER BY route, delivery_key {limit}");
 const MESSAGES: &str =
     "SELECT ordinal, id, namespace, state, finished_at FROM message WHERE ordinal < ? ORDER BY ordinal DESC {limit}";
-const LANES: &str = "SELECT id FROM lane WHERE namespace = ? {limit}";
-const STATES: &str = "SELECT namespace, pack, source_key FROM source_state WHERE namespace = ? {limit}";
+static MESSAGE_OWNERS: Statement = Statement::select(
+    "(ordinal)",
+    "SELECT message.namespace, message.ordinal FROM requested {join} message ON message.ordinal = requested.ordinal",
+);
+static LANES: Statement = Statement::union("SELECT namespace, id FROM lane WHERE namespace = ? {limit}");
+static STATES: Statement =
+    Statement::union("SELECT namespace, pack, source_key FROM source_state WHERE namespace = ? {limit}");
 static DELETE_LANES: Statement = Statement::delete("lane", "id");
 
 /// Tables with few rows per namespace.
@@ -82,13 +94,13 @@ pub struct ErasureProgress {
     pub messages: u64,
 }
 
-/// A namespace and the time of its deletion.
-type Deletion = (Namespace, Timestamp);
+/// Namespaces and the times of their deletion.
+type Deletions = BTreeMap<Namespace, Timestamp>;
 
-#[derive(Clone)]
-enum Page {
+/// Rows that have an index by namespace.
+#[derive(Clone, Copy)]
+enum Stage {
     Events,
-    Messages(Vec<i64>),
     Sources,
 }
 
@@ -114,42 +126,56 @@ impl Store {
     ///
     /// On a server, the caller must first let all transactions end that began before the deletion.
     pub async fn erase(&self, namespaces: &[Namespace], env: &Env) -> Result<Vec<Namespace>, StoreError> {
-        let erasures = self.erasures(namespaces).await?;
-        let mut deletions: Vec<Deletion> =
-            erasures.into_iter().map(|(name, erasure)| (name, erasure.started_at)).collect();
-        for deletion in &deletions {
-            while self.erase_page(deletion, Page::Events, env).await? >= PAGE_ROWS {}
+        let mut deletions = self.deletions(namespaces).await?;
+        for batch in batches(&deletions) {
+            self.erase_stage(batch, Stage::Events, env).await?;
         }
-        self.erase_messages(&mut deletions, env).await?;
+        let unfinished = self.erase_messages(&deletions, env).await?;
+        deletions.retain(|name, _| !unfinished.contains(name));
         let mut erased = Vec::new();
-        for batch in deletions.chunks(PAGE_ROWS) {
-            for deletion in batch {
-                while self.erase_page(deletion, Page::Sources, env).await? >= PAGE_ROWS {}
-            }
-            erased.extend(self.write(batch.to_vec(), |tx, batch| Box::pin(finish(tx, batch))).await?);
+        for batch in batches(&deletions) {
+            self.erase_stage(batch.clone(), Stage::Sources, env).await?;
+            erased.extend(paced(env, self.write(batch, |tx, batch| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
     }
 
-    /// Scans all messages once, and drops the `deletions` that still have some.
-    async fn erase_messages(&self, deletions: &mut Vec<Deletion>, env: &Env) -> Result<(), StoreError> {
-        let all = BTreeMap::from_iter(deletions.clone());
-        let mut cursor = (!all.is_empty()).then_some(i64::MAX);
+    async fn deletions(&self, namespaces: &[Namespace]) -> Result<Deletions, StoreError> {
+        Ok(self.erasures(namespaces).await?.into_iter().map(|(name, erasure)| (name, erasure.started_at)).collect())
+    }
+
+    async fn erase_stage(&self, mut batch: Deletions, stage: Stage, env: &Env) -> Result<(), StoreError> {
+        while !batch.is_empty() {
+            let page = self.write((batch, stage), |tx, (batch, stage)| Box::pin(delete_page(tx, batch, stage)));
+            batch = paced(env, page).await?;
+        }
+        Ok(())
+    }
+
+    /// Scans all messages once, and returns the namespaces that may still have some.
+    async fn erase_messages(&self, deletions: &Deletions, env: &Env) -> Result<BTreeSet<Namespace>, StoreError> {
+        let (mut cursor, mut unfinished) = ((!deletions.is_empty()).then_some(i64::MAX), BTreeSet::new());
         while let Some(before) = cursor {
             let (mut rows, now) = paced(env, self.scan_messages(before, env.now())).await?;
             cursor = rows.get(SCAN_ROWS as usize - 1).map(|row| row.ordinal);
-            rows.retain(|row| all.contains_key(&row.namespace));
-            rows.sort_unstable_by(|a, b| (&a.namespace, a.ordinal).cmp(&(&b.namespace, b.ordinal)));
-            let groups: Vec<&[MessageRow]> =
-                rows.chunk_by(|a, b| a.namespace == b.namespace).flat_map(|rows| rows.chunks(PAGE_ROWS)).collect();
-            for rows in groups {
-                let deletion = (rows[0].namespace.clone(), all[&rows[0].namespace]);
-                if self.erase_or_discard(&deletion, rows, now, env).await? < rows.len() {
-                    deletions.retain(|other| *other != deletion);
+            rows.retain(|row| deletions.contains_key(&row.namespace));
+            rows.reverse();
+            let (settled, mut live): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_settled(now));
+            unfinished.extend(live.iter().map(|row| row.namespace.clone()));
+            live.retain(|row| !row.state.is_terminal());
+            for rows in live.chunks(PAGE_ROWS) {
+                paced(env, self.discard_live(deletions, rows, env.now())).await?;
+            }
+            for rows in settled.chunks(PAGE_ROWS) {
+                let batch = rows.iter().map(|row| (row.namespace.clone(), deletions[&row.namespace])).collect();
+                let page: (Deletions, Vec<i64>) = (batch, rows.iter().map(|row| row.ordinal).collect());
+                let page = self.write(page, |tx, (batch, ordinals)| Box::pin(delete_messages(tx, batch, ordinals)));
+                if !paced(env, page).await? {
+                    unfinished.extend(rows.iter().map(|row| row.namespace.clone()));
                 }
             }
         }
-        Ok(())
+        Ok(unfinished)
     }
 
     /// Returns a page of all namespaces' messages, and the time on the store's clock.
@@ -160,36 +186,25 @@ impl Store {
         Ok((rows, database_now(&mut connection, self.lease_clock).await?.unwrap_or(now)))
     }
 
-    /// Cancels the live messages among `rows`, and deletes those whose end the feed has delivered. Returns how many.
-    async fn erase_or_discard(
-        &self,
-        deletion: &Deletion,
-        rows: &[MessageRow],
-        now: Timestamp,
-        env: &Env,
-    ) -> Result<usize, StoreError> {
-        let (mut live, mut settled) = (Vec::new(), Vec::new());
-        for row in rows {
-            if !row.state.is_terminal() {
-                live.push((row.ordinal, row.id));
-            } else if row.finished_at.is_none_or(|at| now.since(at).max(at.since(now)) >= FEED_DELAY) {
-                settled.push(row.ordinal);
-            }
-        }
-        if !live.is_empty() {
-            // If the deletion is still in progress after the scan, the rows cannot be those of a new tenant.
-            let current = self.erasures(std::slice::from_ref(&deletion.0)).await?.remove(&deletion.0);
-            if current.is_some_and(|erasure| erasure.started_at == deletion.1) {
-                paced(env, self.discard(Discard { messages: live, now: env.now() })).await?;
-            }
-        }
-        if settled.is_empty() { Ok(0) } else { self.erase_page(deletion, Page::Messages(settled), env).await }
+    /// Cancels the messages whose deletion is still in progress after the scan. Those cannot belong to a new tenant.
+    async fn discard_live(&self, deletions: &Deletions, rows: &[MessageRow], now: Timestamp) -> Result<(), StoreError> {
+        let names: Vec<_> = rows.iter().map(|row| row.namespace.clone()).collect();
+        let current = self.deletions(&names).await?;
+        let is_current = |row: &&MessageRow| current.get(&row.namespace) == deletions.get(&row.namespace);
+        let messages: Vec<_> = rows.iter().filter(is_current).map(|row| (row.ordinal, row.id)).collect();
+        if messages.is_empty() { Ok(()) } else { self.discard(Discard { messages, now }).await }
     }
+}
 
-    async fn erase_page(&self, deletion: &Deletion, page: Page, env: &Env) -> Result<usize, StoreError> {
-        paced(env, self.write((deletion.clone(), page), |tx, (deletion, page)| Box::pin(delete(tx, deletion, page))))
-            .await
+impl MessageRow {
+    /// Returns `true` if the message has ended, and the feed has had time to deliver that.
+    fn is_settled(&self, now: Timestamp) -> bool {
+        self.state.is_terminal() && self.finished_at.is_none_or(|at| now.since(at).max(at.since(now)) >= FEED_DELAY)
     }
+}
+
+fn batches(deletions: &Deletions) -> Vec<Deletions> {
+    Vec::from_iter(deletions.clone()).chunks(PAGE_ROWS).map(|batch| batch.iter().cloned().collect()).collect()
 }
 
 /// Pauses for as long as `work` took, so that erasure slows down when the store is busy.
@@ -200,52 +215,91 @@ async fn paced<T>(env: &Env, work: impl Future<Output = T>) -> T {
     output
 }
 
-/// Locks and returns the namespaces whose deletion is still in progress.
-async fn lock(tx: &mut Transaction<'_>, deletions: &[Deletion]) -> Result<Vec<Namespace>, sqlx::Error> {
-    let names = deletions.iter().map(|(name, _)| name).collect();
-    let mut rows: Vec<(Namespace, ErasureProgress)> =
-        LOCK_DELETIONS.fetch(&mut tx.connection, names, Values::bind_one, FromColumns::read).await?;
-    rows.retain(|(name, erasure)| deletions.contains(&(name.clone(), erasure.started_at)));
-    Ok(rows.into_iter().map(|(name, _)| name).collect())
+/// Locks and returns the deletions that are still in progress.
+async fn lock(tx: &mut Transaction<'_>, deletions: &Deletions) -> Result<Deletions, sqlx::Error> {
+    let rows: Vec<(Namespace, ErasureProgress)> = LOCK_DELETIONS
+        .fetch(&mut tx.connection, deletions.keys().collect(), Values::bind_one, FromColumns::read)
+        .await?;
+    let current = rows.into_iter().map(|(name, erasure)| (name, erasure.started_at));
+    Ok(current.filter(|(name, started_at)| deletions.get(name) == Some(started_at)).collect())
 }
 
-/// Deletes a page and returns its size.
-async fn delete(tx: &mut Transaction<'_>, deletion: Deletion, page: Page) -> Result<usize, sqlx::Error> {
-    let Some(namespace) = lock(tx, std::slice::from_ref(&deletion)).await?.pop() else { return Ok(0) };
-    let first_page = || values![&namespace, PAGE_ROWS as u64];
-    let (rows, deleted) = match page {
-        Page::Events => {
-            let sql = tx.connection.engine().pick(EVENTS_SQLITE, EVENTS_SERVER);
-            let ordinals: Vec<i64> = tx.connection.read_all(sql, first_page()).await?;
-            (ordinals.len(), events::erase(tx, ordinals).await?)
+/// Deletes a page, which `deletions` share equally. Returns those that had rows, and so may have more.
+async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stage) -> Result<Deletions, sqlx::Error> {
+    let mut deletions = lock(tx, &deletions).await?;
+    let owners = match stage {
+        Stage::Events => {
+            let select = tx.connection.engine().pick(&EVENTS_SQLITE, &EVENTS_SERVER);
+            let rows: Vec<(Namespace, i64)> = first_rows(tx, select, &deletions).await?;
+            let (owners, ordinals): (Vec<_>, _) = rows.into_iter().unzip();
+            events::erase(tx, ordinals).await?;
+            record_progress(tx, &deletions, &owners, &[]).await?;
+            owners
         }
-        Page::Messages(ordinals) => {
-            let deleted = messages::erase(tx, ordinals).await?;
-            (usize::try_from(deleted.messages).unwrap_or(PAGE_ROWS), deleted)
-        }
-        Page::Sources => {
-            let lanes: Vec<i64> = tx.connection.read_all(LANES, first_page()).await?;
-            let states: Vec<SourceId> = tx.connection.read_all(STATES, first_page()).await?;
-            let (rows, states) = (lanes.len().max(states.len()), states.into_iter().map(|id| (id, None)).collect());
+        Stage::Sources => {
+            let rows: Vec<(Namespace, i64)> = first_rows(tx, &LANES, &deletions).await?;
+            let states: Vec<SourceId> = first_rows(tx, &STATES, &deletions).await?;
+            let (mut owners, lanes): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+            owners.extend(states.iter().map(|id| id.namespace.clone()));
             DELETE_LANES.write(&mut tx.connection, lanes, Values::bind_one).await?;
+            let states = states.into_iter().map(|id| (id, None)).collect();
             state::write(tx, states).await?;
-            (rows, DeletedRows::default())
+            record_progress(tx, &deletions, &[], &[]).await?;
+            owners
         }
     };
-    if rows > 0 {
-        tx.sequences.persist(&mut tx.connection).await?;
-        let progress = values![deleted.events, deleted.messages, &namespace, deletion.1];
-        tx.connection.write_expecting(RECORD_PROGRESS, progress, 1).await?;
-    }
-    Ok(rows)
+    deletions.retain(|name, _| owners.contains(name));
+    Ok(deletions)
 }
 
-async fn finish(tx: &mut Transaction<'_>, deletions: Vec<Deletion>) -> Result<Vec<Namespace>, sqlx::Error> {
-    let namespaces = lock(tx, &deletions).await?;
+async fn first_rows<T: FromColumns>(
+    tx: &mut Transaction<'_>,
+    select: &'static Statement,
+    deletions: &Deletions,
+) -> Result<Vec<T>, sqlx::Error> {
+    let (names, limit) = (deletions.keys().cloned().collect(), (PAGE_ROWS / deletions.len().max(1)) as u64);
+    select.fetch(&mut tx.connection, names, |values, name: Namespace| _ = values.push(&name).push(limit), T::read).await
+}
+
+/// Deletes finished messages. Returns `false` if some may remain.
+async fn delete_messages(
+    tx: &mut Transaction<'_>,
+    deletions: Deletions,
+    ordinals: Vec<i64>,
+) -> Result<bool, sqlx::Error> {
+    let deletions = lock(tx, &deletions).await?;
+    // Another host may have erased some since the scan.
+    let mut rows: Vec<(Namespace, i64)> =
+        MESSAGE_OWNERS.fetch(&mut tx.connection, ordinals, Values::bind_one, FromColumns::read).await?;
+    rows.retain(|(name, _)| deletions.contains_key(name));
+    let (owners, ordinals): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+    let deleted = messages::erase(tx, sorted_unique(ordinals)).await?;
+    record_progress(tx, &deletions, &[], &owners).await?;
+    Ok(deleted.messages == owners.len() as u64)
+}
+
+/// Ends a page, given the namespace of each Event and message that it erased. Fails unless the deletions are unchanged.
+async fn record_progress(
+    tx: &mut Transaction<'_>,
+    deletions: &Deletions,
+    events: &[Namespace],
+    messages: &[Namespace],
+) -> Result<(), sqlx::Error> {
+    tx.sequences.persist(&mut tx.connection).await?;
+    let bind = |values: &mut Values, (name, deleted_at): (Namespace, Timestamp)| {
+        let count = |owners: &[Namespace]| owners.iter().filter(|owner| **owner == name).count() as u64;
+        values.push(&name).push(deleted_at).push(count(events)).push(count(messages));
+    };
+    RECORD_PROGRESS.write_exact(&mut tx.connection, Vec::from_iter(deletions.clone()), bind).await
+}
+
+async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Namespace>, sqlx::Error> {
+    let namespaces = Vec::from_iter(lock(tx, &deletions).await?.into_keys());
     if namespaces.is_empty() {
         return Ok(namespaces);
     }
     resources::purge_namespaces(tx, &namespaces).await?;
+    gates::begin_change(tx).await?;
     for table in &SMALL_TABLES {
         table.write(&mut tx.connection, Vec::from_iter(&namespaces), Values::bind_one).await?;
     }
@@ -255,7 +309,6 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Vec<Deletion>) -> Result<Ve
         }
     }
     DELETE_NAMESPACES.write_exact(&mut tx.connection, Vec::from_iter(&namespaces), Values::bind_one).await?;
-    tx.gates_changed = true;
     Ok(namespaces)
 }
 

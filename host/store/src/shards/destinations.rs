@@ -77,11 +77,12 @@ impl Store {
     }
 
     /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal
-    /// messages, up to a limit.
+    /// messages of the shards that it can use, up to a limit.
     pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingCount, StoreError> {
         let mut pending = PendingCount { messages: 0, truncated: false };
         let mut scanned = 0;
-        for shard in (0..self.shard_count()).map(ShardId) {
+        let only = destination.owner().map(|owner| self.shard_of(&owner, destination));
+        for shard in (0..self.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
             // Messages in the outbox have negative numbers.
             let mut after = i64::MIN;
             loop {

@@ -57,12 +57,20 @@ pub struct GateChange {
 }
 
 impl Store {
+    /// Returns a number that changes whenever a gate does.
+    pub async fn gates_version(&self) -> Result<u64, StoreError> {
+        self.read_with_timeout("gates", async |connection| Ok(connection.read_one(VERSION, values![]).await?)).await
+    }
+
     /// Returns all paused and closed gates.
     pub async fn gates(&self) -> Result<Vec<GateRow>, StoreError> {
         self.read_with_timeout("gates", async |connection| Ok(connection.read_all(GATES, values![GATES_MAX]).await?))
             .await
     }
 }
+
+const VERSION: &str = "SELECT version FROM gate_head WHERE id = 1";
+const INCREMENT_VERSION: &str = "UPDATE gate_head SET version = version + 1 WHERE id = 1";
 
 const GATES: &str = "SELECT destination, namespace, gate, reason, changed_at FROM destination_gate \
                      ORDER BY destination, namespace {limit}";
@@ -132,6 +140,12 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, changes: Vec<GateChange>) ->
     Ok(results)
 }
 
+/// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.
+pub(crate) async fn begin_change(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    tx.gates_changed = true;
+    tx.connection.write(INCREMENT_VERSION, values![]).await
+}
+
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::Error> {
     if let (GateOrigin::Destination, Some(namespace)) = (change.origin, &change.namespace) {
         let mut senders = vec![namespace.clone()];
@@ -140,7 +154,7 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::E
             return Ok(());
         }
     }
-    tx.gates_changed = true;
+    begin_change(tx).await?;
     let destination = &change.destination;
     let namespace = change.namespace.as_ref().map_or("", |namespace| namespace.as_str());
     match (change.origin, change.gate, namespace) {

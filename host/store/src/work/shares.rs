@@ -74,8 +74,8 @@ impl NamespaceShares {
         let selected: Vec<_> = std::iter::from_fn(|| state.tiers[tier as usize].share.select()).take(rows).collect();
         state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|run| (run[0].clone(), tier)));
         let State { tiers, served_by, .. } = &mut *state;
-        if served_by.len() > tiers.iter().map(|tier| tier.share.tracked().len()).sum() {
-            // Namespaces were deleted.
+        if served_by.len() > 2 * tiers.iter().map(|tier| tier.share.tracked().len()).sum::<usize>() {
+            // Most of these namespaces were deleted.
             let tracked = tiers.iter().flat_map(|tier| tier.share.tracked());
             *served_by = tracked.filter_map(|namespace| served_by.remove_entry(namespace)).collect();
         }

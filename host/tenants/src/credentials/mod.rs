@@ -23,7 +23,7 @@ pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
 pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
 use crate::keyring::{Keyring, key_id};
-use crate::mirror::{Entry, Mirror, not_found};
+use crate::mirror::{Entry, Listing, Mirror, not_found};
 use crate::{TenantError, random_token};
 
 pub(crate) const KIND: &str = "credential";
@@ -164,11 +164,11 @@ impl Credentials {
         self.mirror.get(&id.key()).is_some()
     }
 
-    /// Returns the identities of all credentials, in order.
-    pub fn ids(&self) -> Vec<CredentialId> {
+    /// Lists the identities of credentials.
+    pub fn ids(&self, listing: &Listing) -> Vec<CredentialId> {
         let id =
             |key: &ResourceKey| Some(CredentialId { namespace: key.namespace.clone(), name: key.name.parse().ok()? });
-        self.mirror.list(KIND).iter().filter_map(|entry| id(&entry.resource.key)).collect()
+        self.mirror.page(KIND, listing, |entry| id(&entry.resource.key))
     }
 
     /// Describes a credential without its secrets.

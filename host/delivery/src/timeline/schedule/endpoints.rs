@@ -7,11 +7,15 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, FlowId, FlowSpec, MESSAGE_DRR_OPTIONS};
 use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use slab::Slab;
 
 use crate::publish::{InFlightPermit, ShardPermits};
 use crate::timeline::keys::LaneNumber;
+
+/// Number of idle endpoints that may keep their flows. A flow takes several kilobytes in the permit allocator.
+const IDLE_FLOWS_MAX: usize = 128;
 
 /// Shard-local endpoint identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,7 +54,10 @@ pub(super) struct Endpoints {
     namespaces: HashMap<Namespace, usize>,
     next_namespace: usize,
     numbers: HashMap<(usize, DestinationName), EndpointNumber>,
-    by_destination: HashMap<DestinationName, Vec<EndpointNumber>>,
+    by_namespace: BTreeSet<(usize, EndpointNumber)>,
+    by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
+    /// Endpoints that have a flow, but neither requests nor active lanes.
+    idle: BTreeSet<EndpointNumber>,
     /// Destinations for which claiming has stopped for the rest of the session.
     closed: HashSet<DestinationName>,
     /// Endpoints that may have requests or grants in the allocator.
@@ -71,7 +78,9 @@ impl Endpoints {
             namespaces: HashMap::new(),
             next_namespace: 0,
             numbers: HashMap::new(),
-            by_destination: HashMap::new(),
+            by_namespace: BTreeSet::new(),
+            by_destination: BTreeSet::new(),
+            idle: BTreeSet::new(),
             closed: HashSet::new(),
             requesters: HashMap::new(),
             withdrawn: BTreeSet::new(),
@@ -92,7 +101,8 @@ impl Endpoints {
             (Key::Lane(lane), 1),
         ]);
         if number == next {
-            self.by_destination.entry(spec.destination.clone()).or_default().push(number);
+            self.by_namespace.insert((namespace, number));
+            self.by_destination.insert((spec.destination.clone(), number));
             self.endpoints.insert(ScheduledEndpoint {
                 endpoint: Endpoint::new(policy),
                 spec,
@@ -129,30 +139,23 @@ impl Endpoints {
         if !self.drr.contains(Key::Namespace(namespace)) {
             self.namespaces.remove(&spec.namespace);
         }
-        let siblings = self.by_destination.entry(spec.destination.clone()).or_default();
-        siblings.retain(|other| *other != number);
-        if siblings.is_empty() {
-            self.by_destination.remove(&spec.destination);
-        }
+        self.by_namespace.remove(&(namespace, number));
+        self.by_destination.remove(&(spec.destination.clone(), number));
+        self.idle.remove(&number);
         Some(spec)
     }
 
-    pub(super) fn set_namespace_weight(&mut self, number: EndpointNumber, weight: u32) {
-        let state = &mut self.endpoints[number.0];
-        if std::mem::replace(&mut state.spec.namespace_weight, weight) != weight {
-            state.flow = None;
-            self.drr.set_weight(Key::Namespace(self.namespaces[&state.spec.namespace]), weight);
-        }
+    pub(super) fn set_weights(&mut self, number: EndpointNumber, namespaces: &Namespaces, destination_weight: u32) {
+        let ScheduledEndpoint { spec, flow, .. } = &mut self.endpoints[number.0];
+        (spec.namespace_weight, spec.destination_weight) = (namespaces.weight(&spec.namespace), destination_weight);
+        *flow = None;
+        self.drr.set_weight(Key::Namespace(self.namespaces[&spec.namespace]), spec.namespace_weight);
+        self.drr.set_weight(Key::Endpoint(number), destination_weight);
     }
 
-    pub(super) fn set_weight(&mut self, number: EndpointNumber, weight: u32) {
-        let state = &mut self.endpoints[number.0];
-        (state.spec.destination_weight, state.flow) = (weight, None);
-        self.drr.set_weight(Key::Endpoint(number), weight);
-    }
-
+    /// Returns an endpoint's lanes, or none if it has been removed.
     pub(super) fn lanes(&self, number: EndpointNumber) -> &[LaneNumber] {
-        &self.endpoints[number.0].lanes
+        self.endpoints.get(number.0).map_or(&[], |state| &state.lanes)
     }
 
     /// Records that one of the endpoint's lanes gained its first message or lost its last one.
@@ -163,12 +166,19 @@ impl Endpoints {
 
     /// Returns whether a destination has queued or in-flight messages, or `None` if it has no lanes.
     pub(super) fn destination_has_messages(&self, destination: &DestinationName) -> Option<bool> {
-        Some(self.by_destination.get(destination)?.iter().any(|number| self.endpoints[number.0].nonempty_lanes > 0))
+        self.of_destination(destination).map(|number| self.endpoints[number.0].nonempty_lanes > 0).max()
     }
 
-    /// Iterates over all destinations and their endpoints.
-    pub(super) fn by_destination(&self) -> impl Iterator<Item = (&DestinationName, &[EndpointNumber])> {
-        self.by_destination.iter().map(|(name, endpoints)| (name, &endpoints[..]))
+    pub(super) fn all(&self) -> impl Iterator<Item = EndpointNumber> {
+        self.endpoints.iter().map(|(number, _)| EndpointNumber(number))
+    }
+
+    pub(super) fn of_destination(&self, destination: &DestinationName) -> impl Iterator<Item = EndpointNumber> {
+        look_up(&self.by_destination, destination.clone())
+    }
+
+    pub(super) fn of_namespace(&self, namespace: &Namespace) -> impl Iterator<Item = EndpointNumber> {
+        self.namespaces.get(namespace).into_iter().flat_map(|key| look_up(&self.by_namespace, *key))
     }
 
     pub(super) fn endpoint(&self, number: EndpointNumber) -> &Endpoint {
@@ -208,8 +218,14 @@ impl Endpoints {
         permit
     }
 
-    /// Cancels requests that are no longer needed, and unparks endpoints that were granted permits.
+    /// Frees requests and flows that are no longer needed, and unparks endpoints that were granted permits.
     pub(super) fn poll_permits(&mut self, permits: &ShardPermits) {
+        if self.idle.len() > IDLE_FLOWS_MAX {
+            for number in std::mem::take(&mut self.idle) {
+                self.endpoints[number.0].flow = None;
+                permits.unregister(&self.endpoints[number.0].spec);
+            }
+        }
         if self.requesters.is_empty() {
             return;
         }
@@ -293,9 +309,8 @@ impl Endpoints {
 
     /// Stops claiming for a destination for the rest of the session.
     pub(super) fn close(&mut self, destination: &DestinationName) {
-        let Some(endpoints) = self.by_destination.get(destination) else { return };
-        self.closed.insert(destination.clone());
-        for number in endpoints.clone() {
+        for number in Vec::from_iter(self.of_destination(destination)) {
+            self.closed.insert(destination.clone());
             self.sync_parking(number);
         }
     }
@@ -320,6 +335,11 @@ impl Endpoints {
     pub(super) fn sync_parking(&mut self, number: EndpointNumber) {
         let (key, state) = (Key::Endpoint(number), &self.endpoints[number.0]);
         self.drr.set_parked(key, self.is_parked(number));
+        if state.requested.is_some() || self.drr.active_children(key) > 0 {
+            self.idle.remove(&number);
+        } else if state.flow.is_some() {
+            self.idle.insert(number);
+        }
         let Some(flow) = state.requested else { return };
         if state.is_suspended || self.is_closed(number) || self.drr.active_children(key) == 0 {
             self.withdrawn.insert(flow);
@@ -327,4 +347,8 @@ impl Endpoints {
             self.withdrawn.remove(&flow);
         }
     }
+}
+
+fn look_up<K: Ord + Clone>(index: &BTreeSet<(K, EndpointNumber)>, key: K) -> impl Iterator<Item = EndpointNumber> {
+    index.range((key.clone(), EndpointNumber(0))..=(key, EndpointNumber(usize::MAX))).map(|(_, number)| *number)
 }

@@ -10,8 +10,6 @@ use tokio::sync::watch;
 use super::end::SessionEnd;
 use super::queues::Queues;
 use crate::timeline::context::Subscriptions;
-use crate::timeline::database::IndexError;
-use crate::timeline::keys::LaneNumber;
 use crate::timeline::schedule::PendingChanges;
 
 /// Maximum number of lanes reconfigured per turn.
@@ -25,8 +23,8 @@ pub(in crate::timeline) struct LiveConfig {
     subscriptions: Subscriptions,
     /// Whether gates have been applied to all lanes at least once.
     gates_loaded: bool,
-    /// Next lane to update while a gate snapshot is being applied.
-    gate_cursor: Option<LaneNumber>,
+    /// Whether the first gate snapshot has arrived.
+    has_gates: bool,
 }
 
 impl LiveConfig {
@@ -35,12 +33,12 @@ impl LiveConfig {
         let destinations = Arc::clone(&subscriptions.destinations.borrow_and_update());
         // The session must also apply a snapshot that was published before it started.
         subscriptions.gates.mark_changed();
-        Self { destinations, changes: PendingChanges::default(), subscriptions, gates_loaded: false, gate_cursor: None }
+        Self { destinations, changes: PendingChanges::default(), subscriptions, gates_loaded: false, has_gates: false }
     }
 
     /// Returns `true` if gate or destination changes are waiting to be applied.
     pub(super) fn has_changes(&self) -> bool {
-        self.gate_cursor.is_some() || !self.changes.is_empty() || self.subscriptions.has_changes()
+        !self.changes.is_empty() || self.subscriptions.has_changes()
     }
 
     pub(in crate::timeline) fn destinations(&self) -> &Destinations {
@@ -70,40 +68,20 @@ impl LiveConfig {
         self.subscriptions.wake.changed().await
     }
 
-    /// Applies one batch of changes and returns its size.
-    pub(super) fn turn(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, SessionEnd> {
-        // Gate and destination changes share one lane budget, so a turn applies only one kind.
-        match self.apply_gate_changes(queues, now)? {
-            0 => self.apply_destination_changes(queues, now),
-            visited => Ok(visited),
-        }
-    }
-
-    /// Applies gate changes to the next batch of lanes and returns the number visited.
-    fn apply_gate_changes(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, IndexError> {
-        let LiveConfig { subscriptions, gate_cursor, .. } = self;
-        if subscriptions.gates.has_changed().unwrap_or(false)
-            && let Some(gates) = subscriptions.gates.borrow_and_update().clone()
-        {
-            queues.schedule_mut().set_gates(gates);
-            *gate_cursor = Some(LaneNumber(0));
-        }
-        let Some(from) = *gate_cursor else { return Ok(0) };
-        let (visited, next) =
-            queues.update(now, |batch, schedule, _| Ok(schedule.apply_gates(batch, from, RECONFIGURE_BATCH_MAX)))?;
-        self.gate_cursor = next;
-        self.gates_loaded |= next.is_none();
-        Ok(visited)
-    }
-
-    /// Applies destination changes to the next batch of endpoints and lanes, and returns the number updated.
+    /// Applies changes to the next batch of endpoints and lanes, and returns the number updated.
     ///
     /// # Errors
     ///
     /// [`SessionEnd::OrderingChanged`] if indexed messages now belong in different lanes. The next session rebuilds the
     /// index.
-    fn apply_destination_changes(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, SessionEnd> {
+    pub(super) fn turn(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, SessionEnd> {
         let LiveConfig { subscriptions, destinations, changes, .. } = self;
+        if subscriptions.gates.has_changed().unwrap_or(false)
+            && let Some(gates) = subscriptions.gates.borrow_and_update().clone()
+        {
+            queues.schedule_mut().set_gates(changes, gates);
+            self.has_gates = true;
+        }
         if subscriptions.destinations.has_changed().unwrap_or(false) {
             let mut latest = Arc::clone(&subscriptions.destinations.borrow_and_update());
             let has_conflict = queues.schedule().has_ordering_conflict(queues.index(), &latest);
@@ -125,12 +103,10 @@ impl LiveConfig {
                 return Err(SessionEnd::OrderingChanged);
             }
         }
-        if self.changes.is_empty() {
-            return Ok(0);
-        }
         let updates = queues.update(now, |batch, schedule, _| {
             Ok(schedule.apply_changes(batch, &mut self.changes, &self.destinations, RECONFIGURE_BATCH_MAX, now))
         })?;
+        self.gates_loaded |= self.has_gates && self.changes.is_empty();
         Ok(updates)
     }
 }

@@ -81,7 +81,7 @@ async fn pending_count_excludes_terminal_messages() {
     assert_eq!(pending("none").await, PendingCount { messages: 0, truncated: false });
 }
 
-// CRD-8
+// CRD-8, TEN-9
 #[apply(all_engines)]
 #[tokio::test]
 async fn resource_deltas_contain_only_changes() {
@@ -89,17 +89,40 @@ async fn resource_deltas_contain_only_changes() {
     let since = async |version| {
         let delta = fixture.store.resources_since(version).await.unwrap();
         let names: Vec<String> = delta.changed.into_iter().map(|resource| resource.key.name).collect();
-        (delta.version, names.concat(), delta.remaining.map(|keys| keys.len()))
+        (delta.version, names.concat(), (!delta.is_snapshot).then_some(delta.purged))
     };
     for name in ["a", "b", "c", "a"] {
         change(&fixture, name, set("{}"), None).await;
     }
     assert_eq!(since(0).await, (4, "bca".into(), None));
-    assert_eq!(since(3).await, (4, "a".into(), None));
+    assert_eq!(since(3).await, (4, "a".into(), Some(vec![])));
     change(&fixture, "b", ResourceOp::Purge, None).await;
-    assert_eq!(since(4).await, (5, String::new(), Some(2)));
-    assert_eq!(since(5).await, (5, String::new(), None));
-    assert_eq!(since(9).await, (5, "ca".into(), Some(2)), "a follower that is ahead starts over");
+    assert_eq!(since(4).await, (5, String::new(), Some(vec![2])));
+    assert_eq!(since(5).await, (5, String::new(), Some(vec![])));
+    assert_eq!(since(9).await, (5, "ca".into(), None), "a follower that is ahead starts over");
+
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("UPDATE resource_head SET version = 100000").await;
+    change(&fixture, "a", ResourceOp::Purge, None).await;
+    assert_eq!(raw.count("SELECT count(*) FROM resource_purge").await, 1);
+    assert_eq!(since(100_000).await, (100_001, String::new(), Some(vec![1])));
+    assert_eq!(since(4).await, (100_001, "c".into(), None), "so does one that is behind the log");
+}
+
+// ACC-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn purge_takes_dependent_resources_along() {
+    let fixture = start().await;
+    change(&fixture, "crm", set("{}"), None).await;
+    for (kind, name) in [("binding", "crm"), ("binding", "erp"), ("secret", "crm")] {
+        let key = crate::ResourceKey::new(kind, Some(&namespace()), name);
+        let change = crate::ResourceChange { key, op: set("{}"), expected: None, count_max: None, now: START };
+        fixture.store.change_resource(change).await.unwrap();
+    }
+    change(&fixture, "crm", ResourceOp::PurgeWith("binding"), None).await;
+    let delta = fixture.store.resources_since(1).await.unwrap();
+    assert_eq!((delta.changed.iter().map(|resource| resource.id).collect(), delta.purged.len()), (vec![3, 4], 2));
 }
 
 // CRD-6

@@ -13,9 +13,9 @@ use super::*;
 use crate::engine::values::Values;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
-const HOST_TABLES: &str = "audit_entry claim_budget component_chunk coverage_mark cutover generation incident_report \
-    message_counter node pack resource_head scheduler_lease schema_migration sequence shard shard_checkpoint \
-    shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter";
+const HOST_TABLES: &str = "audit_entry claim_budget component_chunk coverage_mark cutover gate_head generation \
+    incident_report message_counter node pack resource_head resource_purge scheduler_lease schema_migration sequence shard \
+    shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter";
 
 /// Returns the row count of every table in the schema, except for the host's.
 async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
@@ -54,6 +54,8 @@ async fn write_stragglers(fixture: &Fixture, namespace: &Namespace) {
         destination: destination(),
     };
     store.record_service_windows(vec![window]).await.unwrap();
+    let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, namespace, "api");
+    store.raise_incidents(vec![incident], DAY, now).await.unwrap();
     let (gate, origin) = (Gate::Paused, GateOrigin::Destination);
     store
         .set_gate(GateChange {
@@ -168,7 +170,9 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     assert_eq!(create(&fixture).await, ResourceOutcome::NoNamespace);
     let fixture = fixture.into_reopened().await;
     fixture.advance(LEASE);
+    let gates_version = fixture.store.gates_version().await.unwrap();
     assert!(erase(&fixture).await);
+    assert!((1..fixture.store.gates_version().await.unwrap()).contains(&gates_version));
     write_stragglers(&fixture, &namespace()).await;
     assert_eq!(row_counts(&fixture).await, before);
 
@@ -176,6 +180,39 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     fixture.deliver("a", None).await;
     assert!(!erase(&fixture).await, "a host that is behind must not erase the new tenant");
     assert!(RawConnection::open(&fixture).await.count("SELECT max(ordinal) FROM event").await > newest);
+}
+
+// TEN-6, TEN-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn small_tenants_share_the_transactions_of_their_erasure() {
+    let fixture = start().await;
+    let (store, before) = (&fixture.store, row_counts(&fixture).await);
+    let names: Vec<Namespace> = (0..130).map(|number| format!("t{number}").parse().unwrap()).collect();
+    let create_and_delete = async |name: &Namespace| {
+        let key = crate::ResourceKey::new(crate::TENANT_KIND, Some(name), name.as_str());
+        let change = |op| crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
+        store.change_resource(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
+        let events = ["a", "b"].map(|key| fixture.event(key, Some(key), "")).into();
+        store.enqueue(Delivery { namespace: name.clone(), ..fixture.delivery(events) }).await.unwrap();
+        store.send(send_request(&fixture, name, vec![fixture.message("api", START + DAY)])).await.unwrap();
+        store.change_resource(change(ResourceOp::Remove)).await.unwrap();
+    };
+    for batch in names.chunks(16) {
+        futures_util::future::join_all(batch.iter().map(&create_and_delete)).await;
+    }
+    let round_trips = || fixture.options.database_url.as_ref().map_or(0, crate::DatabaseUrl::round_trips);
+    let mark = round_trips();
+    assert_eq!(store.erase(&names, &fixture.env).await.unwrap(), []);
+    assert!(store.erasures(&names).await.unwrap().values().all(|erasure| erasure.events == 2));
+    let mut spent = round_trips() - mark;
+    store.sequence_all().await;
+    fixture.advance(LEASE);
+    let mark = round_trips();
+    assert_eq!(store.erase(&names, &fixture.env).await.unwrap().len(), names.len());
+    spent += round_trips() - mark;
+    assert!(spent < 2 * names.len() as u64, "{spent} round trips");
+    assert_eq!(row_counts(&fixture).await, before);
 }
 
 // TEN-5

@@ -1,6 +1,9 @@
 //! Tests for per-destination claim limits, circuits and gates.
 
+use forebay_core::model::tenant::{Tenant, TenantState};
+
 use super::*;
+use crate::timeline::schedule::PendingChanges;
 
 // LAN-2
 #[test]
@@ -163,19 +166,50 @@ fn gates_apply_incrementally_and_to_new_lanes() {
         reason: None,
         changed_at: NOW,
     };
-    harness.schedule.set_gates(Arc::new(["a", "b", "c"].map(paused).into_iter().collect()));
+    let mut changes = PendingChanges::default();
+    harness.schedule.set_gates(&mut changes, Arc::new(["a", "b", "c"].map(paused).into_iter().collect()));
     harness.apply(&[row_to("c", 3)]);
     let gates = |harness: &Harness| {
         harness.index.lane_numbers().into_iter().map(|lane| harness.schedule.lane(lane).gate()).collect::<Vec<_>>()
     };
     assert_eq!(gates(&harness), [Gate::Open, Gate::Open, Gate::Paused]);
     let mut batch = harness.index.begin();
-    assert_eq!(harness.schedule.apply_gates(&mut batch, LaneNumber(0), 2), (2, Some(LaneNumber(2))));
-    assert_eq!(batch.dirty_lanes(), [LaneNumber(0), LaneNumber(1)]);
+    for dirty in [&[LaneNumber(0)][..], &[LaneNumber(0), LaneNumber(1)]] {
+        assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 2, NOW), 2);
+        assert_eq!(batch.dirty_lanes(), dirty);
+    }
     harness.schedule.refresh(&mut batch, NOW);
     batch.commit().unwrap();
     assert_eq!((gates(&harness), harness.claim()), (vec![Gate::Paused; 3], vec![]));
+    assert!(changes.is_empty(), "an unchanged lane should not be visited");
+}
+
+fn tenant_row(number: u8) -> MessageEntry {
+    let namespace = format!("t{number}").parse().unwrap();
+    MessageEntry { namespace, ..row(number, number.into(), 1, MessageState::Scheduled) }
+}
+
+// TEN-9
+#[test]
+fn suspension_visits_only_the_lanes_of_its_tenant() {
+    let (mut harness, namespaces, mut changes) = (Harness::new(), Namespaces::default(), PendingChanges::default());
+    harness.schedule = Schedule::new(namespaces.clone(), CLAIMS_MAX);
+    harness.apply(&Vec::from_iter((1..=100).map(tenant_row)));
+    namespaces.set(&tenant_row(8).namespace, Some(Tenant { state: TenantState::Suspended, weight: 1, packs: None }));
+    harness.schedule.set_gates(&mut changes, Arc::default());
     let mut batch = harness.index.begin();
-    assert_eq!(harness.schedule.apply_gates(&mut batch, LaneNumber(2), 2), (1, None));
-    assert_eq!(batch.dirty_lanes(), [], "an unchanged lane should not be dirty");
+    assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 1_000, NOW), 2);
+    assert_eq!(harness.schedule.lane(LaneNumber(7)).gate(), Gate::Paused);
+}
+
+// TEN-9
+#[test]
+fn idle_tenants_give_up_their_flows_and_can_send_again() {
+    let mut harness = Harness::new();
+    for number in (1..=250).chain(1..=250) {
+        harness.apply(&[tenant_row(number)]);
+        assert_eq!(harness.claim().len(), 1);
+        harness.settle(number, 1, PUBLISHED);
+        assert!(harness.limiter.flow_count() <= 130);
+    }
 }
