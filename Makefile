@@ -30,7 +30,7 @@ BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
 CHAOS := $(FOREBAY)-chaos run --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/chaos $(if $(SEED),--seed $(SEED))
-GUESTS := comment-poller dunning github hello hostile hubspot ledger pr-bot relay scripted
+GUESTS := comment-poller dunning github hello hostile hubspot ledger pr-bot relay scripted statuses
 
 .PHONY: help
 help: ## List the targets
@@ -120,7 +120,7 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 check: lint test chaos-short deny ## Run everything that CI runs
 
 .PHONY: bench
-bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
+bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
 	@for bench in "intake --baseline" "intake" "slow-clients"; do \
 	  $(BENCH) $$bench --seconds $(SECONDS) --pack $(PACKS)/github.fpk; done
@@ -128,7 +128,7 @@ bench: test-setup pack-github pack-hostile pack-scripted ## Run the benchmarks (
 	  "--deliver --database mariadb --round-trip-ms 4.6"; do \
 	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
 	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --namespaces 64 --hosts 1,4
-	@$(BENCH) steps --pack $(PACKS)/scripted.fpk
+	@$(BENCH) steps --pack $(PACKS)/statuses.fpk
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants

@@ -11,7 +11,7 @@ use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_platform::env::Env;
 use tokio::sync::Semaphore;
 use wasmtime::component::Component;
-use wasmtime::{Engine, Store, Trap};
+use wasmtime::{Engine, Store, Trap, WasmBacktrace};
 
 use super::cache::ArtifactCache;
 use super::call::{Call, FuelMeter, InstancePool, with_deadline};
@@ -293,6 +293,7 @@ impl LoadedGeneration {
         let mut call =
             self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Run), deadline).await?;
         call.configure_logging(meter);
+        call.store.data_mut().empty_backtrace = Some(WasmBacktrace::capture(&call.store));
         let result = with_deadline(deadline, call.connector.run(&mut call.store, invocation, readings)).await;
         call.record_fuel(&self.manifest.limits, meter);
         let journal = call.store.data_mut().journal.take().unwrap_or_default();

@@ -13,6 +13,7 @@ use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
+use wasmtime::WasmBacktrace;
 
 use super::Invocation;
 use super::contract::raw;
@@ -49,6 +50,8 @@ pub(super) struct CallState {
     pub(super) muted: bool,
     /// Present only in `run`.
     pub(super) journal: Option<JournalCursor>,
+    /// Attached to a [`Stop`]. Wasmtime walks and symbolicates the stack for any error that has no backtrace.
+    pub(super) empty_backtrace: Option<WasmBacktrace>,
     pub(super) manifest: Arc<Manifest>,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
@@ -123,6 +126,7 @@ impl CallState {
             panic: None,
             muted: false,
             journal: None,
+            empty_backtrace: None,
             setting_overrides: None,
             origin,
             now,
@@ -155,9 +159,13 @@ pub(super) enum LogLevel {
 /// Host functions, called by each version's bindings.
 impl CallState {
     /// Returns the recorded results of `steps` and advances the clock past them, or stops the guest.
-    pub(super) fn perform_steps(&mut self, steps: Vec<raw::Step>) -> Result<&[JournalEntry], Stop> {
-        let journal = self.journal.as_mut().ok_or_else(|| bad_output("steps are available only in `run`"))?;
-        let entries = journal.advance(steps, &self.manifest)?;
+    pub(super) fn perform_steps(&mut self, steps: Vec<raw::Step>) -> wasmtime::Result<&[JournalEntry]> {
+        let journal =
+            self.journal.as_mut().ok_or_else(|| Stop::from(bad_output("steps are available only in `run`")))?;
+        let entries = journal.advance(steps, &self.manifest).map_err(|stop| match self.empty_backtrace.take() {
+            Some(backtrace) => wasmtime::Error::new(stop).context(backtrace),
+            None => stop.into(),
+        })?;
         self.now = entries.iter().map(|entry| entry.finished_at).fold(self.now, Timestamp::max);
         Ok(entries)
     }

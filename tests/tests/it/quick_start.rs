@@ -84,7 +84,7 @@ fn test_examples(source_file: &str) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(paths::root().join("guest-examples"))? {
         let example = entry?.path();
         if example.join(source_file).exists()
-            && !["hostile", "ledger", "scripted"].iter().any(|name| example.ends_with(name))
+            && !["hostile", "ledger", "scripted", "statuses"].iter().any(|name| example.ends_with(name))
         {
             let example = example.to_str().expect("path is not UTF-8");
             let test_output = forebay(dir.path(), &["pack", "test", example, "--output", "tested.fpk"]);

@@ -188,6 +188,24 @@ impl Journal {
         ((used as usize) < self.steps.len()).then(|| self.update(used, Vec::new()))
     }
 
+    /// Makes the changes that the store makes for `update`.
+    pub fn apply(&mut self, update: JournalUpdate) {
+        if let Some(length) = update.truncate {
+            self.steps.truncate(length as usize);
+        }
+        for step in update.steps {
+            match self.steps.get_mut(step.number as usize) {
+                Some(replaced) => *replaced = step,
+                None => self.steps.push(step),
+            }
+        }
+    }
+
+    /// Returns the steps that have no outcome yet.
+    pub fn outstanding(&mut self) -> impl Iterator<Item = &mut Step> {
+        self.steps.iter_mut().filter(|step| step.finished.is_none())
+    }
+
     fn update(&self, length: u32, steps: Vec<Step>) -> JournalUpdate {
         let replaced: u64 = steps.iter().filter_map(|step| self.steps.get(step.number as usize)).map(Step::bytes).sum();
         let total: u64 = self.steps.iter().take(length as usize).chain(&steps).map(Step::bytes).sum();

@@ -1,4 +1,4 @@
-//! A pack's executors, which run claimed rows and record their outcomes. Events are loaded in `loading`.
+//! A pack's executors, which take claimed rows through loading (`inputs`), running (`runner`) and recording (`finish`).
 //!
 //! Most bodies are small and memory is usually available. On the fast path, each row reserves enough for a small body
 //! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
@@ -7,52 +7,41 @@
 //! The rows of a batch queue for permits together, in claim order, so a later batch cannot interleave. A waiting row is
 //! treated like a running one: its lease is renewed, and it is released on shutdown.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::inputs::{Input, InputLoader, Inputs, LoadError, SMALL_BODY_BYTES};
 use forebay_core::lanes::{Layout, Shape};
-use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::ids::{LeaseToken, WorkItemId};
+use forebay_core::model::ids::LeaseToken;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
-use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
+use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
-use forebay_platform::trace::Span;
-use forebay_store::{Disposition, Finish, NamespaceShares, SuccessorLease};
-use forebay_tenants::{Mirror, Settings};
+use forebay_store::{Disposition, NamespaceShares, SuccessorLease};
+use forebay_tenants::Mirror;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::body_budget::{BodyBudget, BodyPermit};
+use super::body_budget::BodyBudget;
 use super::catalog::Generations;
-use super::durable::Execution;
-use super::finish::{self, RecordResult};
-use super::flow::Flow;
+use super::finish::{RecordResult, Recorder};
 use super::heartbeat::WorkLeaseRenewer;
-use super::leases::{LeaseGuard, LeaseTable};
+use super::inputs::{Input, InputLoader, Inputs, LoadError, SMALL_BODY_BYTES};
+use super::leases::LeaseTable;
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
-use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
-use super::reads::{BatchReader, BatchTicket, EventReads, ReadBatcher, ReadTransport};
-use super::run::{FOLLOWER_TIME_MAX, Run, RunLoader};
-use super::slots::{Reservation, Slot, Slots};
-use super::{ExecuteOptions, SLOTS_SAFE_MAX, span};
+use super::reads::{BatchReader, BatchTicket, ReadBatcher, ReadTransport};
+use super::row::{ClaimTimes, ClaimedRow};
+use super::run::{FOLLOWER_TIME_MAX, RunLoader};
+use super::runner::FlowRunner;
+use super::slots::{Reservation, Slots};
+use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
 use crate::service::WorkItemService;
 
-type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
-
-/// Extra time for a flow to report its own timeout, which is more informative than the executor's.
-const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// Maximum consecutive handoffs within one slot, so that a busy source cannot monopolize it.
 const HANDOFFS_MAX: u32 = 16;
 /// Time that a drain waits for rows to be released after it has cancelled their executions.
@@ -85,7 +74,7 @@ pub struct Executors {
 }
 
 struct Shared {
-    deps: ExecutorDeps,
+    deps: Arc<ExecutorDeps>,
     slots: Slots,
     /// Indexed by shape.
     shares: [NamespaceShares; Shape::COUNT],
@@ -93,6 +82,8 @@ struct Shared {
     leases: LeaseTable,
     inputs: InputLoader,
     runs: RunLoader,
+    runner: FlowRunner,
+    recorder: Recorder,
     /// See [`Executors::set_limiter`].
     limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     metrics: ExecutorMetrics,
@@ -101,30 +92,6 @@ struct Shared {
     draining: CancellationToken,
     /// Cancelled when a drain times out. Aborts executions and releases their rows.
     release: CancellationToken,
-}
-
-/// Timing of a claim request.
-#[derive(Debug, Clone, Copy)]
-pub struct ClaimTimes {
-    /// Monotonic time at which the claim was sent. Leases are measured from here.
-    pub sent: Duration,
-    /// Wall-clock time at which the claim was sent.
-    pub sent_at: Timestamp,
-    /// Monotonic time at which the response arrived.
-    pub completed: Duration,
-}
-
-/// A claimed row and its resources. Field order matters: the lease guard must drop before the slot is freed.
-struct ClaimedRow {
-    item: ClaimedWorkItem,
-    claim: ClaimTimes,
-    lease: LeaseGuard,
-    /// Acquired before the Event is loaded.
-    body_permit: Option<BodyPermit>,
-    slot: Slot,
-    /// Number of handoffs since the slot was reserved.
-    handoffs: u32,
-    run: Run,
 }
 
 /// Result of waiting for a body permit.
@@ -158,8 +125,15 @@ impl Executors {
         let batch_reader =
             Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), namespaces, deps.env.clone()));
         let leases = LeaseTable::default();
-        let inputs =
-            InputLoader::new(deps.pack.clone(), deps.service.clone(), deps.generations.clone(), deps.env.clone());
+        let inputs = InputLoader::new(&deps);
+        let deps = Arc::new(deps);
+        let runner = FlowRunner { deps: Arc::clone(&deps), metrics: metrics.clone(), release: release.clone() };
+        let recorder = Recorder {
+            store: deps.service.repository.clone(),
+            env: deps.env.clone(),
+            retry: deps.options.retry,
+            metrics: metrics.clone(),
+        };
         Self {
             shared: Arc::new(Shared {
                 slots,
@@ -168,6 +142,8 @@ impl Executors {
                 leases,
                 inputs,
                 runs: RunLoader::new(),
+                runner,
+                recorder,
                 limiter: RwLock::new(Box::new(|| 1)),
                 metrics,
                 batch_reader,
@@ -275,15 +251,7 @@ impl Executors {
         let expires_at = claim.sent + self.lease_duration();
         let mut assign_slot = |item: ClaimedWorkItem| {
             let lease = self.shared.leases.register(&item, expires_at);
-            ClaimedRow {
-                lease,
-                claim,
-                body_permit: None,
-                slot: slots.take_one(),
-                item,
-                handoffs: 0,
-                run: Run::default(),
-            }
+            ClaimedRow::new(item, claim, lease, slots.take_one())
         };
         let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
         let shared = Arc::clone(&self.shared);
@@ -329,16 +297,11 @@ impl Shared {
         }
     }
 
-    /// Starts the rows that have a small body and get a permit immediately. Returns the remaining rows.
+    /// Starts the rows that have a small or cached body and get a permit immediately. Returns the remaining rows.
     async fn start_small(self: &Arc<Self>, rows: Vec<ClaimedRow>) -> Vec<ClaimedRow> {
         let (mut ready, mut remaining) = (Vec::new(), Vec::new());
         for row in rows {
-            // Actions take the slow path because they have a body in addition to the Event's.
-            let is_event = row.item.work_type == WorkType::ConnectorEvent;
-            match is_event
-                .then(|| self.body_budget.try_acquire(u64::from(SMALL_BODY_BYTES) + row.item.journal_bytes))
-                .flatten()
-            {
+            match self.inputs.size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(bytes)) {
                 Some(permit) => ready.push(ClaimedRow { body_permit: Some(permit), ..row }),
                 None => remaining.push(row),
             }
@@ -483,16 +446,18 @@ impl Shared {
     /// Executes one loaded row and its followers, and records their outcomes.
     async fn execute(self: Arc<Self>, mut row: ClaimedRow, input: Input, ticket: BatchTicket) {
         let started = self.monotonic();
-        let Some((disposition, policy, times, span)) = self.execute_item(&row, &row.item, input, ticket).await else {
+        let Some((disposition, policy, times, span)) = self.runner.execute(&row, &row.item, &input, ticket).await
+        else {
             return;
         };
+        self.inputs.suspended.insert(&row.item, input, &disposition);
         self.metrics.record_outcome(&disposition);
         let mut stages = vec![(row.item.event_id, times, span)];
         while let Some((item, input)) = row.run.next(&disposition, self.monotonic().saturating_sub(started))
             && self.fresh_rows_max() > 0
         {
             let ticket = ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0);
-            let execution = timeout(FOLLOWER_TIME_MAX, self.execute_item(&row, &item, input, ticket)).await;
+            let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &input, ticket)).await;
             let Ok(Some((result, _, times, span))) = execution else { break };
             row.run.results.push((item.id, result));
             stages.push((item.event_id, times, span));
@@ -519,191 +484,16 @@ impl Shared {
         }
     }
 
-    /// Executes `item`, which is the claimed row or one of its followers. Returns `None` if the row's lease was lost.
-    async fn execute_item(
-        &self,
-        row: &ClaimedRow,
-        item: &ClaimedWorkItem,
-        input: Input,
-        ticket: BatchTicket,
-    ) -> Option<(Disposition, RouteLanePolicy, StageTimes, Span)> {
-        let event = &input.event;
-        let queued_at = input.action.as_ref().map_or(event.received_at, |action| action.due_at);
-        let mut times = StageTimes {
-            queued: row.claim.sent_at.since(queued_at),
-            claim: row.claim.completed.saturating_sub(row.claim.sent),
-            load: self.monotonic().saturating_sub(row.claim.completed),
-            ..StageTimes::default()
-        };
-        let mut span = span::start(item, event, &times);
-        let (outcome, policy) = match self.flow_for(item, event) {
-            Err(failure) => (ExecutionOutcome::Failed(failure), RouteLanePolicy::DEFAULT),
-            Ok(None) => (ExecutionOutcome::Released, RouteLanePolicy::DEFAULT),
-            Ok(Some((flow, policy))) => {
-                (self.run_isolated(&flow, item, &row.lease, &input, ticket, &mut times).await, policy)
-            }
-        };
-        let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
-        let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
-        if let (Disposition::Done { messages, .. }, Some(mirror)) = (&mut disposition, &self.deps.resources)
-            && messages.iter().any(|message| message.destination.message_type().is_some())
-        {
-            // A host that is behind would silently skip a new subscriber.
-            match Box::pin(mirror.sync()).await {
-                Ok(()) => outcome::fan_out(messages, |message_type| mirror.subscribers(&event.namespace, message_type)),
-                Err(_) => disposition = Disposition::Release,
-            }
-        }
-        if let Disposition::Dead { changes, .. } = &mut disposition {
-            *changes = self.unrecorded_input(item, &input, now);
-        }
-        span::conclude(&mut span, &mut disposition);
-        Some((disposition, policy, times, span))
-    }
-
-    /// Returns the state and settings that a failed flow saw, unless they are already recorded.
-    fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input, now: Timestamp) -> Option<Box<FlowChanges>> {
-        let flow = self.deps.generations.get(&self.deps.pack, item.generation)?;
-        let settings = self.settings(&input.event).ok()?;
-        Execution::new(item, input, flow.manifest(), settings, now).ok()?.final_changes().boxed()
-    }
-
-    /// Returns the row's flow and lane policy, or `None` if its generation is not loaded.
-    fn flow_for(&self, item: &ClaimedWorkItem, event: &Event) -> Result<Option<LoadedFlow>, Failure> {
-        let host_failure = |reason: String| Err(Failure::new(FailureClass::Host, reason));
-        // Only the pack must match. The generations can differ, because work can be drained to another one.
-        if event.pack != self.deps.pack {
-            return host_failure("work item and Event belong to different packs".to_owned());
-        }
-        let Some(flow) = self.deps.generations.get(&self.deps.pack, item.generation) else {
-            return Ok(None);
-        };
-        if item.work_type == WorkType::WorkflowActionApply {
-            // A timer outlives its route, and never coalesces.
-            let policy = RouteLanePolicy::for_event(flow.manifest(), event).unwrap_or(RouteLanePolicy::DEFAULT);
-            return Ok(Some((flow, RouteLanePolicy { coalescing: Coalescing::None, ..policy })));
-        }
-        match RouteLanePolicy::for_event(flow.manifest(), event) {
-            Some(policy) => Ok(Some((flow, policy))),
-            None => {
-                host_failure(format!("generation {} does not declare the route `{}`", item.generation, event.route))
-            }
-        }
-    }
-
-    /// Runs the flow, aborting on lease loss or shutdown. A panic fails only this row.
-    async fn run_isolated(
-        &self,
-        flow: &Arc<dyn Flow>,
-        item: &ClaimedWorkItem,
-        lease: &LeaseGuard,
-        input: &Input,
-        ticket: BatchTicket,
-        times: &mut StageTimes,
-    ) -> ExecutionOutcome {
-        let flow_run = AssertUnwindSafe(self.run_flow(flow, item, input, ticket, times)).catch_unwind();
-        let outcome = tokio::select! {
-            biased;
-            () = lease.lost() => return ExecutionOutcome::LeaseLost,
-            () = self.release.cancelled() => return ExecutionOutcome::Released,
-            outcome = flow_run => outcome,
-        };
-        outcome.unwrap_or_else(|_| {
-            // The panic message may contain payload data, so it is left to the panic hook and not stored.
-            tracing::error!(pack = %self.deps.pack, work_item = %item.id, "host panicked during execution");
-            self.metrics.slot_restarts.increment(1);
-            ExecutionOutcome::Failed(Failure::new(FailureClass::Host, "host panicked while executing this event"))
-        })
-    }
-
-    /// Runs `prepare`, its reads and `run` under a single deadline.
-    async fn run_flow(
-        &self,
-        flow: &Arc<dyn Flow>,
-        item: &ClaimedWorkItem,
-        input: &Input,
-        ticket: BatchTicket,
-        times: &mut StageTimes,
-    ) -> ExecutionOutcome {
-        if input.is_obsolete {
-            return ExecutionOutcome::ObsoleteTimer;
-        }
-        let event = &input.event;
-        let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
-        let deadline = env::deadline(limit);
-        let execution = async {
-            let prepare_start = self.monotonic();
-            let execution = Execution::new(item, input, flow.manifest(), self.settings(event)?, self.deps.env.now())?;
-            let readings = if execution.is_resumed() {
-                drop(ticket);
-                input.journal.readings.clone()
-            } else {
-                let reads = flow.prepare(execution.invocation(), deadline).await;
-                let prepared_at = self.monotonic();
-                times.prepare = prepared_at.saturating_sub(prepare_start);
-                let readings = self.read(flow, item, event, ticket, reads?, deadline).await;
-                times.read =
-                    (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
-                readings?
-            };
-            let run_start = self.monotonic();
-            let output = flow.run(execution.invocation(), &readings, deadline).await;
-            times.run = self.monotonic().saturating_sub(run_start);
-            execution.conclude(output?, readings, self.deps.env.now())
-        };
-        match timeout_at(deadline + DEADLINE_GRACE, execution).await {
-            // Host overload is not the event's fault, so it does not consume an attempt.
-            Ok(Err(failure)) if failure.class == FailureClass::NotRun => ExecutionOutcome::Released,
-            Ok(outcome) => outcome.unwrap_or_else(ExecutionOutcome::Failed),
-            Err(_) => {
-                let message = format!("flow exceeded its deadline of {} ms", limit.as_millis());
-                ExecutionOutcome::Failed(Failure::new(FailureClass::Deadline, message))
-            }
-        }
-    }
-
-    fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {
-        let Some(mirror) = &self.deps.resources else { return Ok(None) };
-        mirror
-            .settings(&event.namespace, &event.pack)
-            .map_err(|error| Failure::new(FailureClass::Host, error.to_string()))
-    }
-
-    /// Performs the event's reads together with those of the rest of its batch.
-    async fn read(
-        &self,
-        flow: &Arc<dyn Flow>,
-        item: &ClaimedWorkItem,
-        event: &Event,
-        ticket: BatchTicket,
-        reads: Vec<RequestedRead>,
-        deadline: Instant,
-    ) -> Result<Vec<Reading>, Failure> {
-        if reads.is_empty() {
-            return Ok(Vec::new());
-        }
-        let request = EventReads {
-            flow: Arc::clone(flow),
-            generation: item.generation,
-            namespace: event.namespace.clone(),
-            received_at: event.received_at,
-            settings: self.settings(event)?,
-            reads,
-            deadline,
-        };
-        ticket.read(request).await
-    }
-
     /// Frees the row's execution slot, then records its outcome while the lease is still being renewed.
     ///
     /// Returns the number of items of its run that were recorded.
     async fn record(&self, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) -> usize {
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);
-        match self.finish_or_fail(&row, disposition, None, failed_head).await {
+        match self.recorder.record(&row, disposition, None, failed_head).await {
             // A release returns the row to the queue and does not count as progress.
             RecordResult::Applied { .. } if released => 1,
-            result => self.count_finish(&row, &result),
+            result => self.recorder.count(&row, &result),
         }
     }
 
@@ -727,20 +517,13 @@ impl Shared {
         let lease_duration = self.deps.options.lease;
         let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
         let successor = Some(SuccessorLease { lease, lease_duration });
-        let result = self.finish_or_fail(&row, disposition, successor, failed_head).await;
-        let recorded = self.count_finish(&row, &result);
+        let result = self.recorder.record(&row, disposition, successor, failed_head).await;
+        let recorded = self.recorder.count(&row, &result);
         if let RecordResult::Continued(item) = result {
             let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
             let lease_guard = self.leases.register(&item, sent + lease_duration);
-            let next = ClaimedRow {
-                item: *item,
-                claim,
-                lease: lease_guard,
-                body_permit: None,
-                slot: row.slot,
-                handoffs: row.handoffs + 1,
-                run: Run::default(),
-            };
+            let next =
+                ClaimedRow { handoffs: row.handoffs + 1, ..ClaimedRow::new(*item, claim, lease_guard, row.slot) };
             let runtime = self.deps.runtime.clone();
             env::spawn_on(&runtime, "executor handoff", self.start_one(next));
         }
@@ -750,73 +533,6 @@ impl Shared {
     /// Starts one row. The future is boxed because handoffs make it recursive.
     fn start_one(self: Arc<Self>, row: ClaimedRow) -> BoxFuture<'static, ()> {
         self.start(vec![row]).boxed()
-    }
-
-    /// Records an outcome, or a failure if the outcome cannot be stored.
-    ///
-    /// The failure counts against the retry budget, since a rerun would produce the same output.
-    async fn finish_or_fail(
-        &self,
-        row: &ClaimedRow,
-        disposition: Disposition,
-        successor: Option<SuccessorLease>,
-        failed_head: FailedHeadPolicy,
-    ) -> RecordResult {
-        if !row.run.results.is_empty() {
-            match self.send_finish(row, disposition.clone(), row.run.results.clone(), None).await {
-                // Any item of the run may be the cause, so record the head alone.
-                RecordResult::Unstorable(_) => {}
-                result => return result,
-            }
-        }
-        let result = self.send_finish(row, disposition, Vec::new(), successor).await;
-        let RecordResult::Unstorable(reason) = &result else { return result };
-        let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
-        self.metrics.record_failure(failure.class);
-        let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
-        let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
-        self.send_finish(row, fallback, Vec::new(), None).await
-    }
-
-    async fn send_finish(
-        &self,
-        row: &ClaimedRow,
-        disposition: Disposition,
-        followers: Vec<(WorkItemId, Disposition)>,
-        successor: Option<SuccessorLease>,
-    ) -> RecordResult {
-        let finish = Finish {
-            work_item_id: row.item.id,
-            lease: row.item.lease,
-            epoch: row.item.epoch,
-            disposition,
-            followers,
-            successor,
-            now: self.deps.env.now(),
-        };
-        let deps = &self.deps;
-        finish::record(finish, &row.item, &row.lease, &deps.service.repository, &deps.env, &self.metrics).await
-    }
-
-    /// Counts the result of a finish, and returns the number of items that it recorded.
-    ///
-    /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
-    fn count_finish(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
-        let followers = match result {
-            RecordResult::Applied { followers } => *followers,
-            RecordResult::Continued(_) => 0,
-            RecordResult::LeaseLost => {
-                self.metrics.leases_lost_at_finish.increment(1);
-                return 0;
-            }
-            RecordResult::Abandoned | RecordResult::Unstorable(_) => {
-                self.metrics.finishes_abandoned.increment(1);
-                return 0;
-            }
-        };
-        row.run.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
-        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.monotonic()));
-        1 + followers
     }
 
     fn monotonic(&self) -> Duration {

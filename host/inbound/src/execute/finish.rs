@@ -6,13 +6,17 @@
 
 use std::time::Duration;
 
-use forebay_core::model::retry::Backoff;
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::pack::FailedHeadPolicy;
+use forebay_core::model::retry::{Backoff, RetryPolicy};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_platform::env::{self, Env};
-use forebay_store::{Finish, FinishOutcome, Store, StoreError};
+use forebay_store::{Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
 
-use super::leases::LeaseGuard;
 use super::metrics::ExecutorMetrics;
+use super::outcome;
+use super::row::ClaimedRow;
 
 /// Delay before the first retry. Doubles up to [`BACKOFF_MAX`].
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
@@ -36,42 +40,108 @@ pub(super) enum RecordResult {
     Abandoned,
 }
 
-/// Sends `finish` until the result is definite, the lease expires or [`ATTEMPTS_MAX`] is reached.
-pub(super) async fn record(
-    finish: Finish,
-    item: &ClaimedWorkItem,
-    lease: &LeaseGuard,
-    store: &Store,
-    env: &Env,
-    metrics: &ExecutorMetrics,
-) -> RecordResult {
-    let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
-    let mut maybe_committed = false;
-    for _ in 0..ATTEMPTS_MAX {
-        match store.finish(finish.clone()).await {
-            Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
-            Ok(FinishOutcome::Applied) => return RecordResult::Applied { followers: finish.followers.len() },
-            Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
-            Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
-                return RecordResult::Applied { followers: finish.followers.len() };
+/// Records the outcomes of one pack's rows.
+pub(super) struct Recorder {
+    pub(super) store: Store,
+    pub(super) env: Env,
+    pub(super) retry: RetryPolicy,
+    pub(super) metrics: ExecutorMetrics,
+}
+
+impl Recorder {
+    /// Records an outcome, or a failure if the outcome cannot be stored.
+    ///
+    /// The failure counts against the retry budget, since a rerun would produce the same output.
+    pub(super) async fn record(
+        &self,
+        row: &ClaimedRow,
+        disposition: Disposition,
+        successor: Option<SuccessorLease>,
+        failed_head: FailedHeadPolicy,
+    ) -> RecordResult {
+        if !row.run.results.is_empty() {
+            match self.send(row, disposition.clone(), row.run.results.clone(), None).await {
+                // Any item of the run may be the cause, so record the head alone.
+                RecordResult::Unstorable(_) => {}
+                result => return result,
             }
-            Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
-            Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
-            Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
-                tracing::error!(work_item = %item.id, %reason, "failed to record outcome");
-                return RecordResult::Abandoned;
-            }
-            Err(StoreError::Unknown(_)) => maybe_committed = true,
-            Err(StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
         }
-        metrics.finish_retries.increment(1);
-        env::sleep(backoff.next_delay()).await;
-        if !lease.is_valid(env.clock.monotonic()) {
-            break;
-        }
+        let result = self.send(row, disposition, Vec::new(), successor).await;
+        let RecordResult::Unstorable(reason) = &result else { return result };
+        let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
+        self.metrics.record_failure(failure.class);
+        let (retry, now) = (&self.retry, self.env.now());
+        let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
+        self.send(row, fallback, Vec::new(), None).await
     }
-    tracing::warn!(work_item = %item.id, "gave up recording outcome; the work item will be reclaimed");
-    RecordResult::Abandoned
+
+    /// Sends a finish until the result is definite, the lease expires or [`ATTEMPTS_MAX`] is reached.
+    async fn send(
+        &self,
+        row: &ClaimedRow,
+        disposition: Disposition,
+        followers: Vec<(WorkItemId, Disposition)>,
+        successor: Option<SuccessorLease>,
+    ) -> RecordResult {
+        let finish = Finish {
+            work_item_id: row.item.id,
+            lease: row.item.lease,
+            epoch: row.item.epoch,
+            disposition,
+            followers,
+            successor,
+            now: self.env.now(),
+        };
+        let (Self { store, env, metrics, .. }, ClaimedRow { item, lease, .. }) = (self, row);
+        let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
+        let mut maybe_committed = false;
+        for _ in 0..ATTEMPTS_MAX {
+            match store.finish(finish.clone()).await {
+                Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
+                Ok(FinishOutcome::Applied) => return RecordResult::Applied { followers: finish.followers.len() },
+                Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
+                Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
+                    return RecordResult::Applied { followers: finish.followers.len() };
+                }
+                Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
+                Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
+                Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
+                    tracing::error!(work_item = %item.id, %reason, "failed to record outcome");
+                    return RecordResult::Abandoned;
+                }
+                Err(StoreError::Unknown(_)) => maybe_committed = true,
+                Err(StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
+            }
+            metrics.finish_retries.increment(1);
+            env::sleep(backoff.next_delay()).await;
+            if !lease.is_valid(env.clock.monotonic()) {
+                break;
+            }
+        }
+        tracing::warn!(work_item = %item.id, "gave up recording outcome; the work item will be reclaimed");
+        RecordResult::Abandoned
+    }
+
+    /// Counts the result of a finish, and returns the number of items that it recorded.
+    ///
+    /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
+    pub(super) fn count(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
+        let followers = match result {
+            RecordResult::Applied { followers } => *followers,
+            RecordResult::Continued(_) => 0,
+            RecordResult::LeaseLost => {
+                self.metrics.leases_lost_at_finish.increment(1);
+                return 0;
+            }
+            RecordResult::Abandoned | RecordResult::Unstorable(_) => {
+                self.metrics.finishes_abandoned.increment(1);
+                return 0;
+            }
+        };
+        row.run.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
+        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.env.clock.monotonic()));
+        1 + followers
+    }
 }
 
 /// Returns whether this claim's finish has committed: the attempt is unchanged and the row is no longer processing.

@@ -13,18 +13,24 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Journal;
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::PackName;
+use forebay_core::model::pack::Manifest;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{FlowQuery, Follower, LoadedFlows, Store, StoreError};
 use futures_util::FutureExt;
+use metrics::{Counter, counter};
 
+use super::ExecutorDeps;
 use super::catalog::Generations;
 use super::durable::check_journal_size;
-use crate::service::{EventLoader, WorkItemService};
+use super::suspended::SuspendedFlows;
+use crate::service::EventLoader;
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
 pub(super) const SMALL_BODY_BYTES: u32 = 16 * 1_024;
+/// The cache of suspended flows may use the body budget divided by this, in addition to the budget itself.
+const CACHE_DIVISOR: u64 = 8;
 /// Attempts per store query before the batch's rows are released.
 const LOAD_ATTEMPTS_MAX: u32 = 6;
 /// Delay before the first retry. Doubles with each attempt.
@@ -42,6 +48,23 @@ pub(super) struct Input {
     pub(super) journal: Journal,
 }
 
+impl Input {
+    fn new(item: &ClaimedWorkItem, event: Event, action: Option<DueAction>, flows: &mut LoadedFlows) -> Self {
+        let LoadedFlows { journals, states, current_timers, .. } = flows;
+        let journal = journals.remove(&item.id).unwrap_or_default();
+        let is_obsolete =
+            journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
+        let source = if states.is_empty() { None } else { SourceId::of(&event) };
+        let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
+        Self { event, action, is_obsolete, state, journal }
+    }
+
+    /// Returns the size of the Event's and the action's bodies.
+    pub(super) fn body_bytes(&self) -> u64 {
+        (self.event.body.len() + self.action.as_ref().map_or(0, |action| action.body.len())) as u64
+    }
+}
+
 /// Error loading execution inputs.
 pub(super) enum LoadError {
     /// The store is unavailable or the query panicked. A later attempt may succeed.
@@ -57,11 +80,27 @@ pub(super) struct InputLoader {
     events: Arc<dyn EventLoader>,
     generations: Generations,
     env: Env,
+    pub(super) suspended: SuspendedFlows,
+    cache_hits: Counter,
 }
 
 impl InputLoader {
-    pub(super) fn new(pack: PackName, service: WorkItemService, generations: Generations, env: Env) -> Self {
-        Self { pack, store: service.repository, events: service.loader, generations, env }
+    pub(super) fn new(deps: &ExecutorDeps) -> Self {
+        Self {
+            pack: deps.pack.clone(),
+            store: deps.service.repository.clone(),
+            events: Arc::clone(&deps.service.loader),
+            generations: deps.generations.clone(),
+            env: deps.env.clone(),
+            suspended: SuspendedFlows::new(deps.options.bodies_bytes_max as u64 / CACHE_DIVISOR),
+            cache_hits: counter!("forebay_journal_cache_hits_total", "pack" => deps.pack.to_string()),
+        }
+    }
+
+    /// Returns the bytes to reserve for [`Self::load_small`], or `None` for an action whose size must be queried.
+    pub(super) fn size_hint(&self, item: &ClaimedWorkItem) -> Option<u64> {
+        let small = (item.work_type == WorkType::ConnectorEvent).then_some(SMALL_BODY_BYTES.into());
+        Some(self.suspended.body_bytes(item).or(small)? + item.journal_bytes)
     }
 
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
@@ -85,54 +124,84 @@ impl InputLoader {
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Loads only the Events whose bodies fit in `body_bytes_max`.
+    /// Loads only cached flows, and the Events whose bodies fit in `body_bytes_max`.
     pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
-        let ids = event_ids(items);
-        let query = AssertUnwindSafe(async {
-            let events = self.events.load(&ids, Some(body_bytes_max)).await?;
-            self.load_flows(items, events, HashMap::new()).await
-        });
+        let (mut cached, mut uncached) = (HashMap::new(), Vec::new());
+        for &item in items {
+            if self.needs_journal(item)
+                && let Some(input) = self.suspended.take(item)
+            {
+                cached.insert(item.id, input);
+            } else if item.work_type == WorkType::ConnectorEvent {
+                uncached.push(item);
+            }
+        }
+        let query = AssertUnwindSafe(self.fetch(&uncached, Some(body_bytes_max), cached));
         // Errors can be ignored: rows that are not loaded here fall back to the slow path.
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Loads the inputs of all items.
     pub(super) async fn load(&self, items: &[&ClaimedWorkItem]) -> Result<Inputs, LoadError> {
-        let (events, actions) = (event_ids(items), action_ids(items));
-        let store = &self.store;
-        self.query_with_retry(|| async {
-            self.load_flows(items, self.events.load(&events, None).await?, store.load_actions(&actions).await?).await
-        })
-        .await
+        self.query_with_retry(|| self.fetch(items, None, HashMap::new())).await
     }
 
-    /// Completes the inputs with journals, state and timers. Makes no query if no item has any.
-    async fn load_flows(
+    /// Reads the inputs of `items` and the new outcomes of `cached` flows. Makes no query for what none of them has.
+    async fn fetch(
         &self,
         items: &[&ClaimedWorkItem],
-        events: Vec<Event>,
-        actions: HashMap<WorkItemId, DueAction>,
+        body_bytes_max: Option<u32>,
+        mut cached: HashMap<WorkItemId, Input>,
     ) -> Result<Inputs, StoreError> {
+        let events =
+            if items.is_empty() { Vec::new() } else { self.events.load(&event_ids(items), body_bytes_max).await? };
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
+        let mut actions = self.store.load_actions(&action_ids(items)).await?;
         let mut query =
             FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
         for item in items {
             let Some(event) = events.get(&item.event_id) else { continue };
-            // A generation that is missing now may be loaded by the time the item runs.
-            let flow = self.generations.get(&self.pack, item.generation);
-            let manifest = flow.as_ref().map(|flow| flow.manifest());
-            if manifest.is_none_or(|manifest| manifest.state.is_some()) {
+            if self.manifest_allows(item, |manifest| manifest.state.is_some()) {
                 query.sources.extend(SourceId::of(event));
             }
-            if item.journal_bytes > 0
-                && manifest.is_none_or(|manifest| check_journal_size(item.journal_bytes, manifest).is_ok())
-            {
+            if self.needs_journal(item) {
                 query.journals.push(item.id);
             }
         }
         query.sources.sort_unstable();
         query.sources.dedup();
-        Ok(Inputs { events, actions, flows: self.store.load_flows(query, self.env.now()).await? })
+        for (id, input) in &mut cached {
+            query.outcomes.extend(input.journal.outstanding().map(|step| (*id, step.number)));
+        }
+        let mut flows = self.store.load_flows(query, self.env.now()).await?;
+        cached.retain(|_, input| {
+            input.journal.outstanding().all(|step| {
+                step.finished = flows.outcomes.remove(&step.message);
+                step.finished.is_some()
+            })
+        });
+        self.cache_hits.increment(cached.len() as u64);
+        let mut inputs = Inputs(cached);
+        inputs.0.reserve(items.len());
+        for item in items {
+            // Cloned because several actions can share one Event.
+            let Some(event) = events.get(&item.event_id).cloned() else { continue };
+            let action = actions.remove(&item.id);
+            if action.is_some() || item.work_type == WorkType::ConnectorEvent {
+                inputs.0.insert(item.id, Input::new(item, event, action, &mut flows));
+            }
+        }
+        Ok(inputs)
+    }
+
+    fn needs_journal(&self, item: &ClaimedWorkItem) -> bool {
+        item.journal_bytes > 0
+            && self.manifest_allows(item, |manifest| check_journal_size(item.journal_bytes, manifest).is_ok())
+    }
+
+    /// Also returns `true` for a missing generation, which may be loaded by the time the item runs.
+    fn manifest_allows(&self, item: &ClaimedWorkItem, predicate: impl FnOnce(&Manifest) -> bool) -> bool {
+        self.generations.get(&self.pack, item.generation).is_none_or(|flow| predicate(flow.manifest()))
     }
 
     /// Runs a store query, retrying transient errors with exponential backoff.
@@ -160,35 +229,20 @@ impl InputLoader {
 
 /// The inputs loaded for a batch.
 #[derive(Default)]
-pub(super) struct Inputs {
-    events: HashMap<EventId, Event>,
-    actions: HashMap<WorkItemId, DueAction>,
-    flows: LoadedFlows,
-}
+pub(super) struct Inputs(HashMap<WorkItemId, Input>);
 
 impl Inputs {
-    /// Returns the body size of the item's Event, or `None` if it was not loaded.
+    /// Returns the size of the item's bodies, or `None` if it was not loaded.
     pub(super) fn body_bytes(&self, item: &ClaimedWorkItem) -> Option<u64> {
-        self.events.get(&item.event_id).map(|event| event.body.len() as u64)
+        self.0.get(&item.id).map(Input::body_bytes)
     }
 
     /// Returns the input for `item`, or a failure message if it is missing.
     pub(super) fn take(&mut self, item: &ClaimedWorkItem) -> Result<Input, &'static str> {
-        // Cloned because several actions can share one Event.
-        let event = self.events.get(&item.event_id).ok_or("Event not found in the store")?.clone();
-        let action = match item.work_type {
-            WorkType::ConnectorEvent => None,
-            WorkType::WorkflowActionApply => {
-                Some(self.actions.remove(&item.id).ok_or("action not found in the store")?)
-            }
-        };
-        let LoadedFlows { journals, states, current_timers } = &mut self.flows;
-        let journal = journals.remove(&item.id).unwrap_or_default();
-        let is_obsolete =
-            journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
-        let source = if states.is_empty() { None } else { SourceId::of(&event) };
-        let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
-        Ok(Input { event, action, is_obsolete, state, journal })
+        self.0.remove(&item.id).ok_or(match item.work_type {
+            WorkType::ConnectorEvent => "Event not found in the store",
+            WorkType::WorkflowActionApply => "Event or action not found in the store",
+        })
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) fn describe() {
     );
     describe_counter!("forebay_slot_restarts_total", "Workers restarted after a panic");
     describe_counter!("forebay_body_budget_waits_total", "Executions that waited for the body memory budget");
+    describe_counter!("forebay_journal_cache_hits_total", "Flows resumed without reloading their event and journal");
     describe_counter!("forebay_messages_emitted_total", "Messages and actions emitted by flows");
     describe_histogram!("forebay_stage_seconds", Unit::Seconds, "Execution duration, by stage");
 }

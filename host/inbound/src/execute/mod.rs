@@ -30,10 +30,13 @@ mod leases;
 mod metrics;
 mod outcome;
 mod reads;
+mod row;
 mod run;
+mod runner;
 pub mod simulation;
 mod slots;
 mod span;
+mod suspended;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
 pub mod testing;
@@ -43,7 +46,7 @@ mod tests;
 use std::time::Duration;
 
 pub use catalog::Generations;
-pub use executors::{ClaimTimes, ExecutorDeps, Executors};
+pub use executors::{ExecutorDeps, Executors};
 pub use flow::{Flow, NoopFlow};
 use forebay_core::lanes::Profile;
 use forebay_core::model::retry::RetryPolicy;
@@ -55,6 +58,7 @@ pub use reads::{
     CallOutcome, DestinationTransport, DisabledTransport, HttpReadTransport, ReadCallError, ReadTransport, ReaderCall,
     SuspectedCause, read_all,
 };
+pub use row::ClaimTimes;
 pub use run::RUN_ITEMS_MAX;
 pub use slots::{Reservation, rows_in_flight_max};
 

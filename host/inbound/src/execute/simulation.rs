@@ -163,9 +163,9 @@ impl Simulation {
             if changes.input.is_some() {
                 (journal.input, journal.readings) = (changes.input, readings.clone());
             }
-            let update = changes.journal.expect("a suspension changes the journal");
+            let mut update = changes.journal.expect("a suspension changes the journal");
             item.journal_bytes = update.bytes;
-            for mut step in update.steps {
+            for step in &mut update.steps {
                 if let Some(message) = messages.iter().find(|message| message.id == step.message) {
                     step.finished = respond(&step.request, message.due_at);
                     log.push((step.request.clone(), step.finished.clone().map(|(outcome, _)| outcome)));
@@ -173,11 +173,8 @@ impl Simulation {
                 let Some((result, finished_at)) = &step.finished else { return Ok(outcome) };
                 self.now = self.now.max(*finished_at);
                 item.journal_bytes += outcome_bytes(result);
-                match journal.steps.get_mut(step.number as usize) {
-                    Some(retried) => *retried = step,
-                    None => journal.steps.push(step),
-                }
             }
+            journal.apply(update);
         }
     }
 

@@ -172,7 +172,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    tokio::spawn(log_panics(name, future))
+    spawn_on(&tokio::runtime::Handle::current(), name, future)
 }
 
 /// Like [`spawn`], but on the given runtime.
@@ -181,7 +181,8 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    runtime.spawn(log_panics(name, future))
+    // Unboxed, a future of many kilobytes would be stored twice in its wrapper, and copied at each layer of the spawn.
+    runtime.spawn(log_panics(name, Box::pin(future)))
 }
 
 /// Runs `future` on a dedicated thread and runtime, so that latency-sensitive work does not queue behind other tasks.

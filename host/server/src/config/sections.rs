@@ -83,7 +83,7 @@ section! {
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
         pub queue_profile: QueueProfile = QueueProfile::Reserved,
         /// Maximum total size of event bodies in memory per pack. Events that do not fit wait while keeping their
-        /// lease. A body larger than the limit is loaded alone.
+        /// lease. A body larger than the limit is loaded alone. A further eighth caches flows that wait for steps.
         #[serde(rename = "bodies_max_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 65_536))]
         pub bodies_bytes_max: usize = 64 * MIB,

@@ -39,6 +39,12 @@ static STEPS: Statement = Statement::select(
     ),
 );
 
+pub(super) static OUTCOMES: Statement = Statement::select(
+    "(id, number)",
+    "SELECT message_id, finished_at, error_kind, error, status, response_headers, response_body \
+     FROM requested {join} step ON step.work_item_id = requested.id AND step.number = requested.number",
+);
+
 static INPUTS: Statement = Statement::select(
     "(id)",
     "SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total, \
@@ -115,23 +121,21 @@ impl JournalReads {
     }
 }
 
-/// Records inputs and applies journal updates. The WorkItems must be locked.
+/// Records inputs and applies journal updates. The caller must lock the WorkItems and set their `journal_bytes`.
 pub(super) async fn write(
     tx: &mut Transaction<'_>,
     inputs: Vec<(WorkItemId, RecordedInput)>,
     updates: Vec<(WorkItemId, JournalUpdate)>,
 ) -> Result<(), sqlx::Error> {
-    let (mut steps, mut sizes) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
     for (id, update) in updates {
         if let Some(length) = update.truncate {
             tx.connection.write(TRUNCATE, values![id, length]).await?;
         }
-        sizes.push((id, update.bytes));
         steps.extend(update.steps.into_iter().map(|step| (id, step)));
     }
     INSERT_INPUTS.write(&mut tx.connection, inputs, bind_input).await?;
-    SET_STEPS.write(&mut tx.connection, steps, bind_step).await?;
-    SET_SIZES.write(&mut tx.connection, sizes, |values, (id, bytes)| _ = values.push(id).push(bytes)).await
+    SET_STEPS.write(&mut tx.connection, steps, bind_step).await
 }
 
 /// A replay that starts with the steps of its locked parent.
@@ -205,6 +209,20 @@ pub(super) fn bind_outcome(values: &mut Values, finished: Option<(StepOutcome, T
     values.push(response.map(|response| response.body));
 }
 
+/// Reads the columns from `finished_at` to `response_body`.
+pub(super) fn decode_outcome(columns: &mut Columns<'_>) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
+    Ok(match (columns.next::<Option<Timestamp>>()?, decode_error(columns)?) {
+        (Some(finished_at), None) => {
+            let (status, headers, body) = columns.next()?;
+            Some((Ok(StepResponse { status, headers, body }), finished_at))
+        }
+        (finished_at, error) => {
+            columns.skip(3);
+            error.map(Err).zip(finished_at)
+        }
+    })
+}
+
 /// Reads `error_kind` and `error`.
 pub(super) fn decode_error(columns: &mut Columns<'_>) -> Result<Option<StepError>, sqlx::Error> {
     let (kind, message): (Option<_>, Option<String>) = columns.next()?;
@@ -218,16 +236,7 @@ impl FromColumns for Step {
         let (destination, method, path, content_type) = columns.next()?;
         let (headers, body, report_uncertain) = columns.next()?;
         let request = StepRequest { destination, method, path, content_type, headers, body, report_uncertain };
-        let finished = match (columns.next::<Option<Timestamp>>()?, decode_error(columns)?) {
-            (Some(finished_at), None) => {
-                let (status, headers, body) = columns.next()?;
-                Some((Ok(StepResponse { status, headers, body }), finished_at))
-            }
-            (finished_at, error) => {
-                columns.skip(3);
-                error.map(Err).zip(finished_at)
-            }
-        };
+        let finished = decode_outcome(columns)?;
         Ok(Self { number, round, message, idempotency_key, retries, inherited, request, finished })
     }
 }

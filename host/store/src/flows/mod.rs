@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::Journal;
+use forebay_core::model::journal::{Journal, StepOutcome};
 use forebay_core::model::time::Timestamp;
 
 use self::journal::JournalReads;
@@ -32,6 +32,8 @@ use crate::{Store, StoreError};
 pub struct FlowQuery {
     /// WorkItems whose journals to load.
     pub journals: Vec<WorkItemId>,
+    /// Steps whose outcomes to load, by WorkItem and number.
+    pub outcomes: Vec<(WorkItemId, u32)>,
     /// Distinct sources whose state to load.
     pub sources: Vec<SourceId>,
     /// Actions of timers that have fired.
@@ -43,6 +45,8 @@ pub struct FlowQuery {
 pub struct LoadedFlows {
     /// The journals that exist.
     pub journals: HashMap<WorkItemId, Journal>,
+    /// The outcomes that have been recorded and their times, by the message of the step.
+    pub outcomes: HashMap<MessageId, (StepOutcome, Timestamp)>,
     /// The states that exist and have not expired.
     pub states: HashMap<SourceId, SourceState>,
     /// The timers that were neither replaced nor cancelled.
@@ -59,13 +63,18 @@ impl Store {
         let mut connection = reader.connection();
         let mut reads = ReadBatch::new(connection.engine());
         let journals = JournalReads::push(&mut reads, query.journals);
+        let outcomes =
+            reads.push(&journal::OUTCOMES, query.outcomes, |values, (id, number)| _ = values.push(id).push(number));
         let states = reads.push(&state::SELECT, query.sources, state::bind_source);
         let timers = reads.push(&timers::CURRENT, query.timers, Values::bind_one);
         let results = reads.fetch(&mut connection).await?;
         let mut states: Vec<(SourceId, SourceState)> = results.decode(states, FromColumns::read)?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
+        let outcomes = results
+            .decode(outcomes, |columns| Ok(Some(MessageId::read(columns)?).zip(journal::decode_outcome(columns)?)))?;
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
+            outcomes: outcomes.into_iter().flatten().collect(),
             states: states.into_iter().collect(),
             current_timers: results.decode(timers, MessageId::read)?.into_iter().collect(),
         })

@@ -60,11 +60,12 @@ pub(crate) static FINALIZE: Statement = Statement::update(
          failure_class = coalesce(updated.failure_class, work_item.failure_class), \
          failure_message = coalesce(updated.failure_message, work_item.failure_message), \
          output_digest = updated.output_digest, lease_token = NULL, blockers = 0, \
+         journal_bytes = coalesce(updated.journal_bytes, work_item.journal_bytes), \
          epoch = CASE WHEN updated.old_state = {blocked} THEN updated.epoch + 1 ELSE updated.epoch END, \
          projection_active_key = CASE WHEN updated.state = {done} OR updated.source_lane_id IS NULL THEN NULL ELSE projection_active_key END"
     ),
     "updated (ordinal, old_state, lease_token, epoch, state, turn, source_lane_id, run_after, attempt, failures, finished_at, \
-     ignored, note, failure_class, failure_message, delivery_lane_id, output_digest)",
+     ignored, note, failure_class, failure_message, delivery_lane_id, output_digest, journal_bytes)",
     sql!(
         "work_item.ordinal = updated.ordinal AND work_item.state = updated.old_state \
          AND (updated.old_state = {blocked} OR work_item.lease_token = updated.lease_token) AND work_item.epoch = updated.epoch"
@@ -155,6 +156,8 @@ struct ItemUpdate {
     note: Option<String>,
     failure: Option<Failure>,
     output_digest: Option<[u8; 32]>,
+    /// The size of the journal, if it changes.
+    journal_bytes: Option<u64>,
     reads: RecordedReads,
     changes: Option<RunChanges>,
 }
@@ -351,6 +354,7 @@ impl ItemUpdate {
             note: None,
             failure: None,
             output_digest: None,
+            journal_bytes: disposition.changes().and_then(|changes| Some(changes.journal.as_ref()?.bytes)),
             reads: RecordedReads::NONE,
             changes: None,
             row,
@@ -416,7 +420,7 @@ impl ItemUpdate {
         values.push(update.ignored).push(update.note);
         let (class, message) = update.failure.map(|failure| (failure.class, failure.message)).unzip();
         values.push(class).push(message).push(lanes.delivery);
-        values.push(update.output_digest);
+        values.push(update.output_digest).push(update.journal_bytes);
     }
 }
 

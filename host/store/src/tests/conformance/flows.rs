@@ -129,6 +129,10 @@ async fn flow_resumes_when_its_last_step_ends() {
     assert_eq!((detail.steps[0].message_state, detail.steps[3].status), (Some(MessageState::Scheduled), Some(201)));
     fixture.assert_counters_match().await;
 
+    let query = FlowQuery { outcomes: [0, 3, 4].map(|number| (item.id, number)).into(), ..FlowQuery::default() };
+    let outcomes = fixture.store.load_flows(query, START).await.unwrap().outcomes;
+    assert_eq!(Vec::from_iter(outcomes), [(steps[3], (Ok(response()), START))]);
+
     let expiry = vec![AdmissionRequest { id: steps[0], generation: 1 }];
     assert_eq!(fixture.store.expire(lease, expiry, START + FLOW_AGE).await.unwrap(), [true]);
     let resumed = fixture.claim(8).await.remove(0);

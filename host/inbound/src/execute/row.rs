@@ -1,0 +1,41 @@
+//! A claimed row and the resources that it holds until its outcome is recorded.
+
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::ClaimedWorkItem;
+
+use super::body_budget::BodyPermit;
+use super::leases::LeaseGuard;
+use super::run::Run;
+use super::slots::Slot;
+
+/// Timing of a claim request.
+#[derive(Debug, Clone, Copy)]
+pub struct ClaimTimes {
+    /// Monotonic time at which the claim was sent. Leases are measured from here.
+    pub sent: Duration,
+    /// Wall-clock time at which the claim was sent.
+    pub sent_at: Timestamp,
+    /// Monotonic time at which the response arrived.
+    pub completed: Duration,
+}
+
+/// A claimed row and its resources. Field order matters: the lease guard must drop before the slot is freed.
+pub(super) struct ClaimedRow {
+    pub(super) item: ClaimedWorkItem,
+    pub(super) claim: ClaimTimes,
+    pub(super) lease: LeaseGuard,
+    /// Acquired before the Event is loaded.
+    pub(super) body_permit: Option<BodyPermit>,
+    pub(super) slot: Slot,
+    /// Number of handoffs since the slot was reserved.
+    pub(super) handoffs: u32,
+    pub(super) run: Run,
+}
+
+impl ClaimedRow {
+    pub(super) fn new(item: ClaimedWorkItem, claim: ClaimTimes, lease: LeaseGuard, slot: Slot) -> Self {
+        Self { item, claim, lease, body_permit: None, slot, handoffs: 0, run: Run::default() }
+    }
+}
