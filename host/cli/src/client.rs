@@ -270,7 +270,7 @@ pub(super) fn api_error(status: StatusCode, body: &[u8]) -> CliError {
         StatusCode::BAD_REQUEST => CliError::Usage(text),
         StatusCode::NOT_FOUND => CliError::NotFound(text),
         StatusCode::CONFLICT => CliError::Conflict(text),
-        StatusCode::UNAUTHORIZED => CliError::Failed(format!("{text} (set {TOKEN_ENV_VAR})")),
+        StatusCode::UNAUTHORIZED => CliError::Failed(format!("{text} (the CLI reads it from {TOKEN_ENV_VAR})")),
         _ => CliError::Failed(text),
     }
 }

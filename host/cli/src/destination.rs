@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, print, print_json, sanitize};
+use super::output::{NONE, Table, format_fields, plural, print, print_json, sanitize};
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -184,11 +184,10 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 async fn set_binding(args: BindingArguments, update: Option<BindingUpdate>) -> Result<(), CliError> {
     let BindingArguments { target: TargetArguments { name, host }, namespace } = args;
     let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{namespace}"));
-    let response = match update {
-        Some(update) => client.put(&path, &update).await?,
-        None => client.delete(&path).await?,
-    };
-    response.print(&host, |binding| binding_table(&[binding]))
+    match update {
+        Some(update) => client.put(&path, &update).await?.print(&host, |binding| binding_table(&[binding])),
+        None => client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {namespace}\n")),
+    }
 }
 
 fn binding_table(bindings: &[Binding]) -> String {
@@ -261,7 +260,7 @@ async fn remove(args: RemoveArguments) -> Result<(), CliError> {
 
 fn format_pending(pending: PendingMessages) -> String {
     let PendingMessages { messages, has_more } = pending;
-    format!("{}{messages} messages", if has_more { "at least " } else { "" })
+    format!("{}{}", if has_more { "at least " } else { "" }, plural(messages, "message"))
 }
 
 fn format_destination(destination: &DestinationStatus) -> String {

@@ -13,7 +13,7 @@ use super::bulk::Bulk;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::message::message_table;
-use super::output::{NONE, Table, format_fields, format_generation, sanitize_multiline};
+use super::output::{NONE, Table, format_fields, format_generation, plural, sanitize_multiline};
 use super::search::{self, EventFilter};
 use super::work_item::{ReplayOptions, format_work_item, replay};
 
@@ -242,6 +242,6 @@ pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire
         wire::Encoding::Base64 => ", shown in base64",
     };
     let truncated = if body.truncated { ", truncated" } else { "" };
-    let _ = writeln!(text, "({} bytes{encoding}{truncated})", body.bytes);
+    let _ = writeln!(text, "({}{encoding}{truncated})", plural(body.bytes, "byte"));
     text
 }

@@ -9,7 +9,7 @@ use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, sanitize};
+use super::output::{NONE, Table, format_fields, plural, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -179,7 +179,7 @@ async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError
     let query = query(target.namespace, Some(target.destination));
     let response = Client::new(host)?.get(query.as_str()).await?;
     let lanes: wire::Lanes = response.json()?;
-    if !host.json && lanes.items.is_empty() && lanes.gates.is_empty() {
+    if !host.json && lanes.items.is_empty() && lanes.gates.is_empty() && lanes.remote_shards.is_empty() {
         let reason = format!("no lanes for destination {name} on this host: no messages have been emitted to it");
         return Err(CliError::NotFound(reason));
     }
@@ -198,8 +198,8 @@ fn format_lane(lane: &wire::Lane) -> String {
         ("circuit", Some(&lane.circuit)),
         ("circuit open until", lane.circuit_until.as_deref()),
         ("throttled until", lane.throttled_until.as_deref()),
-        ("pending", Some(&format!("{} messages, {} bytes", lane.pending, lane.pending_bytes))),
-        ("in flight", Some(&format!("{} messages, {} bytes", lane.in_flight_messages, lane.in_flight_bytes))),
+        ("pending", Some(&format!("{}, {} bytes", plural(lane.pending, "message"), lane.pending_bytes))),
+        ("in flight", Some(&format!("{}, {} bytes", plural(lane.in_flight_messages, "message"), lane.in_flight_bytes))),
         ("eligible from", lane.eligible_from.as_deref()),
         ("blocked", lane.blocked_by.as_deref()),
     ]);

@@ -13,7 +13,7 @@ use super::bulk::Bulk;
 use super::client::{Client, HostArguments};
 use super::event::format_headers_and_body;
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, format_generation};
+use super::output::{NONE, Table, format_fields, format_generation, plural};
 use super::search::{self, MessageFilter};
 use super::time::parse_delay_ms;
 
@@ -271,7 +271,7 @@ fn format_attempts(attempts: &[wire::Attempt]) -> String {
 fn format_message(message: wire::MessageDetail) -> String {
     let summary = &message.summary;
     let action = message.action.as_ref();
-    let uncertain = format!("{} attempts with an unknown outcome", message.uncertain_attempts);
+    let uncertain = format!("{} with an unknown outcome", plural(message.uncertain_attempts, "attempt"));
     let mut text = format_fields(&[
         ("message", Some(&summary.id)),
         ("type", summary.event_type.as_deref()),

@@ -13,7 +13,7 @@ use forebay_wasm::parse_manifest;
 use serde::Serialize;
 
 use super::exit::CliError;
-use super::output::print;
+use super::output::{plural, print};
 use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
@@ -73,7 +73,8 @@ fn format_text(report: &MigrationReport, repair: &RepairReport) -> String {
     let mut text = match report.applied.len() {
         0 => format!("schema is up to date (version {})\n", report.to),
         count => {
-            format!("applied {count} migrations: schema is now at version {} (was {})\n", report.to, report.from)
+            let migrations = plural(count, "migration");
+            format!("applied {migrations}: schema is now at version {} (was {})\n", report.to, report.from)
         }
     };
     if repair.coverage.repaired > 0 {

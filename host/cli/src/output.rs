@@ -20,6 +20,12 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> io::Result<()> {
     print(&format!("{}\n", serde_json::to_string(value)?))
 }
 
+/// Formats a count with its noun, as in `1 event` or `2 events`.
+pub(super) fn plural(count: impl ToString, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
 /// A table whose columns are sized to fit their contents.
 pub(super) struct Table<const COLUMNS: usize> {
     rows: Vec<[String; COLUMNS]>,

@@ -147,6 +147,6 @@ fn format_step(step: &wire::Step) -> String {
         (None, None, None) => "no outcome".to_owned(),
     };
     let wire::Step { number, destination, method, path, .. } = step;
-    let reused = if step.reused { " (reused)" } else { "" };
+    let reused = if step.reused { " (from the previous run)" } else { "" };
     format!("step {number:<3} {method} {destination} {}{reused}\n         {}\n", sanitize(path), sanitize(&result))
 }

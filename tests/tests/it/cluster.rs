@@ -12,10 +12,10 @@ use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{Backend, DatabaseServer};
 use forebay_testkit::{apply, local_servers};
-use forebay_tests::audit;
 use forebay_tests::canceller::Canceller;
 use forebay_tests::harness::{Harness, seed};
 use forebay_tests::provider::Providers;
+use forebay_tests::{audit, wait};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -123,5 +123,20 @@ async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     assert_eq!(first.admin().stats().await?, second.admin().stats().await?, "the nodes disagree");
     assert!(first.stop().await?.success());
     assert!(second.stop().await?.success());
+    Ok(())
+}
+
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn host_stays_ready_while_it_takes_over_shards() -> anyhow::Result<()> {
+    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 4", Backend::current().create_database());
+    let mut leaving = Harness::start_with(&[], &settings).await?;
+    let survivor = Harness::start_with(&[], &settings).await?;
+    let admin = survivor.admin();
+    let has_all_shards = async || {
+        let notes = admin.get("/readyz").await.expect("the host should stay ready")["notes"].take();
+        Ok(notes[0].is_null() && admin.get("/api/v1/lanes").await?["remote_shards"][0].is_null())
+    };
+    tokio::try_join!(leaving.stop(), wait::until("the survivor has all shards", has_all_shards, |has_all| *has_all))?;
     Ok(())
 }

@@ -276,7 +276,10 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
     for (event, (option, reused)) in events.iter().zip([("", 3), ("", 1), (" --from-start", 0)]) {
         env.forebay(&format!("event replay {event}{option}")).await?;
         assert_eq!(env.finished(event, 1).await?["state"], "done");
-        assert_eq!(env.forebay(&format!("event show {event}")).await?.matches("(reused)").count(), reused);
+        assert_eq!(
+            env.forebay(&format!("event show {event}")).await?.matches("(from the previous run)").count(),
+            reused
+        );
     }
     for event in &events {
         let verified: Value = serde_json::from_str(&env.forebay(&format!("event verify {event} --json")).await?)?;

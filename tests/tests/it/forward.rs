@@ -200,3 +200,15 @@ async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()>
     assert_eq!(harness.admin().get("/api/v1/messages?key=7").await?["items"][0]["state"], "published");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activation_warns_of_missing_secrets_and_destinations() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let manifest = "name = 'shop'\nversion = '1'\ndestinations = ['erp']\n[forward]\n\
+        [[routes]]\npath = 'shop'\nverify = 'stripe'\nsecret = 'shop'";
+    let file = harness.deployment.path().join("shop.fpk");
+    std::fs::write(&file, forebay_wasm::PackFile::encode(manifest, &[])?)?;
+    let text = String::from_utf8(forebay(&harness, &["pack", "install", "--activate", file.to_str().unwrap()]).stderr)?;
+    assert!(text.contains("missing secret `shop`") && text.contains("unknown destination `erp`"), "{text}");
+    Ok(())
+}

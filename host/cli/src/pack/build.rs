@@ -67,6 +67,7 @@ struct Report {
     destinations: Vec<String>,
     /// Hosts and secrets of each reader.
     readers: Vec<String>,
+    schedules: Vec<String>,
     /// Contract version that the component targets.
     contract: String,
     imports: Vec<String>,
@@ -104,6 +105,11 @@ impl Report {
             routes: manifest.routes.iter().map(|route| route.path.to_string()).collect(),
             destinations: manifest.destinations.iter().map(ToString::to_string).collect(),
             readers: manifest.readers.iter().map(format_reader).collect(),
+            schedules: manifest
+                .schedules
+                .iter()
+                .map(|schedule| format!("{}: {}", schedule.name, schedule.cadence))
+                .collect(),
             contract: report.interfaces.contract.to_string(),
             imports: report.interfaces.imports.clone(),
             exports: report.interfaces.exports.clone(),
@@ -128,6 +134,7 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         return Ok(print(&format!("{text}\n"))?);
     }
     let readers = (!report.readers.is_empty()).then(|| report.readers.join("; "));
+    let schedules = (!report.schedules.is_empty()).then(|| report.schedules.join("; "));
     Ok(print(&format_fields(&[
         ("pack", Some(&format!("{} {}", report.name, report.version))),
         ("file", Some(&format!("{} ({} bytes)", report.file, report.file_bytes))),
@@ -136,6 +143,7 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("routes", Some(&report.routes.join(", "))),
         ("destinations", Some(&report.destinations.join(", "))),
         ("readers", readers.as_deref()),
+        ("schedules", schedules.as_deref()),
         ("built for", Some(&report.contract)),
         ("imports", Some(&report.imports.join(", "))),
         ("exports", Some(&report.exports.join(", "))),

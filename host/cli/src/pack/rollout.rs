@@ -9,7 +9,7 @@ use forebay_server::admin::wire;
 use super::{GenerationName, read_file};
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, format_generation};
+use crate::output::{NONE, Table, format_generation, plural};
 
 pub(super) const INSTALL_HELP: &str = "\
 The host validates and compiles the pack before storing it. An invalid pack is rejected and nothing changes. \
@@ -138,7 +138,8 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
             None => format!("\nnext: forebay pack activate {pack}@{generation}"),
         };
         format!("{pack}@{generation} {status}{next}\n")
-    })
+    })?;
+    if args.activate { print_notes(&args.host).await } else { Ok(()) }
 }
 
 pub(super) async fn list(args: ListArguments) -> Result<(), CliError> {
@@ -167,13 +168,15 @@ pub(super) async fn activate(args: ActivateArguments) -> Result<(), CliError> {
     let GenerationName { pack, number } = &args.generation;
     let request = wire::Activate { generation: *number };
     let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await?;
-    print_activation(&response, &args.host)
+    print_activation(&response, &args.host)?;
+    print_notes(&args.host).await
 }
 
 pub(super) async fn rollback(args: RollbackArguments) -> Result<(), CliError> {
     let (pack, request) = (&args.pack, wire::Rollback { to: args.to });
     let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/rollback"), &request).await?;
-    print_activation(&response, &args.host)
+    print_activation(&response, &args.host)?;
+    print_notes(&args.host).await
 }
 
 pub(super) async fn deactivate(args: DeactivateArguments) -> Result<(), CliError> {
@@ -186,15 +189,26 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
     let request = wire::Drain { generation: *number, to: args.to, dead_letter: args.dead_letter };
     let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
     response.print(&args.host, |outcome: wire::DrainOutcome| {
+        let items = plural(outcome.rows, "work item");
         let summary = match args.to {
-            Some(to) => format!("{} work items moved to {pack}@{to}", outcome.rows),
-            None => format!("{} work items marked as dead", outcome.rows),
+            Some(to) => format!("{items} moved to {pack}@{to}"),
+            None => format!("{items} marked as dead"),
         };
         match outcome.remaining {
             0 => format!("{summary}; {pack}@{number} is fully drained\n"),
             remaining => format!("{summary}; {remaining} remain on {pack}@{number}: drain again after they finish\n"),
         }
     })
+}
+
+/// Warns of problems that the host now has, such as a route without its secret.
+async fn print_notes(host: &HostArguments) -> Result<(), CliError> {
+    let response = Client::new(host)?.get_any_status("/readyz").await;
+    // The activation has succeeded even if this request fails.
+    if let Ok(wire::Readiness { notes, .. }) = response.and_then(|response| response.json()) {
+        notes.iter().for_each(|note| eprintln!("warning: {note}"));
+    }
+    Ok(())
 }
 
 fn print_activation(response: &ApiResponse, host: &HostArguments) -> Result<(), CliError> {

@@ -52,6 +52,7 @@ impl LeaseManager {
     pub(super) async fn acquire(mut self, shard: ShardId, status: &ShardStatus) -> Option<HeldLease> {
         let ctx = &*self.ctx;
         let mut placement = ctx.placement.clone();
+        let mut is_failing = false;
         loop {
             if !ctx.placement.is_local(shard) {
                 status.set_remote(ctx.placement.is_known());
@@ -66,10 +67,15 @@ impl LeaseManager {
                     status.set_remote(false);
                     return Some(self.with_deadline(lease, requested_at));
                 }
-                Ok(None) => status.set_remote(true),
+                Ok(None) => {
+                    status.set_remote(true);
+                    is_failing = false;
+                }
                 Err(error) => {
                     status.set_remote(false);
-                    tracing::warn!(shard = shard.0, %error, "failed to acquire shard lease");
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(shard = shard.0, %error, "failed to acquire shard lease; retrying");
+                    }
                 }
             }
             tokio::select! {
@@ -83,6 +89,7 @@ impl LeaseManager {
 
     /// Renews the lease until it is lost or all receivers are dropped.
     pub(super) async fn renew_loop(mut self, lease_state: watch::Sender<LeaseState>) {
+        let mut is_failing = false;
         loop {
             let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
             let now = self.ctx.env.clock.monotonic();
@@ -100,9 +107,12 @@ impl LeaseManager {
             if requested_at < renew_at {
                 continue;
             }
-            match self.renew(lease, requested_at).await {
+            let result = self.renew(lease, requested_at).await;
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            match result {
                 Ok(renewed) => lease_state.send_modify(|lease_state| *lease_state = renewed),
-                Err(error) => tracing::warn!(shard = lease.shard.0, %error, "failed to renew shard lease"),
+                Err(_) if was_failing => {}
+                Err(error) => tracing::warn!(shard = lease.shard.0, %error, "failed to renew shard lease; retrying"),
             }
         }
     }

@@ -198,6 +198,11 @@ impl Timeline {
         self.shards.iter().all(|shard| shard.status.is_owned())
     }
 
+    /// Returns `true` if a shard has not been owned since startup, or for longer than a failover should take.
+    pub fn is_stalled(&self) -> bool {
+        self.shards.iter().any(|shard| shard.status.is_stalled())
+    }
+
     /// Returns the latest fault of each shard whose actor has panicked since startup.
     pub fn faults(&self) -> Vec<ShardFault> {
         self.shards.iter().filter_map(|shard| shard.status.fault()).collect()

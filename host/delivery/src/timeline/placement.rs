@@ -148,7 +148,7 @@ impl NodeHeartbeat {
         assignment_tx.send_if_modified(|current| {
             let changed = current.as_ref() != Some(&local);
             if changed {
-                tracing::info!(shards = local.len(), nodes = live.len(), "shard assignment changed");
+                tracing::info!(node = %self.node_id, shards = local.len(), nodes = live.len(), "shard assignment changed");
                 *current = Some(local);
             }
             changed

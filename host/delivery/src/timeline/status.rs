@@ -1,13 +1,19 @@
 //! Shard status, written by the actor and read through the timeline handle.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use forebay_store::ShardId;
 
 use super::request::RequestSender;
+
+/// Time that a shard may take to move between nodes or to recover before it counts as stalled.
+const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Details of the latest panic of a shard actor on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +46,8 @@ pub enum FaultRecovery {
 pub(super) struct ShardStatus {
     active: AtomicBool,
     remote: AtomicBool,
+    /// Set whenever the shard stops being active or remote.
+    transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
     fault: Mutex<Option<ShardFault>>,
 }
@@ -51,7 +59,7 @@ impl ShardStatus {
     }
 
     pub(super) fn set_active(&self, is_active: bool) {
-        self.active.store(is_active, Ordering::Release);
+        self.set(&self.active, is_active);
     }
 
     /// Returns `true` if another node owns the shard.
@@ -60,12 +68,24 @@ impl ShardStatus {
     }
 
     pub(super) fn set_remote(&self, is_remote: bool) {
-        self.remote.store(is_remote, Ordering::Release);
+        self.set(&self.remote, is_remote);
+    }
+
+    fn set(&self, flag: &AtomicBool, value: bool) {
+        if !value && flag.load(Ordering::Acquire) {
+            *self.transition_deadline.lock() = Some(env::deadline(TRANSITION_TIME_MAX));
+        }
+        flag.store(value, Ordering::Release);
     }
 
     /// Returns `true` if the shard is active on this node or owned by another node.
     pub(super) fn is_owned(&self) -> bool {
         self.is_active() || self.is_remote()
+    }
+
+    /// Returns `true` if the shard has not been owned since startup, or for [`TRANSITION_TIME_MAX`].
+    pub(super) fn is_stalled(&self) -> bool {
+        !self.is_owned() && self.transition_deadline.lock().is_none_or(env::has_passed)
     }
 
     /// Returns the request channel of the current session, if any.
@@ -84,5 +104,23 @@ impl ShardStatus {
 
     pub(super) fn set_fault(&self, fault: ShardFault) {
         *self.fault.lock() = Some(fault);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // RDY-7
+    #[test]
+    fn takeover_is_a_stall_only_if_it_lasts() {
+        let status = ShardStatus::default();
+        assert!(status.is_stalled());
+        status.set_remote(true);
+        status.set_remote(false);
+        assert!(!status.is_stalled());
+        *status.transition_deadline.lock() = Some(env::deadline(Duration::ZERO));
+        status.set_active(false);
+        assert!(status.is_stalled());
     }
 }

@@ -105,9 +105,11 @@ pub(super) async fn readyz(
                     tokio::time::timeout(PROBE_TIMEOUT, warnings).await.ok().and_then(Result::ok).unwrap_or_default();
                 notes.extend(supervisor.notes());
                 notes.extend(intake.warnings());
+                notes.extend((!timeline.all_shards_owned()).then(|| "some shards are moving or recovering".to_owned()));
             }
             reasons.extend(supervisor.readiness().reasons);
-            reasons.extend(timeline_failures(timeline.active_faults(), timeline.all_shards_owned()));
+            // All survivors take over shards at once, so a failover must not make them unready.
+            reasons.extend(timeline_failures(timeline.active_faults(), timeline.is_stalled()));
             reasons.extend(destinations.readiness_error());
         }
     }
@@ -122,13 +124,13 @@ pub(super) async fn readyz(
 }
 
 /// Returns readiness failures for shards that are not publishing.
-pub(super) fn timeline_failures(faults: Vec<ShardFault>, all_shards_owned: bool) -> Vec<String> {
+pub(super) fn timeline_failures(faults: Vec<ShardFault>, is_stalled: bool) -> Vec<String> {
     let describe_fault = |fault: ShardFault| {
         let shard = fault.shard.0;
         wire::ShardFaultStatus::from(fault).describe(shard)
     };
     let mut reasons: Vec<String> = faults.into_iter().map(describe_fault).collect();
-    if !all_shards_owned {
+    if is_stalled {
         reasons.push("the timeline is not publishing: a shard has no owner, or is catching up".to_owned());
     }
     reasons

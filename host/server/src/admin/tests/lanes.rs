@@ -207,10 +207,10 @@ fn shard_fault_describes_recovery_state() {
         assert_eq!(describe(recovery), format!("{prefix}{expected}: test panic"));
     }
     let down = ShardFault { shard, panics: 2, reason: reason.clone(), recovery: FaultRecovery::Down };
-    let reasons = timeline_failures(vec![down], false);
+    let reasons = timeline_failures(vec![down], true);
     assert_eq!(reasons[0], describe(FaultRecovery::Down), "readiness reports the fault");
     assert!(reasons[1].starts_with("the timeline is not publishing"), "{reasons:?}");
-    assert!(timeline_failures(Vec::new(), true).is_empty());
+    assert!(timeline_failures(Vec::new(), false).is_empty());
 }
 
 // TL-2, TL-7
