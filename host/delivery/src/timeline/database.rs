@@ -33,6 +33,9 @@ const WRITE_BUFFER_DIVISOR: usize = 2;
 const WRITE_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// Total WAL size at which RocksDB flushes and deletes old logs.
 const WAL_BYTES_MAX: u64 = 64 << 20;
+/// Bytes after which a log or table file starts being written back. Otherwise each flush would sync many megabytes at
+/// once, and delay the commits of an SQLite database on the same disk.
+const WRITEBACK_BYTES: u64 = 512 << 10;
 /// Number of tombstones within [`DELETIONS_WINDOW`] keys that triggers a compaction. Published messages leave
 /// tombstones directly in front of the next due messages.
 const DELETIONS_TRIGGER: usize = 2_048;
@@ -114,6 +117,8 @@ impl Database {
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&memory.buffers);
         options.set_max_total_wal_size(WAL_BYTES_MAX);
+        options.set_bytes_per_sync(WRITEBACK_BYTES);
+        options.set_wal_bytes_per_sync(WRITEBACK_BYTES);
         options.set_recycle_log_file_num(1);
         options.set_max_open_files(OPEN_FILES_MAX);
         options.set_max_background_jobs(BACKGROUND_JOBS);
