@@ -179,6 +179,7 @@ async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
     }
     assert!(harness.admin().metric("forebay_descriptors_free").await? > Some(0.0));
     assert_eq!(harness.admin().metric("forebay_publish_outcomes_waiting").await?, Some(0.0));
+    assert!(harness.admin().metric("forebay_store_sync_seconds_count").await? > Some(0.0));
 
     let (code, result) = json(&harness, &["shard", "checkpoint", "0", "--json"]);
     assert_eq!(code, Some(0), "{result}");

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use forebay_platform::env::spawn_thread;
+use forebay_platform::env::{Clock, spawn_thread};
+use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 #[cfg(any(test, feature = "test-util"))]
@@ -27,6 +28,8 @@ use crate::ShardId;
 use crate::engine::file_identity::FileIdentity;
 use crate::error::StoreError;
 use crate::messages::feed::{FeedUpdate, FeedUpdates};
+
+const SYNC_SECONDS: &str = "forebay_store_sync_seconds";
 
 /// Maximum number of transactions queued for a sync before the writer blocks.
 const UNSYNCED_MAX: usize = 4;
@@ -173,13 +176,17 @@ impl Durability {
     /// Spawns the sync thread.
     pub(crate) fn start(
         notifiers: Notifiers,
+        clock: Arc<dyn Clock>,
         #[cfg(any(test, feature = "test-util"))] faults: FaultInjector,
     ) -> io::Result<Self> {
         let (queue, receiver) = mpsc::channel(UNSYNCED_MAX);
         let (progress, progress_rx) = watch::channel(Progress { completed: 0, error: None });
         let (stopped_tx, stopped) = oneshot::channel();
+        describe_histogram!(SYNC_SECONDS, Unit::Seconds, "Duration of syncs of the SQLite WAL");
         let worker = SyncWorker {
             notifiers,
+            clock,
+            sync_seconds: histogram!(SYNC_SECONDS),
             progress,
             last_sync: None,
             #[cfg(any(test, feature = "test-util"))]
@@ -224,6 +231,8 @@ impl Durability {
 /// State of the sync thread.
 struct SyncWorker {
     notifiers: Notifiers,
+    clock: Arc<dyn Clock>,
+    sync_seconds: Histogram,
     progress: watch::Sender<Progress>,
     /// The last WAL synced in the current batch, and the result.
     last_sync: Option<(Arc<WalFile>, Result<(), StoreError>)>,
@@ -257,7 +266,9 @@ impl SyncWorker {
         {
             return outcome.clone();
         }
+        let start = self.clock.monotonic();
         let outcome = self.sync_now(&wal);
+        self.sync_seconds.record(self.clock.monotonic() - start);
         self.last_sync = Some((wal, outcome.clone()));
         outcome
     }

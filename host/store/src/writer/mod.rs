@@ -89,6 +89,7 @@ impl Writer {
         let inbox = writer.add_queues(WriteClass::VARIANTS, options);
         let durability = Durability::start(
             writer.notifiers.clone(),
+            deps.env.clock.clone(),
             #[cfg(any(test, feature = "test-util"))]
             writer.faults.clone(),
         )?;
