@@ -133,6 +133,8 @@ bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
 	@$(BENCH) tenant-scale
+	@$(BENCH) timeline
+	@$(BENCH) neighbours
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)
 
 .PHONY: chaos-driver

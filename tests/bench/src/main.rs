@@ -5,6 +5,7 @@
 
 mod baseline;
 mod claim;
+mod disk_probe;
 mod drain;
 mod drr;
 mod flow;

@@ -6,10 +6,11 @@ use anyhow::ensure;
 use bytes::Bytes;
 use clap::Args;
 use forebay_core::model::message::NewMessage;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_testkit::database::DatabaseServer;
 use serde::Serialize;
 
+use super::disk_probe::DiskProbe;
 use super::outbound::{Lateness, SinkBehavior, TimelineHarness, message};
 use super::queue::{self, Database, StoreArguments};
 use super::report::Machine;
@@ -26,8 +27,9 @@ const TARPIT_DELAY: Duration = Duration::from_secs(30);
 const NOISY_MESSAGES: usize = 2_000;
 /// Minimum time from the start of scheduling until the first message is due.
 const LEAD_TIME_MIN: Duration = Duration::from_secs(2);
-/// Generous allowance for scheduling one message.
-const LEAD_TIME_PER_MESSAGE: Duration = Duration::from_micros(if cfg!(debug_assertions) { 1_500 } else { 200 });
+/// Generous allowance for scheduling one message on SQLite, and the factor for a database server.
+const LEAD_TIME_PER_MESSAGE: Duration = Duration::from_micros(if cfg!(debug_assertions) { 1_500 } else { 60 });
+const SERVER_LEAD_FACTOR: u32 = 4;
 const BODY: Bytes = Bytes::from_static(&[b'x'; 256]);
 
 /// Arguments for `forebay-bench neighbours`.
@@ -60,6 +62,9 @@ struct Report {
     flood: u64,
     alone: Lateness,
     shared: Lateness,
+    /// Slowest sync of an unrelated file during each run.
+    alone_disk_max_ms: u128,
+    shared_disk_max_ms: u128,
     /// Contended p99 divided by uncontended p99, each clamped to at least 1 ms.
     ratio: f64,
     flood_published: usize,
@@ -80,6 +85,8 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         flood: args.flood,
         alone: alone.quiet,
         shared: shared.quiet,
+        alone_disk_max_ms: alone.disk_max.as_millis(),
+        shared_disk_max_ms: shared.disk_max.as_millis(),
         ratio: shared.quiet.p99_ms.max(1) as f64 / alone.quiet.p99_ms.max(1) as f64,
         flood_published: shared.attempts[2],
         tarpit_attempts: shared.attempts[0],
@@ -102,6 +109,7 @@ enum Neighbours {
 
 struct Measurement {
     quiet: Lateness,
+    disk_max: Duration,
     /// Delivery attempts per noisy lane.
     attempts: [usize; NOISY_LANES.len()],
 }
@@ -121,7 +129,8 @@ async fn measure(
         Neighbours::Noisy => [NOISY_MESSAGES, NOISY_MESSAGES, usize::try_from(args.flood)?],
     };
     let total = quiet + noisy.iter().sum::<usize>();
-    let first_due = env.now() + LEAD_TIME_MIN + LEAD_TIME_PER_MESSAGE * u32::try_from(total)?;
+    let lead_per_message = LEAD_TIME_PER_MESSAGE * if server.is_some() { SERVER_LEAD_FACTOR } else { 1 };
+    let first_due = env.now() + LEAD_TIME_MIN + lead_per_message * u32::try_from(total)?;
     let mut messages: Vec<NewMessage> = Vec::with_capacity(total);
     for name in outbound.names() {
         if let Some(index) = NOISY_LANES.iter().position(|noisy| *noisy == name.as_str()) {
@@ -138,16 +147,19 @@ async fn measure(
     let running = outbound.start(sink_behavior).await?;
     outbound.schedule(if neighbours == Neighbours::None { "alone" } else { "shared" }, messages).await?;
     ensure!(env.now() < first_due, "scheduling exceeded its lead time; the machine may be overloaded");
+    env::sleep(first_due.since(env.now())).await;
+    let probe = DiskProbe::start(outbound.queue.dir(), env)?;
     let deliveries = outbound.deliveries.clone();
     let is_quiet = |name: &str| name.starts_with(QUIET_PREFIX);
     outbound.wait_until("quiet messages", quiet, async || deliveries.count(is_quiet)).await?;
+    let disk_max = probe.stop().await?;
     let attempts = NOISY_LANES.map(|noisy| deliveries.count(|name| name == noisy));
     let quiet = deliveries.take(is_quiet);
     ensure!(quiet.early == 0, "{} messages were early", quiet.early);
     outbound.release.cancel();
     running.stop().await;
     outbound.queue.store.close().await;
-    Ok(Measurement { quiet, attempts })
+    Ok(Measurement { quiet, disk_max, attempts })
 }
 
 fn sink_behavior(destination: &str) -> SinkBehavior {
@@ -170,6 +182,7 @@ fn print(report: &Report) {
     {
         println!("  {label:<6}  p50 {p50_ms} ms   p99 {p99_ms} ms   max {max_ms} ms   ({messages} messages)");
     }
+    println!("  disk    slowest sync {} ms alone, {} ms shared", report.alone_disk_max_ms, report.shared_disk_max_ms);
     println!("  ratio   {:.2} (p99)", report.ratio);
     println!(
         "  noisy   flood {} of {} published, tarpit {} attempts, storm {} attempts",
