@@ -37,6 +37,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), CliError> {
+    if file == Path::new("-") || file.to_string_lossy().ends_with('/') {
+        return Err(CliError::Usage("pass the name of a new file, not `-` or a directory".to_owned()));
+    }
     let bytes = forebay_store::backup(embedded(&store)?, &file, report).await?;
     let file = file.to_string_lossy();
     if store.json {
@@ -60,8 +63,8 @@ pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), 
 
 /// Returns the data directory, unless the host keeps its store elsewhere.
 fn embedded(store: &StoreArguments) -> Result<&Path, CliError> {
-    if store.database_url.is_some() {
-        let message = "FOREBAY_DATABASE_URL names a database server: use its own tools, such as pg_dump or mysqldump";
+    if store.database_url()?.is_some() {
+        let message = "the store is on a database server: use its own tools, such as pg_dump or mysqldump";
         return Err(CliError::Usage(message.to_owned()));
     }
     Ok(&store.data)

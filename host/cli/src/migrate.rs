@@ -44,9 +44,9 @@ struct AppliedMigration {
 }
 
 pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
-    let url = args.database_url.as_ref();
-    let report = store::migrate(&args.data, url).await?;
-    let repair = store::repair(&args.data, url, &Env::system(), &route_rules).await?;
+    let url = args.database_url()?;
+    let report = store::migrate(&args.data, url.as_ref()).await?;
+    let repair = store::repair(&args.data, url.as_ref(), &Env::system(), &route_rules).await?;
     let text = if args.json { format_json(report, &repair)? } else { format_text(&report, &repair) };
     print(&text)?;
     match repair.coverage.skipped {

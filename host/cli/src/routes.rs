@@ -6,7 +6,7 @@ use forebay_server::admin::wire::Routes;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::Table;
+use super::output::{NONE, Table, sanitize};
 
 const HELP: &str = "\
 URLs start with `intake.public_url`, or else with the listener's address.
@@ -28,11 +28,13 @@ pub(super) struct Arguments {
 pub(super) async fn run(Arguments { namespace, host }: Arguments) -> Result<(), CliError> {
     let query = Query::new("/api/v1/routes").param("namespace", Some(namespace));
     Client::new(&host)?.get(query.as_str()).await?.print(&host, |routes: Routes| {
-        let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET", "PROBLEM"]);
+        let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
+        let mut problems = String::new();
         for route in &routes.items {
-            let [secret, problem] = [&route.secret, &route.problem].map(|text| text.as_deref().unwrap_or("-"));
-            table.row([route.url.as_str(), &route.pack, &route.verification, secret, problem]);
+            table.row([&route.url, &route.pack, &route.verification, route.secret.as_deref().unwrap_or(NONE)]);
+            problems
+                .extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
         }
-        table.render()
+        table.render() + &problems
     })
 }

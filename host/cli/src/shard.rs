@@ -152,7 +152,7 @@ async fn resize(ResizeArguments { shards, store }: ResizeArguments) -> Result<()
             eprintln!("moved {moved} messages so far");
         }
     };
-    let moved = resize_shards(&store.data, store.database_url.as_ref(), shards, &mut progress).await?;
+    let moved = resize_shards(&store.data, store.database_url()?.as_ref(), shards, &mut progress).await?;
     if store.json {
         return Ok(print_json(&serde_json::json!({ "shards": shards, "moved": moved }))?);
     }

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forebay_server::app::{Config, Sources, shared_database};
 use forebay_store::DatabaseUrl;
+
+use super::exit::CliError;
 
 /// Location of the store, and the output format.
 #[derive(Debug, Args)]
@@ -13,8 +16,21 @@ pub(super) struct StoreArguments {
     pub(super) data: PathBuf,
     /// URL of a shared database to use instead of the data directory
     #[arg(long, value_name = "URL", env = "FOREBAY_DATABASE_URL", hide_env_values = true)]
-    pub(super) database_url: Option<DatabaseUrl>,
+    database_url: Option<DatabaseUrl>,
+    /// Configuration file from which to read `database.url`
+    #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]
+    config: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
+}
+
+impl StoreArguments {
+    /// Returns the URL of the shared database, or `None` if the store is in the data directory.
+    pub(super) fn database_url(&self) -> Result<Option<DatabaseUrl>, CliError> {
+        let (None, Some(file)) = (&self.database_url, &self.config) else { return Ok(self.database_url.clone()) };
+        let sources = Sources { file: Some(file), environment: std::env::vars_os().collect(), flags: Vec::new() };
+        let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
+        shared_database(&config).map_err(|error| CliError::Usage(error.to_string()))
+    }
 }

@@ -17,8 +17,8 @@ use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::mirror::Entry;
-use crate::{TenantError, random_token};
+use crate::mirror::{Entry, Mirror};
+use crate::{TenantError, credentials, random_token, secrets};
 
 const KEY_BYTES_MIN: usize = 32;
 
@@ -52,11 +52,11 @@ impl Keyring {
         Self { secrets, may_generate: store.is_embedded(), env, cache: Mutex::new(None) }
     }
 
-    /// Generates the key file if it is missing and no other host can need it.
-    pub(crate) fn generate_if_missing(&self) {
+    /// Generates the key file if it is missing, no other host can need it, and nothing is encrypted with a lost one.
+    pub(crate) fn generate_if_missing(&self, mirror: &Mirror) {
         let mut cache = self.cache.lock();
         *cache = None;
-        if self.may_generate && self.secrets.encryption_keys() == Ok(None) {
+        if self.may_generate && self.secrets.encryption_keys() == Ok(None) && encrypted(mirror).is_empty() {
             match self.secrets.create_encryption_key(&random_token(&self.env)) {
                 Ok(()) => tracing::warn!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
                 Err(error) => tracing::warn!(%error, "failed to generate an encryption key"),
@@ -113,12 +113,17 @@ impl Keyring {
     fn read(&self) -> Keys {
         let lines = self.secrets.encryption_keys().map_err(|error| error.to_string())?.ok_or_else(|| {
             format!(
-                "the secrets directory has no {ENCRYPTION_KEY_FILE}: restore it, or write the output of `openssl rand \
-                 -base64 32` to it. All hosts need the same file"
+                "the secrets directory has no {ENCRYPTION_KEY_FILE}: restore it. If there never was one, write the \
+                 output of `openssl rand -base64 32` to it. All hosts need the same file"
             )
         })?;
         lines.iter().map(derive_key).collect()
     }
+}
+
+/// Returns all encrypted resources.
+pub(crate) fn encrypted(mirror: &Mirror) -> Vec<Arc<Entry>> {
+    [credentials::KIND, secrets::KIND].map(|kind| mirror.list(kind)).concat()
 }
 
 /// Returns the ID of the key that encrypts a resource.

@@ -8,11 +8,11 @@ use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secre
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
-use crate::keyring::key_id;
+use crate::keyring::{encrypted, key_id};
 use crate::mirror::{Entry, not_found};
-use crate::{TenantError, Tenants, credentials};
+use crate::{TenantError, Tenants};
 
-const KIND: &str = "secret";
+pub(crate) const KIND: &str = "secret";
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
 
@@ -81,7 +81,7 @@ impl Tenants {
                 "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
             )));
         }
-        self.keyring.generate_if_missing();
+        self.keyring.generate_if_missing(&self.mirror);
         let key = key(namespace, name);
         self.mirror.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
     }
@@ -94,7 +94,7 @@ impl Tenants {
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
     pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
         let current = self.keyring.reload()?;
-        let mut outdated = [credentials::KIND, KIND].map(|kind| self.mirror.list(kind)).concat();
+        let mut outdated = encrypted(&self.mirror);
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
         let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
         let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();

@@ -338,6 +338,15 @@ async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> a
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_encryption_key_is_not_replaced_silently() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    root.expect(200, "PUT tenants/demo/secrets/first", json!({"values": ["a"]})).await;
+    std::fs::remove_file(harness.deployment.host.secrets.join("credentials.key"))?;
+    root.expect(409, "PUT tenants/demo/secrets/second", json!({"values": ["b"]})).await;
+    Ok(())
+}
+
 // ACC-4
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {

@@ -203,3 +203,15 @@ async fn killed_restore_leaves_the_old_or_the_new_store() -> anyhow::Result<()> 
     assert!(outcomes.len() >= 4, "{outcomes:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_refuses_a_store_that_the_configuration_has_replaced() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let (host, file) = (&harness.deployment.host, harness.deployment.path().join("backup"));
+    assert_refused("backup", &host.data, &file.join(""), "name of a new file").await;
+    fs::write(&host.config, "database.url = 'postgres://forebay@db/forebay'")?;
+    let mut command = Command::new(paths::binary());
+    command.env("FOREBAY_CONFIG", &host.config).args(["backup", "--data"]).arg(&host.data).arg(file);
+    assert!(run(&mut command).await.unwrap_err().to_string().contains("pg_dump"));
+    Ok(())
+}

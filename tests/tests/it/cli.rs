@@ -3,6 +3,7 @@
 use std::process::{Command, Output};
 
 use forebay_testkit::github::Delivery;
+use forebay_testkit::receiver::Reply;
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::{cases, paths};
 use serde_json::Value;
@@ -301,5 +302,20 @@ async fn doctor_reports_the_missing_secret_of_an_installed_pack() -> anyhow::Res
     let (data, url) = (harness.deployment.host.data.to_string_lossy(), format!("http://{}", harness.admin().address));
     let text = String::from_utf8(forebay(&harness, &["doctor", "--data", &data, "--admin", &url]).stdout)?;
     assert!(text.contains("route `shop` of pack `forward-shop`: missing secret `shop`"), "{text}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_lists_the_checkpoint_bucket() -> anyhow::Result<()> {
+    let harness = Harness::prepare(&[], "").await?;
+    let (config, endpoint) = (&harness.deployment.host.config, harness.sink.address());
+    let bucket = "[checkpoints]\nbucket = 'indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
+    std::fs::write(config, format!("{bucket}\nendpoint = 'http://{endpoint}'"))?;
+    for (status, expected) in [(404, "failure checkpoints"), (200, "bucket indexes is reachable")] {
+        let (status, headers) = (http::StatusCode::from_u16(status)?, http::HeaderMap::new());
+        harness.sink.set_reply(Reply::Custom { status, headers, body: "<ListBucketResult/>".into() });
+        let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;
+        assert!(text.contains(expected), "{text}");
+    }
     Ok(())
 }

@@ -99,7 +99,7 @@ async fn overview_links_to_rejections() -> anyhow::Result<()> {
     browser.open(&console_url(&harness)).await?;
     browser.click("//a[contains(., 'demo/github was rejected')]").await?;
     browser.wait_for_text("x-hub-signature-256").await?;
-    browser.wait_for_text("The secret `github` differs").await?;
+    browser.wait_for_text("The secret github differs").await?;
     browser.screenshot("rejections").await?;
     assert_page_clean(&browser, &harness).await?;
     browser.close().await
@@ -132,7 +132,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     browser.click_button("Redrive…").await?;
     browser.wait_for_text(&format!("Redrive message {dead}")).await?;
     browser.wait_for_text(&format!("forebay message redrive {dead}")).await?;
-    browser.click_dialog_button("Cancel").await?;
+    browser.click_dialog_button("Back").await?;
     assert_eq!(harness.admin().get(&format!("/api/v1/messages/{dead}")).await?["state"], "dead");
     harness.sink.set_reply(Reply::OK);
     browser.click_button("Redrive…").await?;

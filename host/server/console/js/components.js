@@ -68,7 +68,13 @@ export function clip(text) {
 
 /** Renders secondary text on its own line, if there is any. */
 export function hint(text) {
-  return text ? h("p", { class: "hint" }, text) : null;
+  return text ? h("p", { class: "hint" }, withCode(text)) : null;
+}
+
+/** Renders the parts of a string that are in backticks as code. */
+export function withCode(text) {
+  if (typeof text !== "string") return text;
+  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", null, part) : part));
 }
 
 /** Renders the notes that are not falsy next to a value. */

@@ -35,7 +35,7 @@ export function confirm({
   run,
 }) {
   const outcome = h("div", { class: "outcome", role: "status", "aria-live": "polite" });
-  const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
+  const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Back");
   const submitButton = h("button", { type: "submit", class: kind }, label);
   const commandElement = typeof command === "function" ? h("code", null) : h("code", null, command);
   const values = () => readFields(form, fields);

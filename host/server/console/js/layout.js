@@ -42,13 +42,17 @@ export class Layout {
       ),
       h(
         "nav",
-        { class: "sidebar", "aria-label": "Views", onclick: () => (this.#menu.ariaExpanded = false) },
+        { class: "sidebar", "aria-label": "Views", onclick: () => this.#closeMenu() },
         Object.entries(NAVIGATION).map(([name, sections]) => this.#group(name, sections)),
         footer(),
       ),
       h("div", { class: "content" }, this.#errorBanner, this.main),
     );
     document.addEventListener("keydown", (event) => onKey(event, onRefresh));
+  }
+
+  #closeMenu() {
+    this.#menu.ariaExpanded = false;
   }
 
   /** Highlights the current navigation item and sets the page title. */

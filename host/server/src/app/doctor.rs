@@ -15,7 +15,7 @@ use forebay_store::{
 };
 
 use super::{LaunchOptions, descriptors, directories, options, packs, token};
-use crate::config::{Config, ConfigError};
+use crate::config::{CheckpointStorageConfig, Config, ConfigError};
 
 /// Clock skew between database and host above which the doctor warns.
 const CLOCK_SKEW_MS_MAX: i64 = 1_000;
@@ -94,6 +94,12 @@ pub async fn diagnose(config: Result<Config, ConfigError>, launch: &LaunchOption
         Err(error) => Finding::from_error("admin token", &error),
     });
     findings.extend(environment::check_settings(&config));
+    if let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage {
+        findings.push(match options::s3_location(bucket.clone()).check().await {
+            Ok(()) => Finding::ok("checkpoints", format_args!("bucket {} is reachable", bucket.bucket)),
+            Err(error) => Finding::failure("checkpoints", error, "create the bucket, or correct `[checkpoints]`"),
+        });
+    }
     findings.extend(launch.packs.iter().map(|path| check_pack(path)));
     findings.extend(environment::check_secrets(&config, launch, &env));
     findings.extend(environment::check_directories(&launch.data));

@@ -47,6 +47,7 @@ use forebay_platform::secrets::{SecretError, Secrets};
 use forebay_store::{self as store, Store, StoreError};
 use forebay_tenants::{Tenants, TokenClients};
 use forebay_wasm::{GuestHost, LoadError};
+pub use options::shared_database;
 pub use running::{RunningApp, ShutdownError};
 use tokio::net::{TcpListener, TcpSocket};
 

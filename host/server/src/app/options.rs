@@ -26,7 +26,7 @@ use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
 use super::descriptors::DescriptorBudget;
 use super::directories::Directories;
 use super::{RunningApp, StartError};
-use crate::config::{CheckpointStorageConfig, Config, QueueProfile, RetentionConfig};
+use crate::config::{BucketConfig, CheckpointStorageConfig, Config, QueueProfile, RetentionConfig};
 use crate::supervise::{RetentionOptions, SuperviseOptions};
 
 /// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
@@ -66,7 +66,7 @@ pub(super) fn namespaces(config: &Config) -> Namespaces {
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
-pub(super) fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, StartError> {
+pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, StartError> {
     parse_database(config).map_err(StartError::Database)
 }
 
@@ -168,21 +168,18 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
         CheckpointStorageConfig::Directory(dir) => {
             CheckpointLocation::Directory(dir.unwrap_or_else(|| directories.checkpoints.clone()))
         }
-        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(S3Location {
-            bucket: bucket.bucket,
-            prefix: bucket.prefix,
-            region: bucket.region,
-            endpoint: bucket.endpoint,
-            access_key_id: bucket.access_key_id,
-            secret_access_key: bucket.secret_access_key,
-            ca_file: bucket.ca_file,
-        }),
+        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(s3_location(bucket)),
     };
     CheckpointOptions {
         location: storage,
         interval: config.checkpoints.interval,
         retained: config.checkpoints.retained,
     }
+}
+
+pub(super) fn s3_location(config: BucketConfig) -> S3Location {
+    let BucketConfig { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file } = config;
+    S3Location { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file }
 }
 
 pub(super) fn intake(config: &Config, namespaces: &Namespaces) -> IntakeOptions {

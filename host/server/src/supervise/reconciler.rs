@@ -120,8 +120,11 @@ impl Reconciler {
     pub(super) fn unready_reasons(&self) -> Vec<String> {
         let state = self.state();
         let mut reasons = Vec::new();
+        // All hosts load a further generation of a pack at the same time, which must not make them all unready.
+        let is_rollout =
+            |key: &GenerationKey| state.loading.contains(key) && !self.generations.numbers(&key.0).is_empty();
         // This includes a generation whose load hit a store error and awaits the next attempt.
-        for (pack, number) in state.required.iter().filter(|key| self.is_missing(&state, key)) {
+        for (pack, number) in state.required.iter().filter(|key| self.is_missing(&state, key) && !is_rollout(key)) {
             reasons.push(format!("generation {number} of pack `{pack}` is still being loaded"));
         }
         for ((pack, number), error) in &state.unloadable {

@@ -131,6 +131,17 @@ async fn replay_reloads_generation() {
 }
 
 #[tokio::test]
+async fn loading_a_further_generation_does_not_affect_readiness() {
+    let harness = Harness::new().await;
+    let reconciler = Arc::clone(&Supervisor::new(options(), deps(&harness)).shared.reconciler);
+    let native = Arc::new(NoopFlow::new(Arc::new(manifest(FailedHeadPolicy::DEFAULT))));
+    reconciler.reconcile().await.unwrap();
+    assert_eq!(reconciler.unready_reasons().len(), 1);
+    reconciler.register_generation(&pack(), GenerationNumber(7), native);
+    assert_eq!(reconciler.unready_reasons(), [""; 0]);
+}
+
+#[tokio::test]
 async fn generation_that_cannot_be_read_keeps_host_unready() {
     let harness = Harness::new().await;
     deactivate_placeholder(&harness).await;

@@ -190,7 +190,7 @@ impl Credentials {
     /// Creates or replaces a credential. An OAuth2 grant survives if the client ID and token endpoint are unchanged.
     pub async fn set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
         spec.validate()?;
-        self.keyring.generate_if_missing();
+        self.keyring.generate_if_missing(&self.mirror);
         let key = id.key();
         let replace = |entry: Option<&Entry>| {
             let previous = entry.and_then(|entry| self.keyring.open::<Document>(entry).ok());

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_platform::secrets::Secret;
 use object_store::ObjectStore;
@@ -9,6 +10,8 @@ use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 
 use super::client::Client;
+
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Storage location for checkpoints.
 #[derive(Debug, Clone)]
@@ -39,6 +42,16 @@ pub struct S3Location {
 }
 
 impl S3Location {
+    /// Checks that the bucket can be listed. The error is a message for the operator.
+    pub async fn check(self) -> Result<(), String> {
+        let prefix = self.prefix().into();
+        let objects = CheckpointLocation::S3(self).open()?;
+        match tokio::time::timeout(CHECK_TIMEOUT, objects.list_with_delimiter(Some(&prefix))).await {
+            Ok(result) => result.map(drop).map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
+        }
+    }
+
     /// Returns the normalized key prefix, which is either empty or ends with a slash.
     pub(super) fn prefix(&self) -> String {
         let prefix = self.prefix.trim_matches('/');

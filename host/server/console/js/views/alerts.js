@@ -11,14 +11,14 @@ const LAG_THRESHOLD = 10_000;
 const REJECTION_ALERT_MS = 15 * 60_000;
 
 /** Returns alerts as `{ tone, label, text, href, hint }`, most severe first. */
-export function collectAlerts({ readiness, stats, lanes, shards, packs, rejections, credentials }) {
+export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, packs, rejections, credentials }) {
   return [
     ...readinessAlerts(readiness),
     ...shards.flatMap(shardAlerts),
     ...inactivePackAlerts(packs),
     ...rejectionAlerts(rejections.items),
     ...messageAlerts(stats.messages),
-    ...workAlerts(stats.work_items),
+    ...workAlerts(stats.work_items?.delayed, deadEvents),
     ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
     ...truncate(credentials.items.filter(({ state }) => state !== "ready").map(credentialAlert), "credentials"),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
@@ -141,13 +141,15 @@ function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
   return alerts;
 }
 
-function workAlerts({ dead, delayed }) {
+/** Dead work is counted with a search, because the statistics include items that have been replayed. */
+function workAlerts(delayed, { items, next }) {
+  const dead = items.flatMap((event) => event.work_item_ids).length;
   const alerts = [];
   if (dead > 0)
     alerts.push({
       tone: "bad",
       label: "dead",
-      text: `${plural(dead, "work item is", "work items are")} dead.`,
+      text: `${next ? "At least " : ""}${plural(dead, "work item is", "work items are")} dead.`,
       href: "#/events?state=dead",
       hint: "Inspect the failure, fix the cause, then replay.",
     });

@@ -23,17 +23,18 @@ let packsCache = { at: -Infinity, response: null };
 
 export async function overview({ get, query, ready }) {
   const range = Object.hasOwn(RANGES, query.get("range")) ? query.get("range") : "day";
-  const [part, lanes, latest, rejections, credentials, readiness] = await Promise.all([
+  const [part, lanes, latest, deadEvents, rejections, credentials, readiness] = await Promise.all([
     can("stats") ? hostPart(get, range) : tenantPart(get),
     get("/api/v1/lanes?degraded=true"),
     get(`/api/v1/events?limit=${RECENT_ROWS}`),
+    get("/api/v1/events?state=dead"),
     get("/api/v1/rejections"),
     get("/api/v1/credentials"),
     ready,
   ]);
   return [
     heading("Overview", part.heading),
-    alertPanel(collectAlerts({ readiness, lanes, rejections, credentials, ...part.status })),
+    alertPanel(collectAlerts({ readiness, lanes, deadEvents, rejections, credentials, ...part.status })),
     part.content,
     panel(
       "Latest events",
@@ -69,19 +70,14 @@ async function hostPart(get, range) {
 
 /** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. */
 async function tenantPart(get) {
-  const paths = [
-    `messages?limit=${RECENT_ROWS}`,
-    "messages?state=dead",
-    "messages?state=uncertain",
-    "events?state=dead",
-  ];
+  const paths = [`messages?limit=${RECENT_ROWS}`, "messages?state=dead", "messages?state=uncertain"];
   const [latest, ...failures] = await Promise.all(paths.map((path) => get(`/api/v1/${path}`)));
-  const [dead, uncertain, deadWork] = failures.map((page) => page.items.length);
+  const [dead, uncertain] = failures.map((page) => page.items.length);
   return {
     heading: {
       description: `Recent activity of ${ownNamespace()}. Only the latest 100 failures of each kind are counted.`,
     },
-    status: { stats: { messages: { dead, uncertain }, work_items: { dead: deadWork } }, shards: [], packs: [] },
+    status: { stats: { messages: { dead, uncertain } }, shards: [], packs: [] },
     content: panel(
       "Latest messages",
       [link("View all", "/messages")],

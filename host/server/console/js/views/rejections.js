@@ -1,7 +1,7 @@
 // Rejections view: requests that intake recently rejected, and their likely cause.
 
 import { withQuery } from "../api.js";
-import { badge, heading, table, time } from "../components.js";
+import { badge, heading, table, time, withCode } from "../components.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { NAMESPACE_FILTER, filters } from "../lists.js";
@@ -14,7 +14,10 @@ const COLUMNS = [
   ["Response", (entry) => badge(`${entry.status} ${entry.reason}`, "warn"), "fit"],
   [
     "Likely cause",
-    (entry) => [entry.likely_cause, h("p", { class: "description" }, `Headers: ${entry.header_names.join(", ")}`)],
+    (entry) => [
+      withCode(entry.likely_cause),
+      h("p", { class: "description" }, `Headers: ${entry.header_names.join(", ")}`),
+    ],
     "wide",
   ],
   ["Requests", (entry) => count(entry.count), "number"],
