@@ -66,6 +66,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         return Err(CliError::Usage("--to has the same URL or name twice".to_owned()));
     }
     let (provider, data) = (&args.provider, &args.host.data);
+    // A running host would pick up the new secrets, and reject its webhooks.
+    forebay_store::check_unlocked(data)?;
     let secrets = data.join("secrets");
     if provider != "plain" {
         require_secret(&secrets, provider, SECRET_ENV_VAR)?;

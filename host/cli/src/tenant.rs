@@ -75,7 +75,7 @@ pub(super) struct SetArguments {
     /// Serve only the routes and schedules of these packs, separated by commas; '' for none
     #[arg(long, value_name = "NAMES")]
     packs: Option<String>,
-    /// Serve all packs, including future ones; the default for a new tenant
+    /// Serve all packs, including future ones (the default). A tenant created at runtime gets no forwards this way
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
 }

@@ -293,3 +293,19 @@ tests:
             exp_annotations:
               summary: Spans are being dropped
               description: Check the OTLP collector. Webhooks and messages are not affected.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_timeline_blocked_messages{job="forebay", instance="a", reason="capability"}
+        values: 0+0x30 3+0x40
+      - series: forebay_timeline_blocked_messages{job="forebay", instance="a", reason="lane_paused"}
+        values: 9+0x70
+    alert_rule_test:
+      - {alertname: ForebayDestinationUnknown, eval_time: 30m}
+      - alertname: ForebayDestinationUnknown
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Messages are waiting for an unknown destination
+              description: Find it with `forebay lane list`. Define it on all hosts, or cancel them.

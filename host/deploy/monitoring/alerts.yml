@@ -113,6 +113,14 @@ groups:
           summary: Delivery to a failing destination is suspended
           description: Messages are kept. Run `forebay lane list --degraded`.
 
+      - alert: ForebayDestinationUnknown
+        expr: sum by (job) (forebay_timeline_blocked_messages{reason="capability"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Messages are waiting for an unknown destination
+          description: Find it with `forebay lane list`. Define it on all hosts, or cancel them.
+
       - alert: ForebayCredentialUnusable
         expr: sum by (job) (rate(forebay_requests_held_total{reason="unusable"}[5m])) > 0
         for: 10m

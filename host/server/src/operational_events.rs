@@ -1,4 +1,4 @@
-//! Operational events: messages that tell the operator about dead work, open circuits and lost authorizations.
+//! Operational events: messages that tell the operator about dead work, stopped deliveries and lost authorizations.
 //!
 //! The store counts failures as they are committed. Once per interval, every host adds the conditions that it sees and
 //! offers a report of everything pending, with one message per kind. The store accepts one report per interval.
@@ -8,13 +8,16 @@
 //! - A body contains only the host's own IDs, configured names and counts (A13).
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_core::model::time::Timestamp;
+use forebay_delivery::publish::GONE_REASON;
 use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
@@ -65,7 +68,7 @@ impl OperationalEvents {
     }
 
     async fn report(&self) -> Result<(), StoreError> {
-        let conditions = [self.open_circuits().await, self.lost_authorizations().await].concat();
+        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await].concat();
         self.store.raise_incidents(conditions, self.options.repeat, self.env.now()).await?;
         let pending = self.store.pending_incidents().await?;
         if pending.incidents.is_empty() {
@@ -80,10 +83,22 @@ impl OperationalEvents {
         self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
     }
 
-    async fn open_circuits(&self) -> Vec<IncidentKey> {
-        let lanes = self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
-        let open = lanes.filter(|lane| matches!(lane.circuit, "open" | "half_open")).map(|lane| lane.name);
-        open.map(|lane| IncidentKey::new(IncidentKind::OpenCircuit, lane.namespace, lane.destination)).collect()
+    /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
+    async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
+        let gone = self.store.gates().await?.into_iter().filter(|gate| gate.reason.as_deref() == Some(GONE_REASON));
+        let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.namespace?, gate.destination))).collect();
+        let mut keys = Vec::new();
+        for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
+            // A tenant's first messages can reach a shard just before its new destination does.
+            let is_unknown = lane.blocked == Some(BlockReason::Capability) && !lane.name.destination.is_owned();
+            let endpoint = (lane.name.namespace, lane.name.destination);
+            if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
+                keys.push(IncidentKey::new(IncidentKind::BlockedDestination, endpoint.0, endpoint.1));
+            } else if matches!(lane.circuit, "open" | "half_open") {
+                keys.push(IncidentKey::new(IncidentKind::OpenCircuit, endpoint.0, endpoint.1));
+            }
+        }
+        Ok(keys)
     }
 
     async fn lost_authorizations(&self) -> Vec<IncidentKey> {
@@ -126,6 +141,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
         IncidentKind::DeadMessage => ("Dead messages", "destination", "message list --state dead"),
         IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message list --state uncertain"),
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane list"),
+        IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane list"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential list"),
     };
     let item = |(key, occurrences): &Incident<'_>| {

@@ -44,6 +44,9 @@ pub enum IncidentKind {
     /// A destination's circuit is open.
     #[strum(serialize = "forebay.circuit.open")]
     OpenCircuit,
+    /// Messages wait for a destination that is unknown or has returned `410 Gone`.
+    #[strum(serialize = "forebay.destination.blocked")]
+    BlockedDestination,
     /// A credential has lost its grant.
     #[strum(serialize = "forebay.credential.needs_authorization")]
     LostAuthorization,

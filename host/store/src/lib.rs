@@ -53,7 +53,7 @@ pub use compat::{
 pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
 pub use engine::readers::PoolWaits;
-pub use engine::schema::is_missing;
+pub use engine::schema::{check_unlocked, is_missing};
 pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
 pub use error::StoreError;

@@ -142,6 +142,11 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
         fs::write(&bad, contents)?;
         assert_refused("restore", &data, &bad, reason).await;
     }
+    // The file now ends inside a value, where no structural check can notice a loss.
+    fs::write(&bad, &bytes)?;
+    scalar(&bad, "CREATE TABLE padding AS SELECT randomblob(1000000); SELECT 1").await?;
+    fs::File::options().write(true).open(&bad)?.set_len(fs::metadata(&bad)?.len() - 100)?;
+    assert_refused("restore", &data, &bad, "is truncated").await;
     fs::write(&bad, bytes)?;
     scalar(&bad, "UPDATE schema_migration SET compatible_from = 999 RETURNING version").await?;
     assert_refused("restore", &data, &bad, "run the newer binary").await;

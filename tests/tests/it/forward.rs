@@ -5,10 +5,12 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use forebay_platform::env::Env;
+use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{DESTINATION_SECRET, GITHUB_SECRET};
 use forebay_testkit::http::{Connection, get};
 use forebay_testkit::providers::Provider;
 use forebay_testkit::sink::Sink;
+use forebay_testkit::{apply, local_servers};
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::{paths, received, wait};
 use forebay_wasm::verify_names;
@@ -174,6 +176,8 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
     let mut host = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let line = BufReader::new(host.stdout.take().unwrap()).lines().next_line().await?.unwrap();
     let url: http::Uri = line.trim_start_matches("Webhook URL: ").parse()?;
+    assert!(!command.env("FOREBAY_FORWARD_SECRET", "of a second command").output().await?.status.success());
+    assert_eq!(std::fs::read_to_string(directory.path().join("forebay-data/secrets/github"))?, GITHUB_SECRET);
     let mut connection = Connection::open(url.authority().unwrap().as_str().parse()?).await?;
     assert_eq!(connection.send(signed("1", "push", "{}").request("localhost", url.path())?).await?.status, 202);
     wait::until("both URLs have the event", async || Ok(received::messages(&sink).len()), |count| *count == 2).await?;
@@ -210,5 +214,32 @@ async fn activation_warns_of_missing_secrets_and_destinations() -> anyhow::Resul
     std::fs::write(&file, forebay_wasm::PackFile::encode(manifest, &[])?)?;
     let text = String::from_utf8(forebay(&harness, &["pack", "install", "--activate", file.to_str().unwrap()]).stderr)?;
     assert!(text.contains("missing secret `shop`") && text.contains("unknown destination `erp`"), "{text}");
+    Ok(())
+}
+
+// FWD-2
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_host_that_had_the_forward_closes_it() -> anyhow::Result<()> {
+    let shared = format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::current().create_database());
+    let mut updated = Harness::start_with(&[], &format!("{shared}{GITHUB}")).await?;
+    let outdated = Harness::start_with(&[], &shared).await?;
+    assert_eq!(outdated.deliver(&signed("1", "ping", "{}")).await?.status, 202);
+
+    updated.stop().await?;
+    edit_config(&updated, |text| text.replace(GITHUB, ""))?;
+    updated.restart().await?;
+    assert_eq!(updated.deliver(&signed("2", "ping", "{}")).await?.status, 404);
+    Ok(())
+}
+
+// FWD-3
+#[tokio::test(flavor = "multi_thread")]
+async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
+    let harness = Harness::start_with(&[], "[forward.shop]\nverify = 'plain'\nto = ['sink']").await?;
+    for (command, status) in [("tenant create acme", 404), ("tenant set acme --packs forward-shop", 202)] {
+        assert!(forebay(&harness, &command.split(' ').collect::<Vec<_>>()).status.success());
+        assert_eq!(post(harness.deployment.host.intake, "/in/acme/shop", &[], "{}".into()).await?, status);
+    }
     Ok(())
 }

@@ -25,6 +25,7 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState, Outcome, UncertainPolicy, after_attempt};
 use forebay_platform::env::{self, Env};
+use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
     Admission, AdmissionRequest, AttemptTrace, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store,
     StoreError,
@@ -41,6 +42,9 @@ use super::routes::Routes;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
+/// The reason on a gate that a destination, and not an operator, has paused.
+pub const GONE_REASON: &str = "destination returned HTTP 410 Gone";
+
 /// Publisher state shared by all batches.
 pub(super) struct Engine {
     pub(super) store: Store,
@@ -49,6 +53,7 @@ pub(super) struct Engine {
     pub(super) admission_queue: AdmissionQueue,
     pub(super) admission_wait: Histogram,
     pub(super) routes: Routes,
+    pub(super) failure_log: RateLimitedLog,
 }
 
 /// An admitted claim and its attempt number.
@@ -292,6 +297,12 @@ impl Engine {
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
             step_outcome,
         };
+        if let Some(error) = &record.error
+            && self.failure_log.should_log(started_at + elapsed)
+        {
+            let ClaimedMessage { id, namespace, destination, .. } = message;
+            tracing::warn!(%namespace, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
+        }
         span.conclude(&outcome, &record);
         self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at, span }).await;
     }
@@ -306,7 +317,7 @@ impl Engine {
             destination: destination.clone(),
             namespace: Some(namespace.clone()),
             gate: Gate::Paused,
-            reason: Some("destination returned HTTP 410 Gone".to_owned()),
+            reason: Some(GONE_REASON.to_owned()),
             origin: GateOrigin::Destination,
             now: self.env.now(),
         };

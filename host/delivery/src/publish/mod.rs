@@ -41,6 +41,7 @@ use adapter::{Adapter, HttpDestination, NativeAdapter};
 pub use adapter::{NativeCall, NativeResult};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX};
 use batch::Engine;
+pub use batch::GONE_REASON;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
 use forebay_core::lanes::InFlightLimits;
@@ -48,6 +49,7 @@ use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, Namespace};
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{self, Dialer, Guard, PoolLimits, Proxy};
+use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
 use forebay_tenants::Tenants;
@@ -191,7 +193,15 @@ impl Publisher {
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
         let (admission_queue, admission_wait) = (AdmissionQueue::new(), metrics::admission_wait());
         Self {
-            engine: Arc::new(Engine { store, env, outcomes, admission_queue, admission_wait, routes }),
+            engine: Arc::new(Engine {
+                store,
+                env,
+                outcomes,
+                admission_queue,
+                admission_wait,
+                routes,
+                failure_log: RateLimitedLog::default(),
+            }),
             permit_pool,
             http: None,
             tenant_http: None,

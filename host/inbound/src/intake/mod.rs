@@ -32,7 +32,6 @@ mod handshake;
 mod keys;
 mod metrics;
 mod pointer;
-mod rate_limited_log;
 mod rejections;
 mod response;
 mod routes;

@@ -38,12 +38,17 @@ struct PackRoute {
     pack: PackName,
     generation: GenerationNumber,
     route: Arc<Route>,
+    is_forward: bool,
 }
 
 impl RouteMap {
     fn entry(&self, namespace: Namespace, path: &str) -> Option<RouteEntry> {
-        let PackRoute { pack, generation, route } = self.by_path.get(path)?;
-        let is_served = self.namespaces.get(&namespace)?.uses(pack);
+        let PackRoute { pack, generation, route, is_forward } = self.by_path.get(path)?;
+        let tenant = self.namespaces.get(&namespace)?;
+        // A tenant chooses its own verification secret, so a forward would let it send anything to the operator's
+        // destinations, under the operator's signature. That needs an explicit grant (FWD-3).
+        let needs_grant = *is_forward && !self.namespaces.is_configured(&namespace);
+        let is_served = tenant.uses(pack) && (!needs_grant || tenant.packs.is_some());
         is_served.then(|| RouteEntry {
             namespace,
             pack: pack.clone(),
@@ -159,7 +164,12 @@ impl RouteTable {
         let mut by_path = HashMap::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for route in &manifest.routes {
-                let entry = PackRoute { pack: pack.clone(), generation: *number, route: Arc::new(route.clone()) };
+                let entry = PackRoute {
+                    pack: pack.clone(),
+                    generation: *number,
+                    route: Arc::new(route.clone()),
+                    is_forward: manifest.forward.is_some(),
+                };
                 if let Some(first) = by_path.insert(route.path.to_string(), entry) {
                     return Err(RouteConflict {
                         first: first.pack,

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use forebay_platform::env;
 use forebay_platform::listener::{Listener, Stream};
+use forebay_platform::rate_limited_log::RateLimitedLog;
 use futures_util::FutureExt;
 use http::HeaderValue;
 use http::header::CONNECTION;
@@ -32,7 +33,6 @@ use tokio_util::task::TaskTracker;
 
 use super::admit::Intake;
 use super::connections::{ConnectionSlot, Connections};
-use super::rate_limited_log::RateLimitedLog;
 
 /// Maximum size of a request head. Also caps each connection's buffer.
 pub(super) const HEAD_BYTES_MAX: usize = 32 * 1024;

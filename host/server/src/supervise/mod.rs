@@ -103,7 +103,7 @@ pub fn describe() {
 pub struct SuperviseOptions {
     /// Namespaces (tenants) that this node serves.
     pub namespaces: Namespaces,
-    /// Data directory, monitored for free disk space.
+    /// Data directory. It is monitored for free disk space, and records the configured forwards.
     pub directory: PathBuf,
     /// Claim scheduler options.
     pub claim: ClaimOptions,
@@ -168,6 +168,14 @@ pub enum SuperviseError {
     /// A pack could not be read.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// A file in the data directory could not be read or written.
+    #[error("failed to access {}: {error}", path.display())]
+    File {
+        /// Path of the file.
+        path: PathBuf,
+        /// The cause.
+        error: std::io::Error,
+    },
     /// A store operation failed.
     #[error("failed to install packs: {0}")]
     Store(#[from] StoreError),
@@ -218,7 +226,7 @@ impl Supervisor {
         let supervisor = Self::new(options, deps);
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
         deps.store.ensure_namespaces(&options.namespaces.configured(), deps.env.now()).await?;
-        let staged = start::install_packs(&deps.store, routes, rollouts, packs).await?;
+        let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
         supervisor.check_gates().await;
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", supervisor.clone().run()));

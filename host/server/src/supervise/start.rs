@@ -5,10 +5,13 @@
 //! and the current generation keeps serving until then.
 //!
 //! Packs that the configuration defines follow it instead: each start activates the configured ones and deactivates
-//! those that were removed (FWD-2).
+//! those that were removed (FWD-2). On a shared store, a missing forward may instead be one that another host has
+//! added, so each host records its own in its data directory.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
@@ -23,6 +26,9 @@ use super::routes::Routes;
 /// The version that marks a forwarding pack as defined by the configuration.
 pub(crate) const CONFIGURED_VERSION: &str = "configured";
 
+/// File in the data directory that lists the forwards of the previous start, one per line.
+const FORWARDS_FILE: &str = "forwards";
+
 /// A generation that was installed at startup to replace the active one.
 pub(super) struct Staged {
     pub(super) pack: PackName,
@@ -36,12 +42,24 @@ pub(super) async fn install_packs(
     routes: &Routes,
     rollouts: &Rollouts,
     packs: Vec<PackFile>,
+    directory: &Path,
 ) -> Result<Vec<Staged>, SuperviseError> {
     let mut active = store.serving_generations().await?;
     active.retain(|generation| generation.active);
-    for pack in validate_startup_packs(store, routes, &packs, &active).await? {
+    let record = directory.join(FORWARDS_FILE);
+    let record_error = |error| SuperviseError::File { path: record.clone(), error };
+    let previous = match fs::read_to_string(&record) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        result => result.map_err(record_error)?,
+    };
+    for pack in validate_startup_packs(store, routes, &packs, &active, &previous).await? {
         tracing::warn!(%pack, "forward is no longer configured; closing its route");
         rollouts.unconfigure(&pack).await?;
+    }
+    let forwards = packs.iter().filter(|file| is_configured(&file.manifest));
+    let current = forwards.map(|file| file.manifest.name.as_str()).collect::<Vec<_>>().join("\n");
+    if store.is_shared() && current != previous {
+        fs::write(&record, current).map_err(record_error)?;
     }
     let mut staged = Vec::new();
     for file in packs {
@@ -56,6 +74,7 @@ async fn validate_startup_packs(
     routes: &Routes,
     packs: &[PackFile],
     active: &[ServingGeneration],
+    previous_forwards: &str,
 ) -> Result<Vec<PackName>, SuperviseError> {
     let mut names = BTreeSet::new();
     if let Some(duplicate) = packs.iter().find(|file| !names.insert(&file.manifest.name)) {
@@ -78,10 +97,13 @@ async fn validate_startup_packs(
         if let Ok(manifest) = parse_manifest(&generation.manifest) {
             let (pack, number) = (generation.pack, generation.number);
             if is_configured(&manifest) {
-                removed.push(pack);
-            } else {
-                generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
+                if !store.is_shared() || previous_forwards.lines().any(|name| name == pack.as_str()) {
+                    removed.push(pack);
+                    continue;
+                }
+                tracing::warn!(%pack, "serving another host's forward: add its table, or run `forebay pack deactivate`");
             }
+            generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
         }
     }
     routes.check_conflicts(&generations)?;

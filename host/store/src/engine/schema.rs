@@ -42,6 +42,11 @@ const STATEMENTS_MAX: usize = 512;
 /// Rows that the driver thread may buffer: enough for a whole claim or feed page.
 const ROW_BUFFER: usize = 1_024;
 
+/// Fails if another process has locked the data directory `data`. Creates the directory if necessary.
+pub fn check_unlocked(data: &Path) -> Result<(), StoreError> {
+    DataDir::lock(data).map(drop)
+}
+
 /// Returns `true` if the directory `data` contains no database, or one that was never written to.
 pub fn is_missing(data: &Path) -> bool {
     let is_empty = |name: &str| std::fs::metadata(data.join(name)).is_ok_and(|metadata| metadata.len() == 0);

@@ -88,6 +88,11 @@ pub async fn restore(
     let staging = Builder::new().prefix(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
 
     let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
+    // SQLite notices missing pages, but pads a partial one with zeros.
+    let page_bytes: u32 = sqlx::query_scalar("PRAGMA page_size").fetch_one(&mut connection).await?;
+    if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
+        return Err(failure(source, "is truncated: copy it again, or use another backup"));
+    }
     let compatibility = migrations::compare(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
     sqlx::raw_sql(FORK).execute(&mut connection).await?;

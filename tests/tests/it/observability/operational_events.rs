@@ -97,3 +97,25 @@ async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> any
     assert_eq!(host.admin().messages().await?.len(), 2);
     Ok(())
 }
+
+// OBS-7
+#[tokio::test(flavor = "multi_thread")]
+async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() -> anyhow::Result<()> {
+    let receiver = Receiver::start(|_| Reply::Status(StatusCode::GONE)).await?;
+    let (gone, removed) = (destination("gone", receiver.address, ""), destination("removed", receiver.address, ""));
+    let mut host = Harness::start_with(&[], &format!("{gone}{removed}{SETTINGS}")).await?;
+    assert!(crate::cli::forebay(&host, &["lane", "pause", "demo/sink"]).status.success());
+    for destination in ["sink", "removed"] {
+        let later = json!({"destination": destination, "body": 1, "delay_ms": 3_600_000});
+        assert_eq!(host.admin().post("/api/v1/messages?namespace=demo", later).await?.status, 202);
+    }
+    send(&host, "gone", 1).await?;
+    assert_eq!(reported(&host, "destination.blocked", 1).await?["destination"], "gone");
+    host.stop().await?;
+    assert!(std::fs::read_to_string(&host.deployment.host.log)?.contains("delivery attempt failed"));
+
+    crate::forward::edit_config(&host, |text| text.replace(&removed, ""))?;
+    host.restart().await?;
+    assert_eq!(reported(&host, "destination.blocked", 2).await?["destination"], "removed");
+    Ok(())
+}

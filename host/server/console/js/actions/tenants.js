@@ -23,7 +23,7 @@ const settingFields = ({ weight, packs }) => [
     label: "Packs",
     type: "list",
     value: packs,
-    hint: "Separated by commas. Leave empty for all packs.",
+    hint: "Separated by commas. Leave empty for all packs. A tenant created at runtime gets only listed forwards.",
   },
 ];
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 /// Minimum interval between messages. Suppressed occurrences are not logged later.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Limits one kind of log message to once per [`LOG_INTERVAL`].
+/// Limits one kind of log message to once in ten seconds.
 #[derive(Default)]
-pub(super) struct RateLimitedLog {
+pub struct RateLimitedLog {
     /// Monotonic time in milliseconds.
     suppressed_until: AtomicU64,
 }
 
 impl RateLimitedLog {
     /// Returns whether a message may be logged at `now`. If so, starts a new interval.
-    pub(super) fn should_log(&self, now: Duration) -> bool {
+    pub fn should_log(&self, now: Duration) -> bool {
         let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let next = now.saturating_add(u64::try_from(LOG_INTERVAL.as_millis()).unwrap_or(u64::MAX));
         self.suppressed_until
