@@ -144,7 +144,7 @@ async fn doctor_checks_host_and_data_dir() -> anyhow::Result<()> {
     };
     let (code, running) = json(&harness, &["doctor", "--data", &data, "--admin", &admin, "--json"]);
     assert_eq!(code, Some(0), "{running}");
-    assert_eq!((status(&running, "readiness"), status(&running, "database")), ("ok".into(), "warning".into()));
+    assert_eq!((status(&running, "readiness"), status(&running, "database lock")), ("ok".into(), "ok".into()));
 
     assert!(harness.stop().await?.success());
     let (code, stopped) = json(&harness, &["doctor", "--data", &data, "--admin", &admin, "--json"]);

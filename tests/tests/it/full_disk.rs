@@ -77,7 +77,9 @@ async fn full_disk_rejects_deliveries_and_recovers() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoint_that_does_not_fit_is_not_reported_as_corrupt() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&[]).await?;
+    let mut harness = Harness::start(&["github"]).await?;
+    deliver(&harness, "first").await?;
+    harness.settle().await?;
     assert!(crate::cli::forebay(&harness, &["shard", "checkpoint", "0"]).status.success());
     harness.stop().await?;
     let timeline = harness.deployment.host.data.join("timeline");
@@ -87,7 +89,7 @@ async fn checkpoint_that_does_not_fit_is_not_reported_as_corrupt() -> anyhow::Re
     harness.deployment.host.env.extend(disk.env());
     harness.restart().await?;
     let rejected = r#"forebay_timeline_checkpoints_rejected_total{shard="0",reason="unreachable"}"#;
-    harness.admin().wait_for_metric(rejected, 1.0).await?;
+    assert_eq!(harness.admin().metric(rejected).await?, Some(1.0));
     assert_eq!(disk.free()?, 1, "the download should end at the first failed write");
     Ok(())
 }

@@ -128,6 +128,7 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     browser.wait_for_text("--key 'a&b#1'").await?;
     browser.click_dialog_button("Replay all").await?;
     browser.wait_for_text("2 work items replayed").await?;
+    browser.click_dialog_button("Close").await?;
     // The replays die too, and take the place of their originals.
     harness.settle().await?;
     browser.click("//nav[@aria-label='Views']//a[@href='#/']").await?;
