@@ -28,7 +28,7 @@ const PENDING_FOR: Duration = Duration::from_secs(30 * 86_400);
 const CHUNK_SIZE: usize = 100_000;
 /// Messages are due this far ahead, plus `LEAD_FACTOR` times the estimated scheduling time.
 const LEAD_TIME_MIN: Duration = Duration::from_secs(2);
-const LEAD_FACTOR: f64 = 2.0;
+const LEAD_FACTOR: f64 = 3.0;
 
 /// Arguments for `forebay-bench timeline`.
 #[derive(Debug, Clone, Args)]
