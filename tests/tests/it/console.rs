@@ -427,6 +427,40 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
     browser.close().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_event_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
+    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let harness = Harness::start(&["github"]).await?;
+    harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
+    harness.settle().await?;
+    browser.open(&console_url(&harness)).await?;
+    browser.click("//div[@class='chart-columns']/a[1]").await?;
+    browser.wait_for_text("No events match").await?;
+    browser.click("//a[.='Clear']").await?;
+    browser.wait_for_text("demo/github").await?;
+
+    // A rejected filter can be corrected, and keeps the focus.
+    browser.fill("namespace", &format!("demo!{}", Key::Enter)).await?;
+    browser.wait_for_text("not a valid namespace name").await?;
+    browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
+
+    // An explicit refresh ends the selection, which would block it.
+    browser.click("//td/input[@type='checkbox']").await?;
+    browser.wait_for_text("1 selected").await?;
+    browser.send_keys("r").await?;
+    browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
+
+    // A 64-bit ID is not rounded, and a link in a dialog closes it.
+    browser.click("//a[.='push']").await?;
+    browser.wait_for_text(r#""id": 820982911946154508"#).await?;
+    browser.click_button("Replay…").await?;
+    browser.click_dialog_button("Replay").await?;
+    browser.click("//dialog//a").await?;
+    browser.wait_for_text("Replay of").await?;
+    browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
+    browser.close().await
+}
+
 async fn sign_in(browser: &Browser, token: &str) -> anyhow::Result<()> {
     browser.fill("token", token).await?;
     browser.click_button("Sign in").await?;
@@ -447,8 +481,20 @@ async fn submit(browser: &Browser, button: &str, fields: &[(&str, &str)], expect
     Ok(outcome)
 }
 
-/// Navigates within the loaded console, and waits for the view.
+/// Navigates within the loaded console, through the sidebar if it has a link, and waits for the view.
 async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
-    browser.run(&format!("location.hash = '{view}'; dispatchEvent(new Event('hashchange'))")).await?;
+    let link = format!("document.querySelector('.sidebar > a[href=\"{view}\"]')");
+    match browser.run(&format!("return {link}?.checkVisibility()")).await?.as_bool() {
+        Some(is_visible) => {
+            if !is_visible {
+                browser.click_button("Menu").await?;
+            }
+            browser.click(&format!("//nav[@class='sidebar']/a[@href='{view}']")).await?;
+            browser.wait_until(view, &format!("return {link}.ariaCurrent === 'page'")).await?;
+        }
+        None => {
+            browser.run(&format!("location.hash = '{view}'; dispatchEvent(new Event('hashchange'))")).await?;
+        }
+    }
     browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
 }

@@ -178,7 +178,7 @@ export function headers(list, empty) {
       ["Value", value, "wide"],
     ],
     list,
-    (header) => `${header.name} ${header.value}`,
+    (header) => list.indexOf(header),
     empty,
   );
 }

@@ -65,7 +65,7 @@ export function confirm({
       outcome.replaceChildren(errorNotice(error));
     }
     isBusy = submitButton.disabled = cancel.disabled = false;
-    cancel.focus();
+    (isDone ? cancel : submitButton).focus();
   };
   const form = h(
     "form",
@@ -77,10 +77,13 @@ export function confirm({
     outcome,
     h("div", { class: "buttons" }, cancel, submitButton),
   );
-  const dialog = openDialog(form);
+  const dialog = openDialog(form, () => isBusy || (isDone && location.hash === `#${returnTo}`));
   dialog.addEventListener("cancel", (event) => {
     if (isBusy) event.preventDefault();
   });
+  // Browsers let a page prevent only the first of several `cancel` events.
+  const blockEscape = (event) => isBusy && event.key === "Escape" && event.preventDefault();
+  window.addEventListener("keydown", blockEscape, { signal: closed.signal });
   dialog.addEventListener("close", () => {
     closed.abort();
     if (isDone) onComplete();
@@ -106,12 +109,27 @@ export async function inspect(title, load) {
   content.replaceWith(h("div", { class: "outcome" }, await load().catch(errorNotice)));
 }
 
-function openDialog(content) {
+/** Opens a modal dialog in place of any other. Navigation closes it, unless `mustStay()` returns true. */
+function openDialog(content, mustStay = () => false) {
+  document.querySelector("dialog[open]")?.close();
   const dialog = h("dialog", { "aria-labelledby": "dialog-title" }, content);
-  dialog.addEventListener("close", () => dialog.remove());
+  const onNavigation = () => mustStay() || dialog.close();
+  window.addEventListener("hashchange", onNavigation);
+  dialog.addEventListener("close", () => {
+    window.removeEventListener("hashchange", onNavigation);
+    dialog.remove();
+  });
+  dialog.addEventListener("click", ignoreDoubleClick, { capture: true });
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
+}
+
+/** Stops the second click of a double click from pressing a button that has just appeared under the pointer. */
+function ignoreDoubleClick(event) {
+  if (event.detail < 2 || !event.target.matches("button")) return;
+  event.preventDefault();
+  event.stopPropagation();
 }
 
 /** Renders a failed action with the server's error message. */

@@ -54,17 +54,19 @@ export function morph(from, to) {
 }
 
 function morphAttributes(from, to) {
-  for (const { name, value } of [...to.attributes]) {
-    if (from.getAttribute(name) !== value) from.setAttribute(name, value);
-  }
-  for (const { name } of [...from.attributes]) {
-    // Preserve the user's expansion of a `<details>` element.
-    const isExpanded = name === "open" && from.nodeName === "DETAILS";
-    if (!to.hasAttribute(name) && !isExpanded) from.removeAttribute(name);
+  for (const name of new Set([...from.getAttributeNames(), ...to.getAttributeNames()])) {
+    // The user decides whether a `<details>` element is expanded.
+    if (name === "open") continue;
+    const value = to.getAttribute(name);
+    if (value === null) from.removeAttribute(name);
+    else if (from.getAttribute(name) !== value) from.setAttribute(name, value);
   }
 }
 
 function morphChildren(from, to) {
+  // Remove obsolete rows first. Moving the later rows past them would drop the focus and the text selection.
+  const keys = new Set([...to.childNodes].map(keyOf));
+  for (const child of [...from.childNodes]) if (keyOf(child) && !keys.has(keyOf(child))) child.remove();
   const keyed = new Map([...from.childNodes].filter(keyOf).map((child) => [keyOf(child), child]));
   let current = from.firstChild;
   for (const target of [...to.childNodes]) {

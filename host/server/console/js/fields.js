@@ -45,6 +45,7 @@ function renderField({ name, label, value, type, options, hint, placeholder, req
     : h("input", {
         ...{ name, value, placeholder, required, pattern, readonly },
         type: type === "list" ? null : type,
+        autocapitalize: "none",
         spellcheck: "false",
         autocomplete: type === "password" ? "new-password" : "off",
       });

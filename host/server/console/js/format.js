@@ -97,11 +97,15 @@ export function shortId(id) {
   return digits && digits.length > 12 ? `${prefix}_${digits.slice(0, 4)}…${digits.slice(-6)}` : id;
 }
 
+/** Keeps a number as it was written, because a double would round 64-bit IDs. Throws in browsers that cannot. */
+function exactNumber(_, value, context) {
+  return typeof value === "number" ? JSON.rawJSON(context.source) : value;
+}
+
 /** Pretty-prints a JSON object or array. Returns null for any other input. */
 export function prettyJson(text) {
   try {
-    const value = JSON.parse(text);
-    return typeof value === "object" && value !== null ? JSON.stringify(value, null, 2) : null;
+    return /^\s*[[{]/.test(text) ? JSON.stringify(JSON.parse(text, exactNumber), null, 2) : null;
   } catch {
     return null;
   }

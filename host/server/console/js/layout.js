@@ -42,7 +42,7 @@ export class Layout {
       ),
       h(
         "nav",
-        { class: "sidebar", "aria-label": "Views", onclick: () => this.#closeMenu() },
+        { class: "sidebar", "aria-label": "Views" },
         Object.entries(NAVIGATION).map(([name, sections]) => this.#group(name, sections)),
         footer(),
       ),
@@ -92,7 +92,7 @@ export class Layout {
 
   #link({ path, name, icon }) {
     const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: icon }));
-    const anchor = h("a", { href: `#${path}` }, image, name);
+    const anchor = h("a", { href: `#${path}`, onclick: () => this.#closeMenu() }, image, name);
     this.#navLinks.set(path, anchor);
     return anchor;
   }
@@ -168,7 +168,8 @@ function footer() {
 
 /** Handles keyboard shortcuts: `/` focuses the search box and `r` refreshes. */
 function onKey(event, onRefresh) {
-  const isTyping = event.target instanceof Element && event.target.matches("input, textarea, select");
+  const isTyping =
+    event.target instanceof Element && event.target.matches("input:not([type=checkbox]), textarea, select");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
   if (event.key === "/") {
     event.preventDefault();

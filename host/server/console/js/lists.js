@@ -58,7 +58,7 @@ export function filters(path, query, allFields) {
   return h(
     "form",
     // Key the form by its query so that navigation discards unsubmitted input.
-    { class: "filters", onsubmit: submit, role: "search", "data-key": `filters ${query}` },
+    { class: "filters", onsubmit: submit, role: "search", "data-path": path, "data-key": `filters ${query}` },
     fields.filter((field) => !field.more).map(render),
     h("button", { type: "submit" }, "Filter"),
     fields.some(isSet) ? h("a", { href: `#${path}`, class: "button" }, "Clear") : null,
@@ -83,7 +83,7 @@ function control({ name, type, options, suggestions, placeholder = "any" }, valu
   if (type === "datetime-local") return h("input", { name, type, value: new Date(value).toJSON()?.slice(0, 19) });
   const list = suggestions && `${name}-suggestions`;
   return [
-    h("input", { name, value, placeholder, list, spellcheck: "false", autocomplete: "off" }),
+    h("input", { name, value, placeholder, list, autocapitalize: "none", spellcheck: "false", autocomplete: "off" }),
     suggestions &&
       h(
         "datalist",
@@ -130,22 +130,22 @@ export function selection(rows, actionsFor) {
     const isAll = ids.size === rows.length;
     Object.assign(document.querySelector("th.select input"), { checked: isAll, indeterminate: !isAll });
     const actions = actionsFor(rows.filter((row) => ids.has(row.id))).filter(Boolean);
-    document
-      .querySelector(".selection")
-      .replaceChildren(
-        h("strong", null, `${ids.size} selected`),
-        h("span", { class: "hint" }, actions.length ? "Updates are paused" : "No action applies"),
-        ...actions,
-        button("Deselect", "plain", clearSelection),
-      );
+    document.querySelector(".selection").replaceChildren(
+      h("strong", null, `${ids.size} selected`),
+      h("span", { class: "hint" }, actions.length ? "Updates are paused" : "No action applies"),
+      ...actions,
+      // Narrow screens hide the table header with its checkbox.
+      ...(isAll ? [] : [button("Select all", "plain", () => selectAll({ checked: true }))]),
+      button("Deselect", "plain", clearSelection),
+    );
   };
-  const selectAll = (event) => {
-    for (const box of checkboxes()) box.checked = event.currentTarget.checked;
+  const selectAll = ({ checked }) => {
+    for (const box of checkboxes()) box.checked = checked;
     update();
   };
   return {
     column: [
-      h("input", { type: "checkbox", "aria-label": "Select all", onchange: selectAll }),
+      h("input", { type: "checkbox", "aria-label": "Select all", onchange: (event) => selectAll(event.currentTarget) }),
       ({ id }) => h("input", { type: "checkbox", value: id, "aria-label": `Select ${id}`, onchange: update }),
       "select",
     ],

@@ -13,6 +13,8 @@ import { currentRoute } from "./router.js";
 import { applyTheme, mustSignIn, setCaller, storeToken } from "./session.js";
 
 applyTheme();
+// The browser would restore the position before the view has loaded.
+history.scrollRestoration = "manual";
 if (mustSignIn()) showSignIn();
 else get("/api/v1/whoami").then(start, showStartError);
 
@@ -24,47 +26,46 @@ function showStartError(error) {
 
 function start(caller) {
   setCaller(caller);
+  const refresh = () => {
+    clearSelection();
+    refresher.now();
+  };
   const layout = new Layout({
-    onRefresh: () => refresher.now(),
+    onRefresh: refresh,
     onPause: () => (refresher.isPaused = !refresher.isPaused),
   });
   finishAuthorization();
   let renderedHash = null;
+  const scrollPositions = new Map();
+  const navigate = (view, hash) => {
+    scrollPositions.set(renderedHash, window.scrollY);
+    renderedHash = hash;
+    replaceView(layout.main, view);
+    // Only a history entry that is reached with Back or Forward is already marked.
+    window.scrollTo(0, (history.state?.isVisited && scrollPositions.get(hash)) || 0);
+    history.replaceState({ isVisited: true }, "");
+  };
   const refresher = new Refresher(
     async (signal) => {
       const route = currentRoute();
       const hash = location.hash;
       const readinessRequest = readiness(signal);
       const [view, ready] = await Promise.all([render(route, signal, readinessRequest), readinessRequest]);
-      mount(layout, view, hash !== renderedHash);
-      renderedHash = hash;
+      layout.main.removeAttribute("aria-busy");
+      if (hash !== renderedHash) navigate(view, hash);
+      else if (!hasSelection()) morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
       layout.setCurrentPage(route?.path);
       layout.showReadiness(ready);
     },
     (error, delayMs) => {
       if (error.status === 401) return showSignIn(error.message);
-      if (renderedHash !== location.hash)
-        mount(
-          layout,
-          [
-            heading("Failed to load this page"),
-            h(
-              "p",
-              null,
-              button("Go back", "plain", () => history.back()),
-            ),
-          ],
-          true,
-        );
-      renderedHash = location.hash;
+      layout.main.removeAttribute("aria-busy");
+      if (renderedHash !== location.hash) navigate(failureView(layout.main), location.hash);
       layout.setCurrentPage(currentRoute()?.path);
       layout.showError(error, delayMs);
     },
   );
-  onActionComplete(() => {
-    clearSelection();
-    refresher.now();
-  });
+  onActionComplete(refresh);
   window.addEventListener("hashchange", () => {
     layout.main.setAttribute("aria-busy", "true");
     refresher.now();
@@ -80,17 +81,22 @@ async function render(route, signal, ready) {
   return route.view({ id: route.id, path: route.path, query: route.query, ready, get: (path) => get(path, signal) });
 }
 
-/** Mounts a view. A refresh patches it in place, while a navigation replaces it and focuses its heading. */
-function mount(layout, view, isNavigation) {
-  layout.main.removeAttribute("aria-busy");
-  const next = h("main", { id: "main", tabindex: "-1" }, view);
-  if (!isNavigation && hasSelection()) return;
-  if (!isNavigation) return morph(layout.main, next);
-  const hadView = layout.main.querySelector("h1") !== null;
-  layout.main.replaceChildren(...next.childNodes);
+/** Renders a view that failed to load. A list keeps its filter form, so that a rejected value can be corrected. */
+function failureView(main) {
+  const form = main.querySelector("form.filters");
+  const back = button("Go back", "plain", () => history.back());
+  return [heading("Failed to load this page"), form?.dataset.path === currentRoute()?.path && form, h("p", null, back)];
+}
+
+/** Replaces the view. The focus moves to its heading, unless the user is editing a filter. */
+function replaceView(main, view) {
+  const hadView = main.querySelector("h1") !== null;
+  const filter = main.querySelector(".filters [name]:focus")?.name;
+  main.replaceChildren(...h("main", null, view).childNodes);
   if (!hadView) return;
-  window.scrollTo(0, 0);
-  layout.main.querySelector("h1")?.focus({ preventScroll: true });
+  const field = filter && main.querySelector(`.filters [name="${filter}"]`);
+  (field ?? main.querySelector("h1")).focus({ preventScroll: true });
+  if (field?.type === "text") field.selectionStart = field.value.length;
 }
 
 /** Shows the sign-in form. `errorMessage` explains why the previous attempt failed. */

@@ -31,7 +31,8 @@ export class Refresher {
   /** Pauses or resumes auto-refresh. */
   set isPaused(value) {
     this.#isPaused = value;
-    if (value) this.stop();
+    // A refresh in progress is left to finish, because it may be loading another view.
+    if (value) clearTimeout(this.#timer);
     else this.now();
   }
 

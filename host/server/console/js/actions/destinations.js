@@ -42,8 +42,8 @@ function setCommand(name, settings) {
   return ["forebay destination set", name, ...pairs].join(" ");
 }
 
-async function save(method, name, version, settings) {
-  const { notes } = await send(method, withQuery(resource(name), { version }), settings);
+async function save(method, name, query, settings) {
+  const { notes } = await send(method, withQuery(resource(name), query), settings);
   return [`Destination ${name} is saved.`, ...notes].join(" ");
 }
 
@@ -57,7 +57,7 @@ export function createDestination(namespace) {
     label: "Create",
     fields: [NAME_FIELD, namespaceField(namespace, "Leave empty to share it between all tenants."), ...settings],
     command: (values) => setCommand(fullName(values), changes(settings, values)),
-    run: (values) => save("PUT", fullName(values), 0, changes(settings, values)),
+    run: (values) => save("PUT", fullName(values), { version: 0 }, changes(settings, values)),
   });
 }
 
@@ -67,13 +67,23 @@ export function editDestination({ name, version, settings }) {
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
     ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: settings?.[field.name] })),
   ];
+  const reorder = {
+    name: "reorder",
+    label: "If messages are pending",
+    options: [
+      ["", "Do not save"],
+      ["true", "Reorder them"],
+    ],
+    advanced: true,
+    when: (values) => "ordering" in changes(fields, values),
+  };
   return actionButton("Edit…", "primary", {
     operation: "patch_destination",
     title: `Edit ${name}`,
     label: "Save",
-    fields,
-    command: (values) => setCommand(name, changes(fields, values)),
-    run: (values) => save("PATCH", name, version, changes(fields, values)),
+    fields: [...fields, reorder],
+    command: (values) => setCommand(name, changes(fields, values)) + (values.reorder ? " --reorder" : ""),
+    run: (values) => save("PATCH", name, { version, reorder: values.reorder }, changes(fields, values)),
   });
 }
 

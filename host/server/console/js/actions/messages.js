@@ -31,6 +31,7 @@ export function rescheduleMessage(message) {
         name: "delay",
         label: "Due in",
         value: "0s",
+        pattern: DURATION.source,
         hint: "For example 90s, 10m, 2h or 3d. Use 0s to send as soon as possible.",
       },
       { name: "at", label: "Or due at", hint: "For example 2030-01-31T08:00:00Z. Overrides the delay." },
@@ -38,7 +39,7 @@ export function rescheduleMessage(message) {
     command: ({ delay, at }) =>
       `forebay message reschedule ${message.id} ${at ? `--at ${at}` : `--in ${delay || "0s"}`}`,
     run: async ({ delay, at }) => {
-      const request = at.trim() ? { due_at: at.trim() } : { delay_ms: parseDuration(delay) };
+      const request = at.trim() ? { due_at: at.trim() } : { delay_ms: parseDuration(delay || "0s") };
       const updated = await post(`/api/v1/messages/${message.id}/reschedule`, request);
       return h("p", null, `The message is now due ${absolute(updated.due_at)} and is `, badge(updated.state), ".");
     },
@@ -46,11 +47,12 @@ export function rescheduleMessage(message) {
 }
 
 const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const DURATION = /^(\d+)(ms|s|m|h|d)$/;
 
-/** Parses a duration into milliseconds. Invalid input is returned unchanged so that the server reports the error. */
+/** Converts a duration that matches `DURATION` into milliseconds. */
 function parseDuration(text) {
-  const [, digits, unit] = /^(\d+)\s*(ms|s|m|h|d)$/.exec(text.trim()) ?? [];
-  return digits ? Number(digits) * UNIT_MS[unit] : text;
+  const [, digits, unit] = DURATION.exec(text);
+  return Number(digits) * UNIT_MS[unit];
 }
 
 /** Returns the button that redrives a dead message. */

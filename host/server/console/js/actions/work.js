@@ -56,6 +56,7 @@ export function skipWorkItem(item) {
     operation: "skip_work_item",
     title: `Skip work item ${item.id}`,
     paragraphs: [
+      "Applies only if the route blocks its lane behind dead work. By default, the lane has already moved on.",
       "The work item stays dead and its lane is unblocked. This cannot be undone, but the work item can still be replayed at the end of the lane.",
     ],
     command: `forebay work-item skip ${item.id}`,

@@ -199,6 +199,8 @@ function laneHref({ namespace, destination }) {
 /** Truncates a list of alerts and appends one that counts the rest. */
 function truncate(items, kind) {
   if (items.length <= ALERTS_PER_KIND_MAX) return items;
-  const rest = { ...items[ALERTS_PER_KIND_MAX], text: `${count(items.length - ALERTS_PER_KIND_MAX)} more ${kind}.` };
+  const next = items[ALERTS_PER_KIND_MAX];
+  const text = `${count(items.length - ALERTS_PER_KIND_MAX)} more ${kind}.`;
+  const rest = { ...next, text, href: next.href.split("?")[0] };
   return [...items.slice(0, ALERTS_PER_KIND_MAX), rest];
 }

@@ -24,7 +24,9 @@ export async function packs({ get }) {
 
 function pack(name, generations) {
   const active = generations.find((generation) => generation.stage === "active");
-  const wasActive = generations.some((generation) => generation.activated_at && generation !== active);
+  const wasActive = generations.some(
+    (generation) => generation.activated_at && generation.generation < active?.generation,
+  );
   const actions = active ? [wasActive ? rollbackPack(name) : null, deactivatePack(name)] : [];
   return h(
     "section",

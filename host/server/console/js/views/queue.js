@@ -27,13 +27,7 @@ export async function queue({ id, get }) {
   return [
     heading("Queue", { description }),
     h("nav", { class: "tabs", "aria-label": "Packs" }, packs.map(tab)),
-    table(
-      "Queue",
-      columns(pack),
-      response.items,
-      (item) => item.id,
-      "The queue is empty. New events are claimed as they arrive.",
-    ),
+    table("Queue", columns(pack), response.items, (item) => item.id, "Nothing is waiting to be claimed."),
     h(
       "p",
       { class: "description" },
@@ -41,6 +35,7 @@ export async function queue({ id, get }) {
       " ",
       response.blocked > 0 ? link("Dead heads", "/events", { pack, state: "dead" }) : null,
     ),
+    h("p", null, link("Flows waiting for a step", "/events", { pack, state: "waiting" })),
   ];
 }
 

@@ -1,7 +1,7 @@
 // Delay Shard view: ownership, progress and faults.
 
 import { checkpointShard } from "../actions/shards.js";
-import { badge, heading, notice, rowActions, section, table, time } from "../components.js";
+import { badge, heading, hint, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, shortId } from "../format.js";
 
@@ -86,10 +86,7 @@ function columns() {
     ["Lease until", (shard) => (shard.owner ? time(shard.lease_until) : null), "fit"],
     [
       "Checkpoint",
-      (shard) =>
-        shard.checkpoint
-          ? [time(shard.checkpoint.created_at), h("span", { class: "aside" }, bytes(shard.checkpoint.bytes))]
-          : null,
+      (shard) => (shard.checkpoint ? [time(shard.checkpoint.created_at), hint(bytes(shard.checkpoint.bytes))] : null),
       "fit",
     ],
     rowActions((shard) => [shard.local && checkpointShard(shard)]),

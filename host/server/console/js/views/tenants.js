@@ -36,7 +36,7 @@ const COLUMNS = [
 ];
 
 export async function tenants({ path, query, get }) {
-  if (ownNamespace()) return tenant({ id: ownNamespace(), get });
+  if (ownNamespace()) return tenant({ id: ownNamespace(), path, query, get });
   const page = await fetchPage(get, "/api/v1/tenants", filterOf(query, FILTERS));
   return [
     heading("Tenants", {
@@ -49,7 +49,7 @@ export async function tenants({ path, query, get }) {
   ];
 }
 
-export async function tenant({ id: namespace, get }) {
+export async function tenant({ id: namespace, path, query, get }) {
   const resource = `/api/v1/tenants/${encodeURIComponent(namespace)}`;
   const item = await get(resource);
   if (item.state === "deleting") {
@@ -62,7 +62,7 @@ export async function tenant({ id: namespace, get }) {
   const [routes, destinations, secrets, packs] = await Promise.all([
     routeTable(get, namespace),
     destinationTable(get, namespace),
-    get(`${resource}/secrets`),
+    fetchPage(get, `${resource}/secrets`, { after: query.get("after") }),
     activePacks(get, item),
   ]);
   const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
@@ -75,11 +75,11 @@ export async function tenant({ id: namespace, get }) {
     h(
       "nav",
       { class: "tabs", "aria-label": "Related" },
-      related.map((path) => link(sectionOf(path).name, path, { namespace })),
+      related.map((view) => link(sectionOf(view).name, view, { namespace })),
     ),
     section("Routes", routes),
     panel("Destinations", [createDestination(namespace)], destinations),
-    panel("Secrets", [setSecret(namespace)], secretTable(namespace, secrets.items)),
+    panel("Secrets", [setSecret(namespace)], secretTable(namespace, secrets.items), pager(path, query, secrets.next)),
     section("Packs", packTable(namespace, packs)),
   ];
 }
