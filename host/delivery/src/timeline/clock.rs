@@ -20,7 +20,7 @@ use forebay_store::{DatabaseTime, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Age at which a sample becomes stale and gates the clock.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of system clock reads when trying to get a narrow enough sample.

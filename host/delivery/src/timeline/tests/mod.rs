@@ -298,6 +298,8 @@ impl TestNode {
             self.timeline.is_active()
         })
         .await;
+        // Force a new clock sample. An older one allows for drift, so a message due at the frozen time would never be due.
+        self.advance(super::clock::SAMPLE_INTERVAL);
     }
 
     async fn stop(self) {
