@@ -12,6 +12,8 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::query::scan::{Conditions, Index, KeyKind, Scan};
+use crate::transaction::{Results, Transaction};
+use crate::writer::Control;
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
 /// A request to change something.
@@ -73,7 +75,7 @@ static BY_TIME: Index = Index {
 impl Store {
     /// Inserts an entry, or updates its path, details and status.
     pub async fn save_audit(&self, entry: AuditEntry) -> Result<(), StoreError> {
-        self.write(entry, |tx, entry| Box::pin(SAVE.write(&mut tx.connection, vec![entry], bind))).await
+        self.writer.control(|reply| Control::SaveAudit(entry, reply)).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
@@ -114,6 +116,16 @@ impl Store {
 
 fn first_id_at(time: Timestamp) -> AuditId {
     AuditId::new(time, [0; 10])
+}
+
+/// Saves entries in order. Two of them may have the same ID, so each needs its own statement.
+pub(crate) async fn apply(tx: &mut Transaction<'_>, entries: Vec<AuditEntry>) -> Result<Results<()>, sqlx::Error> {
+    let mut results = Vec::with_capacity(entries.len());
+    for entry in entries {
+        SAVE.write(&mut tx.connection, vec![entry], bind).await?;
+        results.push(Ok(()));
+    }
+    Ok(results)
 }
 
 fn bind(values: &mut Values, entry: AuditEntry) {

@@ -52,6 +52,7 @@ impl Mirror {
     pub(crate) fn decode_tenant(&self, namespace: &Namespace, resource: &Resource) -> Tenant {
         let Document { suspended, weight, packs } = Document::decode(resource);
         Tenant {
+            id: if self.namespaces().is_configured(namespace) { 0 } else { resource.id },
             state: match (resource.removed, suspended) {
                 (true, _) => TenantState::Deleting,
                 (false, true) => TenantState::Suspended,

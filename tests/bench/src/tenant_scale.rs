@@ -1,7 +1,7 @@
 //! `forebay-bench tenant-scale`: the cost of many tenants, and what remains after their deletion (TEN-7, TEN-9).
 //!
 //! Each tenant has a secret, a destination, one delivered message and one that is due tomorrow. Allocators and caches
-//! keep freed memory, so the cycle is repeated with new names: a leak shows as growth from round to round.
+//! keep freed memory, so `--rounds` repeats the cycle with new names: a leak shows as continued growth.
 //! The last round also kills and restarts the host.
 
 use std::cell::Cell;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::queue::{Database, start_server};
 use super::report::{Machine, memory_mib};
 
-const CONNECTIONS: usize = 16;
+const CONNECTIONS: usize = 24;
 /// Number of times that each latency is measured.
 const PROBES: usize = 21;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -40,10 +40,10 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     tenants: usize,
     /// Number of times that all are created and deleted
-    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     rounds: u32,
     /// Duration of each idle measurement
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Database engine. With a server, a second host follows the changes
     #[arg(long, value_enum, default_value = "sqlite")]

@@ -121,7 +121,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     Ok(())
 }
 
-// TEN-1, TEN-2
+// TEN-1, TEN-2, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     let host = Harness::start(&["github"]).await?;
@@ -143,6 +143,11 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     assert_eq!([status("newer").await?, status("older").await?, status(GITHUB_SECRET).await?], [202, 202, 401]);
     run(&host, "secret remove github --namespace acme")?;
     assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [401, 202]);
+
+    assert_ne!(run(&host, "rejections --namespace acme")?["items"], json!([]));
+    run(&host, "tenant delete acme --yes")?;
+    run(&host, "tenant create acme")?;
+    assert_eq!(run(&host, "rejections --namespace acme")?["items"], json!([]));
     Ok(())
 }
 

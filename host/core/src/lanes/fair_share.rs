@@ -102,7 +102,7 @@ mod tests {
         let mut share = FairShare::new(namespaces.clone());
         share.set_backlog(&a, 2);
         share.set_backlog(&b, 6);
-        namespaces.set(&b, Some(Tenant { state: TenantState::Active, weight: 3, packs: None }));
+        namespaces.set(&b, Some(Tenant { id: 1, state: TenantState::Active, weight: 3, packs: None }));
         assert_eq!(std::iter::from_fn(|| share.select()).map(|name| name.to_string()).collect::<String>(), "abbbabbb");
         namespaces.set(&b, None);
         assert!(share.select().is_none() && share.drr.is_empty() && share.backlogs.is_empty());

@@ -25,6 +25,8 @@ pub enum TenantState {
 /// The settings of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tenant {
+    /// Differs from that of any deleted tenant of the same name. Zero for a configured namespace.
+    pub id: u64,
     /// Lifecycle state.
     pub state: TenantState,
     /// Scheduling weight, from 1 to [`WEIGHT_MAX`](crate::lanes::WEIGHT_MAX).
@@ -35,7 +37,7 @@ pub struct Tenant {
 
 impl Tenant {
     fn with_weight(weight: u32) -> Self {
-        Self { state: TenantState::Active, weight, packs: None }
+        Self { id: 0, state: TenantState::Active, weight, packs: None }
     }
 
     /// Returns `true` if the tenant accepts new events for `pack`.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::names::{Namespace, RouteName};
+use forebay_core::model::tenant::Namespaces;
 use forebay_core::model::time::Timestamp;
 use http::StatusCode;
 use http::request::Parts;
@@ -39,8 +40,8 @@ pub struct RejectionLog {
     groups: Arc<Mutex<BTreeMap<GroupKey, VecDeque<RejectedRequest>>>>,
 }
 
-/// A route and a reason. All unknown paths share `None`, so that a scanner cannot create groups.
-type GroupKey = (Option<(Namespace, RouteName)>, &'static str);
+/// A route, its tenant's ID and a reason. All unknown paths share `None`, so that a scanner cannot create groups.
+type GroupKey = (Option<(Namespace, RouteName)>, Option<u64>, &'static str);
 
 /// A rejected request, with a count of those that followed it for the same route and reason.
 #[derive(Debug, Clone)]
@@ -76,10 +77,17 @@ impl RejectionLog {
         entries.into_iter().take(limit).cloned().collect()
     }
 
+    /// Drops the entries of erased tenants, even if their names are in use again (TEN-6).
+    pub fn forget_erased(&self, namespaces: &Namespaces) {
+        let current_id = |(namespace, _): &(Namespace, RouteName)| Some(namespaces.get(namespace)?.id);
+        self.groups.lock().retain(|(route, id, _), _| route.as_ref().and_then(current_id) == *id);
+    }
+
     pub(super) fn record(&self, rejection: Rejection, request: &Parts, routes: &RouteTable, now: Timestamp) {
         let entry = intended_route(routes, request.uri.path());
         let route = entry.as_ref().map(|entry| (entry.namespace.clone(), entry.route.path.clone()));
-        let key = (route.clone(), rejection.reason());
+        let tenant = route.as_ref().and_then(|(namespace, _)| routes.tenant_id(namespace));
+        let key = (route.clone(), tenant, rejection.reason());
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
             let stalest = groups.iter().min_by_key(|(_, group)| group.front().map(|entry| entry.last_at));

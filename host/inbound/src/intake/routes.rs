@@ -183,6 +183,10 @@ impl RouteTable {
         Ok(())
     }
 
+    pub(super) fn tenant_id(&self, namespace: &Namespace) -> Option<u64> {
+        Some(self.entries.read().namespaces.get(namespace)?.id)
+    }
+
     /// Returns the secrets that the routes of the configured namespaces need, sorted by pack, route and namespace.
     pub fn secrets(&self) -> Vec<RouteSecret> {
         let (map, mut secrets) = (self.entries.read(), Vec::new());

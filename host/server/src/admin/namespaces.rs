@@ -77,7 +77,7 @@ async fn describe(deps: &AdminDeps, services: &Services, names: Vec<Namespace>) 
     let namespaces = services.tenants.mirror().namespaces();
     let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, namespaces.get(name)?))).collect();
     let mut erasures = deps.store.erasures(&names).await?;
-    let describe = |(name, Tenant { state, weight, packs }): (&Namespace, Tenant)| wire::Tenant {
+    let describe = |(name, Tenant { state, weight, packs, .. }): (&Namespace, Tenant)| wire::Tenant {
         name: name.to_string(),
         state: <&str>::from(state).to_owned(),
         configured: namespaces.is_configured(name),

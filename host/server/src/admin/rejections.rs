@@ -15,6 +15,9 @@ pub(super) async fn list(
     let (namespace, route) = (parameters.take("namespace")?, parameters.take("route")?);
     let limit = parameters.take_limit()?;
     parameters.finish()?;
+    if let Ok(mirror) = super::tokens::mirror(&deps) {
+        deps.rejections.forget_erased(mirror.namespaces());
+    }
     let entries = deps.rejections.list(namespace.as_ref(), route.as_ref(), limit as usize);
     Ok(Json(wire::Rejections { items: entries.into_iter().map(Into::into).collect() }))
 }

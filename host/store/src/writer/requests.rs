@@ -9,6 +9,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::operation::{self, Operation};
+use crate::audit::{self, AuditEntry};
 use crate::error::StoreError;
 use crate::maintenance::readiness;
 use crate::messages::feed::FeedSegment;
@@ -231,6 +232,7 @@ requests! {
     resolutions: Resolve(Resolve) => ResolveOutcome;
     gates: SetGate(GateChange) => ();
     resources: ChangeResource(ResourceChange) => ResourceOutcome;
+    audits: SaveAudit(AuditEntry) => ();
     rates: ReserveRates(Vec<RateReservation>) => Vec<Duration>, rows |batch| batch.len();
     purges: Purge(PurgeRequest) => DeletedRows, rows |request| request.rows();
     expiries: Expire(OwnerRequest<AdmissionRequest>) => Vec<bool>, rows |request| request.items.len();
@@ -262,6 +264,7 @@ impl Batches {
         self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
         self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
+        self.audits.results = audit::apply(tx, self.audits.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
         self.sends.results = send::apply(tx, self.sends.requests(retry)).await?;

@@ -195,7 +195,8 @@ fn suspension_visits_only_the_lanes_of_its_tenant() {
     let (mut harness, namespaces, mut changes) = (Harness::new(), Namespaces::default(), PendingChanges::default());
     harness.schedule = Schedule::new(namespaces.clone(), CLAIMS_MAX);
     harness.apply(&Vec::from_iter((1..=100).map(tenant_row)));
-    namespaces.set(&tenant_row(8).namespace, Some(Tenant { state: TenantState::Suspended, weight: 1, packs: None }));
+    namespaces
+        .set(&tenant_row(8).namespace, Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None }));
     harness.schedule.set_gates(&mut changes, Arc::default());
     let mut batch = harness.index.begin();
     assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 1_000, NOW), 2);
