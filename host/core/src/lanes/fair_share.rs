@@ -4,7 +4,7 @@
 //! That time is known only afterwards: selecting an item costs one millisecond, and [`FairShare::charge`] adds the
 //! measured time. A namespace in debt is still served at once if no other is waiting, which also clears the debt.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use slab::Slab;
@@ -23,13 +23,22 @@ pub struct FairShare {
     drr: Drr<usize>,
     keys: HashMap<Namespace, usize>,
     backlogs: Slab<(Namespace, usize)>,
+    /// Tracked namespaces that no longer exist. No further change will name them, so each change rechecks them.
+    deleted: HashSet<Namespace>,
 }
 
 impl FairShare {
     /// Creates a scheduler with no waiting items.
     pub fn new(namespaces: Namespaces) -> Self {
         let drr = Drr::new(DrrOptions { quantum: 1, cost_max: 1 }, DrrStart::Fresh);
-        Self { revision: namespaces.revision(), namespaces, drr, keys: HashMap::new(), backlogs: Slab::new() }
+        Self {
+            revision: namespaces.revision(),
+            namespaces,
+            drr,
+            keys: HashMap::new(),
+            backlogs: Slab::new(),
+            deleted: HashSet::new(),
+        }
     }
 
     /// Sets the number of items that `namespace` has waiting.
@@ -69,10 +78,16 @@ impl FairShare {
     /// Applies changed weights, and forgets idle namespaces that no longer exist.
     fn refresh(&mut self) {
         let changed = self.namespaces.catch_up(&mut self.revision);
-        for namespace in changed.unwrap_or_else(|| self.tracked().cloned().collect()) {
+        let mut changed = changed.unwrap_or_else(|| self.tracked().cloned().collect());
+        if !changed.is_empty() {
+            changed.extend(self.deleted.drain());
+        }
+        for namespace in changed {
             let Some(&key) = self.keys.get(&namespace) else { continue };
-            if self.backlogs[key].1 > 0 || self.namespaces.serves(&namespace) {
+            if self.namespaces.serves(&namespace) {
                 self.drr.set_weight(key, self.namespaces.weight(&namespace));
+            } else if self.backlogs[key].1 > 0 {
+                self.deleted.insert(namespace);
             } else {
                 self.drr.remove(key);
                 self.backlogs.remove(key);
@@ -83,6 +98,9 @@ impl FairShare {
 
     fn key(&mut self, namespace: &Namespace) -> usize {
         *self.keys.entry(namespace.clone()).or_insert_with(|| {
+            if !self.namespaces.serves(namespace) {
+                self.deleted.insert(namespace.clone());
+            }
             let key = self.backlogs.insert((namespace.clone(), 0));
             self.drr.insert(&[(key, self.namespaces.weight(namespace))]);
             key
