@@ -154,6 +154,7 @@ impl Engine {
                 }
                 Admission::Stale => claim.settle(ClaimResult::Stale),
                 Admission::Fenced => claim.settle(ClaimResult::Fenced),
+                Admission::NotDue => claim.settle(ClaimResult::NotAdmitted),
             }
         }
         admitted

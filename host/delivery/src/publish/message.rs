@@ -36,7 +36,7 @@ pub enum ClaimResult {
     Fenced,
     /// Not admitted: the message may have expired while queued. The shard decides whether it has.
     MaybeExpired,
-    /// Not admitted: the store failed. The message is unchanged.
+    /// Not admitted: the store failed, or its clock was set back. The message is unchanged.
     NotAdmitted,
     /// Not admitted: the claim was recalled, timed out, or has an unknown destination. The message is unchanged, and no
     /// store failure is implied.

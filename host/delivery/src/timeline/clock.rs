@@ -7,6 +7,9 @@
 //! Nodes that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone node samples the system clock.
 //!
+//! After a backward jump, the extrapolation is ahead of the clock until the next sample. Every read therefore checks
+//! the system clock for one. The database clock is too costly for that, and is checked by Publish Admission instead.
+//!
 //! ```text
 //!   earliest = sample.earliest + elapsed - divergence
 //!   latest   = sample.latest   + elapsed + divergence       divergence = elapsed x DRIFT
@@ -122,7 +125,7 @@ impl TrustedClock {
     /// Returns bounds on the current time, taking a new sample if one is due or available.
     pub(super) fn read(&mut self, clock: &dyn Clock) -> Result<Interval, ClockGated> {
         let sample = match &mut self.source {
-            TimeSource::System => self.is_sample_due(clock.monotonic()).then(|| self.sample(clock)),
+            TimeSource::System => self.is_sample_due(clock).then(|| self.sample(clock)),
             TimeSource::Database(samples) if samples.has_changed().unwrap_or(false) => *samples.borrow_and_update(),
             TimeSource::Database(_) => None,
         };
@@ -155,10 +158,12 @@ impl TrustedClock {
         self.interval(monotonic).is_ok()
     }
 
-    fn is_sample_due(&self, now: Duration) -> bool {
+    fn is_sample_due(&self, clock: &dyn Clock) -> bool {
+        let now = clock.monotonic();
         self.anchor.is_none_or(|Anchor { sample, stable_from, .. }| {
             let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
-            is_unconfirmed || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
+            let was_set_back = clock.now() < sample.extrapolate(now).earliest;
+            is_unconfirmed || was_set_back || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
         })
     }
 

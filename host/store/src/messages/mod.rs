@@ -49,6 +49,9 @@ pub enum Admission {
     Stale,
     /// The caller no longer owns the shard. Nothing changed.
     Fenced,
+    /// The database clock has not reached the due time, because it was set back after the claim's sample (TL-3).
+    /// Nothing changed.
+    NotDue,
 }
 
 /// Outcome of a publish attempt.

@@ -288,11 +288,18 @@ impl<'s> MessageSet<'s> {
         let OwnerRequest { lease, items, now } = request;
         let shared_now = self.is_shared.then(|| self.time(now));
         let can_admit = self.shards.fence(&lease).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
+        let database_now = self.database_now;
         let admit = |item: AdmissionRequest| {
             if !can_admit {
                 return Admission::Fenced;
             }
             let Some(entry) = self.get_owned(item.id, &lease) else { return Admission::Stale };
+            if entry.lifecycle.state.is_pending()
+                && entry.lifecycle.generation == item.generation
+                && database_now.is_some_and(|now| now < entry.lifecycle.due_at)
+            {
+                return Admission::NotDue;
+            }
             let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
             entry.mark_updated();
             Admission::Admitted { attempt }

@@ -345,6 +345,21 @@ async fn sequences_reserve_two_lane_ids_per_row() {
 // TL-3
 #[apply(server_engines)]
 #[tokio::test]
+async fn admission_checks_due_time_against_database_clock() {
+    let node = start_with(|options| (options.shards, options.lease_clock) = (Some(1), LeaseClock::Database)).await;
+    let now = Env::system().now();
+    let ids = node.emit(vec![node.message("sink", now + DAY), node.message("sink", now)]).await;
+    let lease = node.store.acquire_shard(ShardId(0), node.node_id(), LEASE, now).await.unwrap().unwrap();
+    let generation = node.store.message_entries(&ids).await.unwrap()[0].generation;
+    let requests = ids.iter().map(|&id| AdmissionRequest { id, generation }).collect();
+    // The owner has not yet noticed that the clock was set back by a day.
+    let admissions = node.store.admit(lease, requests, now + DAY).await.unwrap();
+    assert_eq!(admissions, [Admission::NotDue, Admission::Admitted { attempt: 1 }]);
+}
+
+// TL-3
+#[apply(server_engines)]
+#[tokio::test]
 async fn relative_due_times_use_database_clock() {
     const HOUR: Duration = Duration::from_secs(3_600);
     // The fixture's manual clock is years behind the database.
@@ -365,6 +380,7 @@ async fn relative_due_times_use_database_clock() {
     let before = wall.now();
     node.store.delay(ids[0], 2 * HOUR, node.now()).await.unwrap();
     assert_recent(entry(ids[0]).await.due_at - 2 * HOUR, before);
+    node.store.delay(ids[0], Duration::ZERO, node.now()).await.unwrap();
 
     for (after, message) in [(AfterAttempt::Uncertain, ids[0]), (AfterAttempt::Dead, ids[1])] {
         let generation = entry(message).await.generation;

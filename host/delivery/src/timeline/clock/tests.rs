@@ -83,7 +83,15 @@ fn normal_slew_is_tolerated() {
 
 // TL-3
 #[test]
-fn jump_between_samples_is_ignored() {
+fn backward_jump_between_samples_gates_clock() {
+    let (clock, mut trusted) = stable();
+    clock.jump_to(clock.now() - Duration::from_secs(1));
+    assert!(matches!(trusted.read(&clock), Err(ClockGated::Stabilizing { .. })));
+}
+
+// TL-3
+#[test]
+fn forward_jump_between_samples_is_ignored() {
     let (clock, mut trusted) = stable();
     let before = clock.now();
     clock.jump_to(before + Duration::from_secs(3_600));
