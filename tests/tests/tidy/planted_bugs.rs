@@ -2,9 +2,14 @@
 
 use super::source::{Source, assert_no_findings, files, root};
 
-/// Returns `true` if the lines that a patch expects occur exactly once. It must have a single hunk.
+/// Returns `true` if the lines that a patch expects occur exactly once. It must have a single hunk per file.
 fn applies(patch: &Source) -> bool {
-    let mut lines = patch.text.lines();
+    let (_, diffs) = patch.text.split_once("\n--- a/").expect("the patch has no diff");
+    diffs.split("\n--- a/").all(applies_to_file)
+}
+
+fn applies_to_file(diff: &str) -> bool {
+    let mut lines = diff.lines();
     let path = lines.find_map(|line| line.strip_prefix("+++ b/")).expect("the patch names no file");
     let expected: Vec<_> = lines.filter_map(|line| line.strip_prefix([' ', '-'])).collect();
     std::fs::read_to_string(root().join(path)).is_ok_and(|text| text.matches(&expected.join("\n")).count() == 1)
