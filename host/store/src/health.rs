@@ -18,8 +18,11 @@ const ERRORS: &str = "forebay_store_errors_total";
 const FAILURES_MIN: u64 = 3;
 const FAILING_AFTER: Duration = Duration::from_secs(5);
 
-/// Failures are forgotten after this long without another. An unready host gets no traffic to prove that it recovered.
-const FORGET_AFTER: Duration = Duration::from_secs(15);
+/// Failures are reported for this long after the last one. An unready host gets no traffic to prove that it recovered.
+const REPORT_FOR: Duration = Duration::from_secs(15);
+
+/// Failures are forgotten after this long without another. A rejected finish recurs only once its lease has expired.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) fn describe() {
     describe_counter!(ERRORS, "Store calls that failed because of the database, by operation");
@@ -75,7 +78,7 @@ impl Health {
     pub(crate) fn failing(&self) -> Vec<String> {
         let now = self.env.clock.monotonic();
         let describe = |(operation, Streak { count, first_at, last_at, last_error }): (&&str, &Streak)| {
-            (*count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER && now < *last_at + FORGET_AFTER)
+            (*count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER && now < *last_at + REPORT_FOR)
                 .then(|| format!("store operation `{operation}` has failed {count} times in a row: {last_error}"))
         };
         self.streaks.lock().iter().filter_map(describe).collect()
@@ -106,8 +109,11 @@ mod tests {
         assert_eq!(health.failing().len(), 2);
         health.record("finish", None);
         assert_eq!(health.failing().len(), 1);
-        clock.advance(FORGET_AFTER);
+        clock.advance(REPORT_FOR);
         assert_eq!(health.failing().len(), 0, "a host without traffic becomes ready again");
+        fail("enqueue");
+        assert_eq!(health.failing().len(), 1, "an operation that is retried rarely is still failing");
+        clock.advance(FORGET_AFTER);
         fail("enqueue");
         assert_eq!(health.failing().len(), 0, "old failures do not count");
     }
