@@ -127,7 +127,7 @@ bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (
 	@for workload in "" --deliver "--keys 1 --events 5000" "--database mariadb" \
 	  "--deliver --database mariadb --round-trip-ms 4.6"; do \
 	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
-	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --namespaces 64 --hosts 1,4
+	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --tenants 64 --hosts 1,4
 	@$(BENCH) steps --pack $(PACKS)/statuses.fpk
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000

@@ -8,7 +8,7 @@
 -- - Only TiDB reads the comments that start with `T!`. They scatter the rows of tables with a rising primary key over
 --   16 regions, where they would otherwise all be written to the last one.
 
-CREATE TABLE namespace (
+CREATE TABLE tenant (
     name            VARCHAR(63) NOT NULL PRIMARY KEY,
     created_at      BIGINT NOT NULL,
     deleted_at      BIGINT,
@@ -55,7 +55,7 @@ CREATE TABLE receipt (
     pack          VARCHAR(63) NOT NULL,
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
-    delivery_lane BIGINT NOT NULL DEFAULT 0,
+    route_lane BIGINT NOT NULL DEFAULT 0,
     traceparent   VARCHAR(55),
     content_type  TEXT NOT NULL,
     headers       MEDIUMBLOB NOT NULL
@@ -65,9 +65,9 @@ CREATE TABLE event (
     ordinal        BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     id             BINARY(16) NOT NULL,
     receipt        BIGINT NOT NULL,
-    namespace      VARCHAR(63) NOT NULL,
+    tenant      VARCHAR(63) NOT NULL,
     route          VARCHAR(63) NOT NULL,
-    delivery_key   VARCHAR(512) NOT NULL,
+    dedup_key   VARCHAR(512) NOT NULL,
     source_key     VARCHAR(512),
     event_type     VARCHAR(128),
     anomalies      BIGINT NOT NULL DEFAULT 0,
@@ -75,7 +75,7 @@ CREATE TABLE event (
     payload_digest BINARY(32) NOT NULL,
     body_bytes     BIGINT NOT NULL,
     UNIQUE KEY event_id (id),
-    UNIQUE KEY event_delivery (namespace, route, delivery_key),
+    UNIQUE KEY event_delivery (tenant, route, dedup_key),
     KEY event_by_receipt (receipt)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
@@ -100,13 +100,13 @@ CREATE TABLE event_body (
 
 CREATE TABLE lane (
     id           BIGINT NOT NULL PRIMARY KEY,
-    namespace    VARCHAR(63) NOT NULL,
+    tenant    VARCHAR(63) NOT NULL,
     pack         VARCHAR(63) NOT NULL,
     kind         BIGINT NOT NULL,
     `key`        VARCHAR(576) NOT NULL,
     head         BIGINT,
     last_ordinal BIGINT NOT NULL,
-    UNIQUE KEY lane_key (namespace, pack, kind, `key`)
+    UNIQUE KEY lane_key (tenant, pack, kind, `key`)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE work_item (
@@ -114,14 +114,14 @@ CREATE TABLE work_item (
     id                    BINARY(16) NOT NULL,
     event_id              BINARY(16) NOT NULL,
     work_type             BIGINT NOT NULL,
-    namespace             VARCHAR(63) NOT NULL,
+    tenant             VARCHAR(63) NOT NULL,
     pack                  VARCHAR(63) NOT NULL,
     generation            BIGINT NOT NULL,
     state                 BIGINT NOT NULL,
     queue_class           BIGINT NOT NULL DEFAULT 1,
     turn                  BIGINT NOT NULL,
     source_lane_id        BIGINT,
-    delivery_lane_id      BIGINT,
+    route_lane_id      BIGINT,
     lane_ordinal          BIGINT NOT NULL,
     blockers              BIGINT NOT NULL DEFAULT 0,
     run_after             BIGINT NOT NULL,
@@ -145,9 +145,9 @@ CREATE TABLE work_item (
     projection_active_key VARCHAR(512),
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
-    ready_namespace       VARCHAR(63) AS (CASE WHEN state = 1 THEN namespace ELSE '' END) STORED,
+    ready_tenant       VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
-    waiting_delivery      BIGINT AS (CASE WHEN state = 0 THEN delivery_lane_id END) VIRTUAL,
+    waiting_route      BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
     dead_event            BIGINT AS (
@@ -158,9 +158,9 @@ CREATE TABLE work_item (
         WHEN state = 5 THEN -finished_at END
     ) VIRTUAL,
     UNIQUE KEY work_item_id (id),
-    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id),
+    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id),
     KEY work_item_waiting_source (waiting_source, lane_ordinal),
-    KEY work_item_waiting_delivery (waiting_delivery, lane_ordinal),
+    KEY work_item_waiting_route (waiting_route, lane_ordinal),
     UNIQUE KEY work_item_child (replay_of),
     UNIQUE KEY work_item_active_projection (active_projection),
     UNIQUE KEY work_item_action (handoff_action),
@@ -209,13 +209,13 @@ CREATE TABLE flow_input (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE source_state (
-    namespace  VARCHAR(63) NOT NULL,
+    tenant  VARCHAR(63) NOT NULL,
     pack       VARCHAR(63) NOT NULL,
     source_key VARCHAR(512) NOT NULL,
     updated_at BIGINT NOT NULL,
     expire_at  BIGINT,
     document   LONGBLOB NOT NULL,
-    PRIMARY KEY (namespace, pack, source_key),
+    PRIMARY KEY (tenant, pack, source_key),
     KEY source_state_expiry (expire_at)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -227,12 +227,12 @@ CREATE TABLE timer (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE schedule_tick (
-    namespace VARCHAR(63) NOT NULL,
+    tenant VARCHAR(63) NOT NULL,
     pack      VARCHAR(63) NOT NULL,
     name      VARCHAR(63) NOT NULL,
     tick      BIGINT NOT NULL,
     cadence   TEXT NOT NULL,
-    PRIMARY KEY (namespace, pack, name)
+    PRIMARY KEY (tenant, pack, name)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE work_item_counter (
@@ -264,7 +264,7 @@ CREATE TABLE message (
     event_id            BINARY(16),
     work_item_id        BINARY(16),
     event_type          VARCHAR(128),
-    namespace           VARCHAR(63) NOT NULL,
+    tenant           VARCHAR(63) NOT NULL,
     destination         VARCHAR(127) NOT NULL,
     ordering_key        TEXT,
     state               BIGINT NOT NULL,
@@ -352,10 +352,10 @@ CREATE TABLE message_counter (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE send_counter (
-    namespace VARCHAR(63) NOT NULL,
+    tenant VARCHAR(63) NOT NULL,
     stripe    BIGINT NOT NULL,
     count     BIGINT NOT NULL,
-    PRIMARY KEY (namespace, stripe)
+    PRIMARY KEY (tenant, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE shard (
@@ -387,10 +387,10 @@ CREATE TABLE service_window (
     ended_at    BIGINT NOT NULL,
     claims      BIGINT NOT NULL,
     gap_max_ms  BIGINT NOT NULL,
-    namespace   VARCHAR(63) NOT NULL,
+    tenant   VARCHAR(63) NOT NULL,
     destination VARCHAR(127) NOT NULL,
     PRIMARY KEY (shard, started_at),
-    KEY service_window_by_namespace (namespace)
+    KEY service_window_by_tenant (tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE traffic_history (
@@ -419,13 +419,13 @@ CREATE TABLE shard_checkpoint (
 
 CREATE TABLE shard_withdrawal (
     shard      BIGINT NOT NULL,
-    node       BINARY(16) NOT NULL,
+    host       BINARY(16) NOT NULL,
     until_time BIGINT NOT NULL,
     reason     TEXT NOT NULL,
-    PRIMARY KEY (shard, node)
+    PRIMARY KEY (shard, host)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE node (
+CREATE TABLE host (
     id         BINARY(16) NOT NULL PRIMARY KEY,
     live_until BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
@@ -438,7 +438,7 @@ INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));
 
 CREATE TABLE resource (
     kind       VARCHAR(63) NOT NULL,
-    namespace  VARCHAR(63) NOT NULL,
+    tenant  VARCHAR(63) NOT NULL,
     name       VARCHAR(63) NOT NULL,
     document   MEDIUMTEXT NOT NULL,
     id         BIGINT NOT NULL,
@@ -446,9 +446,9 @@ CREATE TABLE resource (
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
     changed_at BIGINT NOT NULL,
-    PRIMARY KEY (kind, namespace, name),
+    PRIMARY KEY (kind, tenant, name),
     KEY resource_by_version (version),
-    KEY resource_by_namespace (namespace)
+    KEY resource_by_tenant (tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE resource_head (
@@ -471,14 +471,14 @@ CREATE TABLE rate_bucket (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE incident (
-    namespace   VARCHAR(63) NOT NULL,
+    tenant   VARCHAR(63) NOT NULL,
     kind        VARCHAR(63) NOT NULL,
     subject     VARCHAR(127) NOT NULL,
     count       BIGINT NOT NULL,
     since       BIGINT NOT NULL,
     example     TEXT,
     quiet_until BIGINT NOT NULL,
-    PRIMARY KEY (namespace, kind, subject)
+    PRIMARY KEY (tenant, kind, subject)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE incident_report (
@@ -490,11 +490,11 @@ INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
 CREATE TABLE destination_gate (
     destination VARCHAR(127) NOT NULL,
-    namespace   VARCHAR(63) NOT NULL,
+    tenant   VARCHAR(63) NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
-    PRIMARY KEY (destination, namespace)
+    PRIMARY KEY (destination, tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE gate_head (
@@ -514,9 +514,9 @@ CREATE TABLE legacy_event (
     ordinal         BIGINT NOT NULL PRIMARY KEY,
     id              VARCHAR(36) NOT NULL,
     pack            VARCHAR(63) NOT NULL,
-    namespace       VARCHAR(63) NOT NULL,
+    tenant       VARCHAR(63) NOT NULL,
     route           VARCHAR(63) NOT NULL,
-    delivery_key    VARCHAR(512) NOT NULL,
+    dedup_key    VARCHAR(512) NOT NULL,
     source_key      VARCHAR(512),
     event_type      VARCHAR(128),
     received_at     BIGINT NOT NULL,
@@ -529,7 +529,7 @@ CREATE TABLE legacy_event (
     execution_owner VARCHAR(16) NOT NULL DEFAULT 'event',
     mirror          VARCHAR(16) NOT NULL,
     queue_class     BIGINT NOT NULL,
-    delivery_lane   BIGINT NOT NULL,
+    route_lane   BIGINT NOT NULL,
     coalesces       VARCHAR(63),
     projection_lane VARCHAR(576),
     content_type    MEDIUMTEXT NOT NULL,
@@ -557,7 +557,7 @@ CREATE TABLE audit_entry (
     address    VARCHAR(255) NOT NULL,
     operation  VARCHAR(255) NOT NULL,
     path       MEDIUMTEXT NOT NULL,
-    namespace  VARCHAR(63),
+    tenant  VARCHAR(63),
     details    MEDIUMTEXT NOT NULL,
     status     BIGINT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -5,7 +5,7 @@
 -- - Queue tables are vacuumed after 1% of their rows have changed (the default is 20%), always including the indexes,
 --   because claims must step over dead index entries. They are not truncated, which takes an exclusive lock.
 
-CREATE TABLE namespace (
+CREATE TABLE tenant (
     name            TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     created_at      BIGINT NOT NULL,
     deleted_at      BIGINT,
@@ -52,7 +52,7 @@ CREATE TABLE receipt (
     pack          TEXT COLLATE "C" NOT NULL,
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
-    delivery_lane BIGINT NOT NULL DEFAULT 0,
+    route_lane BIGINT NOT NULL DEFAULT 0,
     traceparent   TEXT,
     content_type  TEXT NOT NULL,
     headers       BYTEA NOT NULL
@@ -62,9 +62,9 @@ CREATE TABLE event (
     ordinal        BIGINT PRIMARY KEY,
     id             BYTEA NOT NULL,
     receipt        BIGINT NOT NULL,
-    namespace      TEXT COLLATE "C" NOT NULL,
+    tenant      TEXT COLLATE "C" NOT NULL,
     route          TEXT COLLATE "C" NOT NULL,
-    delivery_key   TEXT COLLATE "C" NOT NULL,
+    dedup_key   TEXT COLLATE "C" NOT NULL,
     source_key     TEXT COLLATE "C",
     event_type     TEXT COLLATE "C",
     anomalies      BIGINT NOT NULL DEFAULT 0,
@@ -72,10 +72,10 @@ CREATE TABLE event (
     payload_digest BYTEA NOT NULL,
     body_bytes     BIGINT NOT NULL,
     CONSTRAINT event_id UNIQUE (id),
-    CONSTRAINT event_delivery UNIQUE (namespace, route, delivery_key)
+    CONSTRAINT event_delivery UNIQUE (tenant, route, dedup_key)
 );
 
-CREATE INDEX event_by_namespace ON event (namespace, ordinal);
+CREATE INDEX event_by_tenant ON event (tenant, ordinal);
 CREATE INDEX event_by_receipt ON event (receipt);
 
 CREATE TABLE event_duplicate (
@@ -99,13 +99,13 @@ CREATE TABLE event_body (
 
 CREATE TABLE lane (
     id           BIGINT PRIMARY KEY,
-    namespace    TEXT COLLATE "C" NOT NULL,
+    tenant    TEXT COLLATE "C" NOT NULL,
     pack         TEXT COLLATE "C" NOT NULL,
     kind         BIGINT NOT NULL,
     key          TEXT COLLATE "C" NOT NULL,
     head         BIGINT,
     last_ordinal BIGINT NOT NULL,
-    CONSTRAINT lane_key UNIQUE (namespace, pack, kind, key)
+    CONSTRAINT lane_key UNIQUE (tenant, pack, kind, key)
 ) WITH (fillfactor = 70, vacuum_truncate = off);
 
 CREATE TABLE work_item (
@@ -113,14 +113,14 @@ CREATE TABLE work_item (
     id                    BYTEA NOT NULL,
     event_id              BYTEA NOT NULL,
     work_type             BIGINT NOT NULL,
-    namespace             TEXT COLLATE "C" NOT NULL,
+    tenant             TEXT COLLATE "C" NOT NULL,
     pack                  TEXT COLLATE "C" NOT NULL,
     generation            BIGINT NOT NULL,
     state                 BIGINT NOT NULL,
     queue_class           BIGINT NOT NULL DEFAULT 1,
     turn                  BIGINT NOT NULL,
     source_lane_id        BIGINT,
-    delivery_lane_id      BIGINT,
+    route_lane_id      BIGINT,
     lane_ordinal          BIGINT NOT NULL,
     blockers              BIGINT NOT NULL DEFAULT 0,
     run_after             BIGINT NOT NULL,
@@ -144,11 +144,11 @@ CREATE TABLE work_item (
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
-    ready_namespace       TEXT COLLATE "C" GENERATED ALWAYS AS (
-        CASE WHEN state = 1 THEN namespace ELSE '' END
+    ready_tenant       TEXT COLLATE "C" GENERATED ALWAYS AS (
+        CASE WHEN state = 1 THEN tenant ELSE '' END
     ) STORED,
     waiting_source        BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN source_lane_id END) STORED,
-    waiting_delivery      BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN delivery_lane_id END) STORED,
+    waiting_route      BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN route_lane_id END) STORED,
     handoff_action        BIGINT GENERATED ALWAYS AS (CASE WHEN replay_of IS NULL THEN action END) STORED,
     dead_event            BIGINT GENERATED ALWAYS AS (
         CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
@@ -162,11 +162,11 @@ CREATE TABLE work_item (
 
 -- The condition on `pack` keeps lookups by key and state from scanning this index.
 CREATE INDEX work_item_claim
-ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id)
+ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id)
 WHERE state IN (1, 2, 3) AND pack IS NOT NULL;
 CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
-CREATE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
-WHERE waiting_delivery IS NOT NULL;
+CREATE INDEX work_item_waiting_route ON work_item (waiting_route, lane_ordinal)
+WHERE waiting_route IS NOT NULL;
 CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS NOT NULL;
 CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WHERE projection_active_key IS NOT NULL;
 CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
@@ -214,13 +214,13 @@ CREATE TABLE flow_input (
 );
 
 CREATE TABLE source_state (
-    namespace  TEXT COLLATE "C" NOT NULL,
+    tenant  TEXT COLLATE "C" NOT NULL,
     pack       TEXT COLLATE "C" NOT NULL,
     source_key TEXT COLLATE "C" NOT NULL,
     updated_at BIGINT NOT NULL,
     expire_at  BIGINT,
     document   BYTEA NOT NULL,
-    PRIMARY KEY (namespace, pack, source_key)
+    PRIMARY KEY (tenant, pack, source_key)
 );
 
 CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
@@ -234,12 +234,12 @@ CREATE TABLE timer (
 CREATE INDEX timer_message ON timer (message_id);
 
 CREATE TABLE schedule_tick (
-    namespace TEXT COLLATE "C" NOT NULL,
+    tenant TEXT COLLATE "C" NOT NULL,
     pack      TEXT COLLATE "C" NOT NULL,
     name      TEXT COLLATE "C" NOT NULL,
     tick      BIGINT NOT NULL,
     cadence   TEXT NOT NULL,
-    PRIMARY KEY (namespace, pack, name)
+    PRIMARY KEY (tenant, pack, name)
 );
 
 CREATE TABLE work_item_counter (
@@ -271,7 +271,7 @@ CREATE TABLE message (
     event_id            BYTEA,
     work_item_id        BYTEA,
     event_type          TEXT COLLATE "C",
-    namespace           TEXT COLLATE "C" NOT NULL,
+    tenant           TEXT COLLATE "C" NOT NULL,
     destination         TEXT COLLATE "C" NOT NULL,
     ordering_key        TEXT,
     state               BIGINT NOT NULL,
@@ -358,10 +358,10 @@ CREATE TABLE message_counter (
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE send_counter (
-    namespace TEXT COLLATE "C" NOT NULL,
+    tenant TEXT COLLATE "C" NOT NULL,
     stripe    BIGINT NOT NULL,
     count     BIGINT NOT NULL,
-    PRIMARY KEY (namespace, stripe)
+    PRIMARY KEY (tenant, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE shard (
@@ -394,12 +394,12 @@ CREATE TABLE service_window (
     ended_at    BIGINT NOT NULL,
     claims      BIGINT NOT NULL,
     gap_max_ms  BIGINT NOT NULL,
-    namespace   TEXT COLLATE "C" NOT NULL,
+    tenant   TEXT COLLATE "C" NOT NULL,
     destination TEXT COLLATE "C" NOT NULL,
     PRIMARY KEY (shard, started_at)
 );
 
-CREATE INDEX service_window_by_namespace ON service_window (namespace);
+CREATE INDEX service_window_by_tenant ON service_window (tenant);
 
 CREATE TABLE traffic_history (
     step_seconds BIGINT NOT NULL,
@@ -427,13 +427,13 @@ CREATE TABLE shard_checkpoint (
 
 CREATE TABLE shard_withdrawal (
     shard      BIGINT NOT NULL,
-    node       BYTEA NOT NULL,
+    host       BYTEA NOT NULL,
     until_time BIGINT NOT NULL,
     reason     TEXT NOT NULL,
-    PRIMARY KEY (shard, node)
+    PRIMARY KEY (shard, host)
 );
 
-CREATE TABLE node (
+CREATE TABLE host (
     id         BYTEA NOT NULL PRIMARY KEY,
     live_until BIGINT NOT NULL
 ) WITH (fillfactor = 20, vacuum_truncate = off);
@@ -446,7 +446,7 @@ INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));
 
 CREATE TABLE resource (
     kind       TEXT COLLATE "C" NOT NULL,
-    namespace  TEXT COLLATE "C" NOT NULL,
+    tenant  TEXT COLLATE "C" NOT NULL,
     name       TEXT COLLATE "C" NOT NULL,
     document   TEXT NOT NULL,
     id         BIGINT NOT NULL,
@@ -454,11 +454,11 @@ CREATE TABLE resource (
     removed    BIGINT NOT NULL,
     created_at BIGINT NOT NULL,
     changed_at BIGINT NOT NULL,
-    PRIMARY KEY (kind, namespace, name)
+    PRIMARY KEY (kind, tenant, name)
 );
 
 CREATE INDEX resource_by_version ON resource (version);
-CREATE INDEX resource_by_namespace ON resource (namespace);
+CREATE INDEX resource_by_tenant ON resource (tenant);
 
 CREATE TABLE resource_head (
     id             BIGINT NOT NULL PRIMARY KEY,
@@ -480,14 +480,14 @@ CREATE TABLE rate_bucket (
 );
 
 CREATE TABLE incident (
-    namespace   TEXT COLLATE "C" NOT NULL,
+    tenant   TEXT COLLATE "C" NOT NULL,
     kind        TEXT COLLATE "C" NOT NULL,
     subject     TEXT COLLATE "C" NOT NULL,
     count       BIGINT NOT NULL,
     since       BIGINT NOT NULL,
     example     TEXT,
     quiet_until BIGINT NOT NULL,
-    PRIMARY KEY (namespace, kind, subject)
+    PRIMARY KEY (tenant, kind, subject)
 );
 
 CREATE TABLE incident_report (
@@ -499,11 +499,11 @@ INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
 CREATE TABLE destination_gate (
     destination TEXT COLLATE "C" NOT NULL,
-    namespace   TEXT COLLATE "C" NOT NULL,
+    tenant   TEXT COLLATE "C" NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
-    PRIMARY KEY (destination, namespace)
+    PRIMARY KEY (destination, tenant)
 );
 
 CREATE TABLE gate_head (
@@ -523,9 +523,9 @@ CREATE TABLE legacy_event (
     ordinal         BIGINT NOT NULL PRIMARY KEY,
     id              TEXT COLLATE "C" NOT NULL,
     pack            TEXT COLLATE "C" NOT NULL,
-    namespace       TEXT COLLATE "C" NOT NULL,
+    tenant       TEXT COLLATE "C" NOT NULL,
     route           TEXT COLLATE "C" NOT NULL,
-    delivery_key    TEXT COLLATE "C" NOT NULL,
+    dedup_key    TEXT COLLATE "C" NOT NULL,
     source_key      TEXT COLLATE "C",
     event_type      TEXT COLLATE "C",
     received_at     BIGINT NOT NULL,
@@ -538,7 +538,7 @@ CREATE TABLE legacy_event (
     execution_owner TEXT COLLATE "C" NOT NULL DEFAULT 'event',
     mirror          TEXT COLLATE "C" NOT NULL,
     queue_class     BIGINT NOT NULL,
-    delivery_lane   BIGINT NOT NULL,
+    route_lane   BIGINT NOT NULL,
     coalesces       TEXT COLLATE "C",
     projection_lane TEXT COLLATE "C",
     content_type    TEXT NOT NULL,
@@ -567,7 +567,7 @@ CREATE TABLE audit_entry (
     address    TEXT NOT NULL,
     operation  TEXT NOT NULL,
     path       TEXT NOT NULL,
-    namespace  TEXT,
+    tenant  TEXT,
     details    TEXT NOT NULL,
     status     BIGINT
 );

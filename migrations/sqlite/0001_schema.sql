@@ -7,10 +7,10 @@
 -- ASCII "Fbay". Identifies the file as a Forebay database.
 PRAGMA application_id = 1180852601;
 
-CREATE TABLE namespace (
+CREATE TABLE tenant (
     name            TEXT NOT NULL PRIMARY KEY,
     created_at      INTEGER NOT NULL,
-    -- Set while the namespace is being erased. The counts are its progress.
+    -- Set while the tenant is being erased. The counts are its progress.
     deleted_at      INTEGER,
     erased_events   INTEGER NOT NULL DEFAULT 0,
     erased_messages INTEGER NOT NULL DEFAULT 0
@@ -46,7 +46,7 @@ CREATE TABLE component_chunk (
     PRIMARY KEY (digest, position)
 ) STRICT;
 
--- The last ordinal of the most recent block reserved by any node. SQLite reserves no blocks, and only records here
+-- The last ordinal of the most recent block reserved by any host. SQLite reserves no blocks, and only records here
 -- the ordinals in use before an erasure.
 CREATE TABLE sequence (
     name TEXT NOT NULL PRIMARY KEY,
@@ -62,8 +62,8 @@ CREATE TABLE receipt (
     pack          TEXT NOT NULL,
     generation    INTEGER NOT NULL,
     received_at   INTEGER NOT NULL,
-    -- Whether the Events are ordered in their route's delivery lane.
-    delivery_lane INTEGER NOT NULL DEFAULT 0 CHECK (delivery_lane IN (0, 1)),
+    -- Whether the Events are ordered in their route's route lane.
+    route_lane INTEGER NOT NULL DEFAULT 0 CHECK (route_lane IN (0, 1)),
     -- The W3C trace context, if there is one.
     traceparent   TEXT,
     content_type  TEXT NOT NULL,
@@ -74,9 +74,9 @@ CREATE TABLE event (
     ordinal        INTEGER PRIMARY KEY,
     id             BLOB NOT NULL,
     receipt        INTEGER NOT NULL,
-    namespace      TEXT NOT NULL,
+    tenant      TEXT NOT NULL,
     route          TEXT NOT NULL,
-    delivery_key   TEXT NOT NULL,
+    dedup_key   TEXT NOT NULL,
     source_key     TEXT,
     event_type     TEXT,
     anomalies      INTEGER NOT NULL DEFAULT 0,
@@ -85,10 +85,10 @@ CREATE TABLE event (
     payload_digest BLOB NOT NULL,
     body_bytes     INTEGER NOT NULL,
     UNIQUE (id),
-    UNIQUE (namespace, route, delivery_key)
+    UNIQUE (tenant, route, dedup_key)
 ) STRICT;
 
-CREATE INDEX event_by_namespace ON event (namespace);
+CREATE INDEX event_by_tenant ON event (tenant);
 
 -- Used to delete a receipt together with its last Event.
 CREATE INDEX event_by_receipt ON event (receipt);
@@ -120,7 +120,7 @@ CREATE TABLE event_body (
 -- A FIFO queue of WorkItems. Both enqueue and completion update this row.
 CREATE TABLE lane (
     id           INTEGER PRIMARY KEY,
-    namespace    TEXT NOT NULL,
+    tenant    TEXT NOT NULL,
     pack         TEXT NOT NULL,
     -- 1 source, 2 delivery, 3 projection (keyed by `route:source`).
     kind         INTEGER NOT NULL,
@@ -129,7 +129,7 @@ CREATE TABLE lane (
     head         INTEGER,
     -- The last position allocated.
     last_ordinal INTEGER NOT NULL,
-    UNIQUE (namespace, pack, kind, key)
+    UNIQUE (tenant, pack, kind, key)
 ) STRICT;
 
 CREATE TABLE work_item (
@@ -140,7 +140,7 @@ CREATE TABLE work_item (
     event_id              BLOB NOT NULL,
     -- 1 connector_event, 2 workflow_action_apply.
     work_type             INTEGER NOT NULL CHECK (work_type = ordinal & 15),
-    namespace             TEXT NOT NULL,
+    tenant             TEXT NOT NULL,
     pack                  TEXT NOT NULL,
     generation            INTEGER NOT NULL,
     -- -1 waiting, 0 blocked, 1 ready, 2 delayed, 3 processing, 4 done, 5 dead.
@@ -152,7 +152,7 @@ CREATE TABLE work_item (
     turn                  INTEGER NOT NULL,
     -- An item can be in two lanes, at the same position in each. It is blocked until it is the head of both.
     source_lane_id        INTEGER,
-    delivery_lane_id      INTEGER,
+    route_lane_id      INTEGER,
     lane_ordinal          INTEGER NOT NULL,
     blockers              INTEGER NOT NULL DEFAULT 0 CHECK (blockers BETWEEN 0 AND 2),
     run_after             INTEGER NOT NULL,
@@ -185,10 +185,10 @@ CREATE TABLE work_item (
     action                INTEGER,
     -- Size of the item's steps, or 0 if it has none.
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
-    -- Groups ready rows by namespace in the claim index. Delayed and processing rows stay in time order.
-    ready_namespace       TEXT AS (CASE WHEN state = 1 THEN namespace ELSE '' END) VIRTUAL,
+    -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
+    ready_tenant       TEXT AS (CASE WHEN state = 1 THEN tenant ELSE '' END) VIRTUAL,
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
-    waiting_delivery      INTEGER AS (CASE WHEN state = 0 THEN delivery_lane_id END) VIRTUAL,
+    waiting_route      INTEGER AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        INTEGER AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     -- The Event's ordinal if the item is dead and has not been replayed.
     dead_event            INTEGER AS (
@@ -204,14 +204,14 @@ CREATE TABLE work_item (
 
 -- Items that are claimable now or once a delay or lease expires. Of a lane, this only contains the head.
 CREATE INDEX work_item_claim
-ON work_item (pack, work_type, generation, state, queue_class, ready_namespace, turn, run_after, created_at, id)
+ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id)
 WHERE state IN (1, 2, 3);
 
 -- Blocked items by lane. The first one is the head's successor.
 CREATE UNIQUE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal)
 WHERE waiting_source IS NOT NULL;
-CREATE UNIQUE INDEX work_item_waiting_delivery ON work_item (waiting_delivery, lane_ordinal)
-WHERE waiting_delivery IS NOT NULL;
+CREATE UNIQUE INDEX work_item_waiting_route ON work_item (waiting_route, lane_ordinal)
+WHERE waiting_route IS NOT NULL;
 
 -- At most one replay per item, one active generation per projection and one handoff per action.
 CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS NOT NULL;
@@ -271,13 +271,13 @@ CREATE TABLE flow_input (
 
 -- What a pack remembers about a source.
 CREATE TABLE source_state (
-    namespace  TEXT NOT NULL,
+    tenant  TEXT NOT NULL,
     pack       TEXT NOT NULL,
     source_key TEXT NOT NULL,
     updated_at INTEGER NOT NULL,
     expire_at  INTEGER,
     document   BLOB NOT NULL,
-    PRIMARY KEY (namespace, pack, source_key)
+    PRIMARY KEY (tenant, pack, source_key)
 ) STRICT;
 
 CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
@@ -293,13 +293,13 @@ CREATE INDEX timer_message ON timer (message_id);
 
 -- The last tick of each schedule.
 CREATE TABLE schedule_tick (
-    namespace TEXT NOT NULL,
+    tenant TEXT NOT NULL,
     pack      TEXT NOT NULL,
     name      TEXT NOT NULL,
     tick      INTEGER NOT NULL,
     -- The interval or cron expression that produced the tick.
     cadence   TEXT NOT NULL,
-    PRIMARY KEY (namespace, pack, name)
+    PRIMARY KEY (tenant, pack, name)
 ) STRICT, WITHOUT ROWID;
 
 -- Row counts by state, updated by every transaction that changes a state. A count is the sum over all stripes, so
@@ -340,7 +340,7 @@ CREATE TABLE message (
     work_item_id        BLOB,
     -- The message's own type, if it has one.
     event_type          TEXT,
-    namespace           TEXT NOT NULL,
+    tenant           TEXT NOT NULL,
     -- A destination name, or `flow:<pack>`.
     destination         TEXT NOT NULL,
     ordering_key        TEXT,
@@ -436,7 +436,7 @@ CREATE TABLE message_body (
 -- Idempotency keys of messages that were sent directly, by message ordinal. A row is deleted with its message.
 CREATE TABLE message_key (
     ordinal     INTEGER PRIMARY KEY,
-    -- Digest of the namespace and the key.
+    -- Digest of the tenant and the key.
     id          BLOB NOT NULL,
     -- Distinguishes the copies of a message that went to several destinations.
     number      INTEGER NOT NULL,
@@ -453,12 +453,12 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) STRICT, WITHOUT ROWID;
 
--- Unfinished messages that no flow emitted, summed over stripes. The empty namespace holds the total.
+-- Unfinished messages that no flow emitted, summed over stripes. The empty tenant holds the total.
 CREATE TABLE send_counter (
-    namespace TEXT NOT NULL,
+    tenant TEXT NOT NULL,
     stripe    INTEGER NOT NULL,
     count     INTEGER NOT NULL,
-    PRIMARY KEY (namespace, stripe)
+    PRIMARY KEY (tenant, stripe)
 ) STRICT, WITHOUT ROWID;
 
 -- A Delay Shard's feed position and lease. `epoch` fences former owners.
@@ -494,12 +494,12 @@ CREATE TABLE service_window (
     ended_at    INTEGER NOT NULL,
     claims      INTEGER NOT NULL,
     gap_max_ms  INTEGER NOT NULL,
-    namespace   TEXT NOT NULL,
+    tenant   TEXT NOT NULL,
     destination TEXT NOT NULL,
     PRIMARY KEY (shard, started_at)
 ) STRICT, WITHOUT ROWID;
 
-CREATE INDEX service_window_by_namespace ON service_window (namespace);
+CREATE INDEX service_window_by_tenant ON service_window (tenant);
 
 -- Counts per interval behind the console's charts, summed over all hosts.
 CREATE TABLE traffic_history (
@@ -530,22 +530,22 @@ CREATE TABLE shard_checkpoint (
     PRIMARY KEY (shard, epoch, number)
 ) STRICT, WITHOUT ROWID;
 
--- Shards that a node failed to open. Placement skips that node until `until_time`.
+-- Shards that a host failed to open. Placement skips that host until `until_time`.
 CREATE TABLE shard_withdrawal (
     shard      INTEGER NOT NULL,
-    node       BLOB NOT NULL,
+    host       BLOB NOT NULL,
     until_time INTEGER NOT NULL,
     reason     TEXT NOT NULL,
-    PRIMARY KEY (shard, node)
+    PRIMARY KEY (shard, host)
 ) STRICT, WITHOUT ROWID;
 
--- Heartbeats of the nodes that run the timeline. Only used for shard placement; leases decide ownership.
-CREATE TABLE node (
+-- Heartbeats of the hosts that run the timeline. Only used for shard placement; leases decide ownership.
+CREATE TABLE host (
     id         BLOB NOT NULL PRIMARY KEY,
     live_until INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- Unique id of this store. Namespaces its shard checkpoints in the object store.
+-- Unique id of this store. Prefixes its shard checkpoints in the object store.
 CREATE TABLE store_identity (
     id BLOB NOT NULL PRIMARY KEY
 ) STRICT, WITHOUT ROWID;
@@ -555,8 +555,8 @@ INSERT INTO store_identity (id) VALUES (randomblob(16));
 -- Configuration managed at run time: tenants, secrets, destinations, credentials, bindings and pack settings.
 CREATE TABLE resource (
     kind       TEXT NOT NULL,
-    -- Empty if the resource belongs to no namespace.
-    namespace  TEXT NOT NULL,
+    -- Empty if the resource belongs to no tenant.
+    tenant  TEXT NOT NULL,
     name       TEXT NOT NULL,
     -- JSON. Secret fields are encrypted.
     document   TEXT NOT NULL,
@@ -567,11 +567,11 @@ CREATE TABLE resource (
     removed    INTEGER NOT NULL,
     created_at INTEGER NOT NULL,
     changed_at INTEGER NOT NULL,
-    PRIMARY KEY (kind, namespace, name)
+    PRIMARY KEY (kind, tenant, name)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX resource_by_version ON resource (version);
-CREATE INDEX resource_by_namespace ON resource (namespace);
+CREATE INDEX resource_by_tenant ON resource (tenant);
 
 -- The versions of the latest change and the latest deletion. Every change locks this row, which serializes changes.
 CREATE TABLE resource_head (
@@ -590,7 +590,7 @@ CREATE TABLE resource_purge (
 
 -- Leaky buckets of rate limits.
 CREATE TABLE rate_bucket (
-    -- `namespace/destination`, or `destination` for the limit over all namespaces.
+    -- `tenant/destination`, or `destination` for the limit over all tenants.
     id         TEXT NOT NULL PRIMARY KEY,
     -- Reserved requests that had not drained at `updated_at`, in billionths.
     debt       INTEGER NOT NULL,
@@ -600,7 +600,7 @@ CREATE TABLE rate_bucket (
 -- Problems to report in operational events.
 CREATE TABLE incident (
     -- Empty for a shared credential.
-    namespace   TEXT NOT NULL,
+    tenant   TEXT NOT NULL,
     kind        TEXT NOT NULL,
     -- Name of the pack, destination or credential.
     subject     TEXT NOT NULL,
@@ -610,7 +610,7 @@ CREATE TABLE incident (
     example     TEXT,
     -- A reported row is kept until then, which prevents its condition from being raised again.
     quiet_until INTEGER NOT NULL,
-    PRIMARY KEY (namespace, kind, subject)
+    PRIMARY KEY (tenant, kind, subject)
 ) STRICT, WITHOUT ROWID;
 
 -- The time at which any host last reported incidents.
@@ -621,14 +621,14 @@ CREATE TABLE incident_report (
 
 INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
--- Gates that are paused (1) or closed (2). An empty namespace applies the gate to the whole destination.
+-- Gates that are paused (1) or closed (2). An empty tenant applies the gate to the whole destination.
 CREATE TABLE destination_gate (
     destination TEXT NOT NULL,
-    namespace   TEXT NOT NULL,
+    tenant   TEXT NOT NULL,
     gate        INTEGER NOT NULL CHECK (gate BETWEEN 1 AND 2),
     reason      TEXT,
     changed_at  INTEGER NOT NULL,
-    PRIMARY KEY (destination, namespace)
+    PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;
 
 -- Counts the changes to gates, so that hosts need not poll all of them.
@@ -654,9 +654,9 @@ CREATE TABLE legacy_event (
     ordinal         INTEGER NOT NULL PRIMARY KEY,
     id              TEXT NOT NULL,
     pack            TEXT NOT NULL,
-    namespace       TEXT NOT NULL,
+    tenant       TEXT NOT NULL,
     route           TEXT NOT NULL,
-    delivery_key    TEXT NOT NULL,
+    dedup_key    TEXT NOT NULL,
     source_key      TEXT,
     event_type      TEXT,
     received_at     INTEGER NOT NULL,
@@ -671,7 +671,7 @@ CREATE TABLE legacy_event (
     mirror          TEXT NOT NULL,
     -- The route's rules at admission. `projection_lane` is a lane key.
     queue_class     INTEGER NOT NULL,
-    delivery_lane   INTEGER NOT NULL,
+    route_lane   INTEGER NOT NULL,
     coalesces       TEXT,
     projection_lane TEXT,
     content_type    TEXT NOT NULL,
@@ -703,7 +703,7 @@ CREATE TABLE audit_entry (
     address    TEXT NOT NULL,
     operation  TEXT NOT NULL,
     path       TEXT NOT NULL,
-    namespace  TEXT,
+    tenant  TEXT,
     details    TEXT NOT NULL,
     status     INTEGER
 ) STRICT, WITHOUT ROWID;

@@ -11,7 +11,7 @@ use anyhow::Context;
 use forebay_core::model::time::Timestamp;
 
 use crate::harness::Harness;
-use crate::provider::AckedDelivery;
+use crate::provider::AckedWebhook;
 use crate::received;
 
 /// Asserts all invariants for the `acknowledged` deliveries.
@@ -19,7 +19,7 @@ use crate::received;
 /// `cancelled` maps message IDs to the time their cancellation was acknowledged.
 pub async fn assert_invariants(
     harness: &Harness,
-    acknowledged: &[AckedDelivery],
+    acknowledged: &[AckedWebhook],
     cancelled: &BTreeMap<String, Timestamp>,
 ) -> anyhow::Result<()> {
     assert_one_event_per_delivery(harness, acknowledged).await?;
@@ -35,7 +35,7 @@ async fn assert_no_lane_repairs(harness: &Harness) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn assert_one_event_per_delivery(harness: &Harness, acknowledged: &[AckedDelivery]) -> anyhow::Result<()> {
+async fn assert_one_event_per_delivery(harness: &Harness, acknowledged: &[AckedWebhook]) -> anyhow::Result<()> {
     let events = harness.admin().events().await?;
     let stored: BTreeSet<&str> = events.iter().filter_map(|event| event["id"].as_str()).collect();
     let expected: BTreeSet<&str> = acknowledged.iter().map(|delivery| delivery.event.as_str()).collect();
@@ -47,7 +47,7 @@ async fn assert_one_event_per_delivery(harness: &Harness, acknowledged: &[AckedD
     Ok(())
 }
 
-async fn assert_source_order(harness: &Harness, acknowledged: &[AckedDelivery]) -> anyhow::Result<()> {
+async fn assert_source_order(harness: &Harness, acknowledged: &[AckedWebhook]) -> anyhow::Result<()> {
     let mut lanes: BTreeMap<usize, Vec<(usize, String)>> = BTreeMap::new();
     for delivery in acknowledged {
         let detail = harness.admin().event(&delivery.event).await?;
@@ -66,7 +66,7 @@ async fn assert_source_order(harness: &Harness, acknowledged: &[AckedDelivery]) 
 
 async fn assert_messages_delivered(
     harness: &Harness,
-    acknowledged: &[AckedDelivery],
+    acknowledged: &[AckedWebhook],
     cancelled: &BTreeMap<String, Timestamp>,
 ) -> anyhow::Result<()> {
     let arrived = received::messages(&harness.sink);

@@ -1,4 +1,4 @@
-//! Background task that cancels random scheduled messages through random nodes.
+//! Background task that cancels random scheduled messages through random hosts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::admin::AdminClient;
 
 /// Delay between cancellations, in milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 20..120;
-/// Needed because a paused node never responds.
+/// Needed because a paused host never responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handle to the running task.
@@ -53,7 +53,7 @@ async fn cancel_loop(hosts: Vec<AdminClient>, mut rng: StdRng, stop: Arc<AtomicB
         let ids: Vec<&str> =
             scheduled["items"].as_array().into_iter().flatten().filter_map(|item| item["id"].as_str()).collect();
         let Some(id) = ids.choose(&mut rng) else { continue };
-        // The cancellation may go to a different node than the listing.
+        // The cancellation may go to a different host than the listing.
         let host = *hosts.choose(&mut rng).expect("no hosts given");
         if let Some(response) = with_timeout(host.post(&format!("/api/v1/messages/{id}/cancel"), json!({}))).await
             && response.status == StatusCode::OK

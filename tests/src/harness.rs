@@ -8,8 +8,8 @@ use anyhow::Context;
 use bytes::Bytes;
 use forebay_platform::env::Env;
 use forebay_server::admin::wire;
-use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, NAMESPACE, destination};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, TENANT, destination};
+use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::sink::Sink;
@@ -128,21 +128,21 @@ impl Harness {
     }
 
     /// Sends `delivery` to the `github` route on a new connection.
-    pub async fn deliver(&self, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
+    pub async fn deliver(&self, delivery: &Webhook) -> anyhow::Result<HttpResponse> {
         self.deliver_to("github", delivery).await
     }
 
     /// Sends `delivery` to `route` on a new connection.
-    pub async fn deliver_to(&self, route: &str, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
+    pub async fn deliver_to(&self, route: &str, delivery: &Webhook) -> anyhow::Result<HttpResponse> {
         let intake = self.deployment.host.intake;
-        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/{route}"))?;
+        let request = delivery.request(&intake.to_string(), &format!("/in/{TENANT}/{route}"))?;
         Connection::open(intake).await?.send(request).await
     }
 }
 
 /// Builds a delivery signed with the test host's GitHub secret.
-pub fn signed(id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Delivery {
-    Delivery::signed(GITHUB_SECRET.as_bytes(), id, event, body)
+pub fn signed(id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Webhook {
+    Webhook::signed(GITHUB_SECRET.as_bytes(), id, event, body)
 }
 
 /// Returns the event IDs in an intake response.

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::deployment::NAMESPACE;
+use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::{Connection, HttpResponse};
 use hmac::{Hmac, KeyInit, Mac};
 use http::Request;
@@ -121,7 +121,7 @@ pub fn contact_change(event: u64, contact: u64, occurred_at: i64) -> Value {
 
 /// Delivers a batch of events to `intake`, signed for `public_url`.
 pub async fn deliver_to(intake: SocketAddr, public_url: &str, changes: &[Value]) -> anyhow::Result<HttpResponse> {
-    let path = format!("/in/{NAMESPACE}/hubspot");
+    let path = format!("/in/{TENANT}/hubspot");
     let (body, time) = (Value::from(changes).to_string(), Env::system().now().as_millis().to_string());
     let mut mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes())?;
     mac.update(format!("POST{public_url}{path}{body}{time}").as_bytes());

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use forebay_testkit::deployment::NAMESPACE;
+use forebay_testkit::deployment::TENANT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -23,7 +23,7 @@ impl PartialRequest {
     pub async fn start(harness: &Harness, id: &str, body: &str) -> anyhow::Result<Self> {
         let delivery = signed(id, "push", body.to_owned());
         let head = format!(
-            "POST /in/{NAMESPACE}/github HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
+            "POST /in/{TENANT}/github HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
              content-length: {}\r\nx-github-event: push\r\nx-github-delivery: {id}\r\nx-hub-signature-256: {}\r\n\
              connection: close\r\n\r\n",
             delivery.body.len(),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::deployment::NAMESPACE;
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::deployment::TENANT;
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::http::Connection;
 use http::StatusCode;
 use rand::rngs::StdRng;
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A delivery that was acknowledged with `202`.
 #[derive(Debug)]
-pub struct AckedDelivery {
+pub struct AckedWebhook {
     /// ID of the stored Event.
     pub event: String,
     /// Lane index and sequence number.
@@ -45,7 +45,7 @@ pub struct AckedDelivery {
 
 /// Handle to the running provider tasks.
 pub struct Providers {
-    tasks: Vec<JoinHandle<anyhow::Result<Vec<AckedDelivery>>>>,
+    tasks: Vec<JoinHandle<anyhow::Result<Vec<AckedWebhook>>>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -62,7 +62,7 @@ impl Providers {
     }
 
     /// Stops each provider after its current delivery. Returns all acknowledged deliveries.
-    pub async fn stop(self) -> anyhow::Result<Vec<AckedDelivery>> {
+    pub async fn stop(self) -> anyhow::Result<Vec<AckedWebhook>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = Vec::new();
         for task in self.tasks {
@@ -83,7 +83,7 @@ struct Provider {
 
 impl Provider {
     /// Delivers until stopped. Returns the acknowledged deliveries.
-    async fn deliver(mut self) -> anyhow::Result<Vec<AckedDelivery>> {
+    async fn deliver(mut self) -> anyhow::Result<Vec<AckedWebhook>> {
         let mut acknowledged = Vec::new();
         let mut connection = None;
         for number in 0.. {
@@ -109,7 +109,7 @@ impl Provider {
             let event = self.deliver_until_acknowledged(&mut connection, route, &delivery).await?;
             // Source lanes are per pack, so the two routes are ordered independently.
             let lane = source * 2 + usize::from(delay_ms.is_some());
-            acknowledged.push(AckedDelivery { event, source: (lane, number), delayed_until });
+            acknowledged.push(AckedWebhook { event, source: (lane, number), delayed_until });
             env::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS))).await;
         }
         Ok(acknowledged)
@@ -119,7 +119,7 @@ impl Provider {
         &mut self,
         connection: &mut Option<Connection>,
         route: &str,
-        delivery: &Delivery,
+        delivery: &Webhook,
     ) -> anyhow::Result<String> {
         loop {
             match self.try_once(connection, route, delivery).await {
@@ -137,7 +137,7 @@ impl Provider {
         &mut self,
         connection: &mut Option<Connection>,
         route: &str,
-        delivery: &Delivery,
+        delivery: &Webhook,
     ) -> anyhow::Result<Option<String>> {
         let open = match connection {
             Some(open) => open,
@@ -146,7 +146,7 @@ impl Provider {
                 connection.insert(Connection::open(intake).await?)
             }
         };
-        let request = delivery.request("localhost", &format!("/in/{NAMESPACE}/{route}"))?;
+        let request = delivery.request("localhost", &format!("/in/{TENANT}/{route}"))?;
         let response = open.send(request).await?;
         match response.status {
             StatusCode::ACCEPTED => Ok(event_ids(&response)?.pop()),

@@ -24,7 +24,7 @@ impl Connector for GitHub {
             other => return ctx.ignore(format!("`{other}` is not handled")),
         };
         let message = |suffix: &str, body: &Notification| -> Result<Message, Failure> {
-            let message = Message::json(DESTINATION, body)?.idempotency_key(format!("{}{suffix}", event.delivery_key));
+            let message = Message::json(DESTINATION, body)?.idempotency_key(format!("{}{suffix}", event.dedup_key));
             Ok(match &event.source_key {
                 Some(repository) => message.ordering_key(repository.as_str()),
                 None => message,

@@ -22,7 +22,7 @@ impl Connector for Relay {
         }
         // Preserve the ID, so that the receiver detects duplicates from both the sender and this relay.
         let message = Message::new(DESTINATION, event.content_type.as_str(), event.body.as_slice())
-            .idempotency_key(event.delivery_key.as_str());
+            .idempotency_key(event.dedup_key.as_str());
         ctx.note(kind.as_deref().unwrap_or("forwarded"));
         ctx.send(message);
         Ok(())

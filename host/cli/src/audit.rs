@@ -1,7 +1,7 @@
 //! `forebay audit`: lists the audit log.
 
 use clap::Args;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_server::admin::wire::AuditEntry;
 use jiff::Timestamp;
 
@@ -22,10 +22,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Filter by namespace
+    /// Filter by tenant
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
-    /// Filter by caller: NAME or NAMESPACE/NAME of a token, or admin.token
+    tenant: Option<TenantName>,
+    /// Filter by caller: NAME or TENANT/NAME of a token, or admin.token
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
     /// Filter by API operation
@@ -45,7 +45,7 @@ pub(super) struct Arguments {
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let query = Query::new("/api/v1/audit")
-        .param("namespace", args.namespace)
+        .param("tenant", args.tenant)
         .param("actor", args.actor)
         .param("operation", args.operation)
         .param("since", args.since)
@@ -54,7 +54,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 fn table(entries: &[AuditEntry]) -> String {
-    let mut table = Table::new(["TIME", "ACTOR", "OPERATION", "STATUS", "NAMESPACE", "TARGET", "DETAILS"]);
+    let mut table = Table::new(["TIME", "ACTOR", "OPERATION", "STATUS", "TENANT", "TARGET", "DETAILS"]);
     for entry in entries {
         let details = entry.details.iter().filter(|(_, value)| !value.is_null());
         let details: Vec<_> = details.map(|(name, value)| format!("{name}={value}").replace('"', "")).collect();
@@ -63,7 +63,7 @@ fn table(entries: &[AuditEntry]) -> String {
             &entry.actor,
             &entry.operation,
             &entry.status.map_or(NONE.to_owned(), |status| status.to_string()),
-            entry.namespace.as_deref().unwrap_or(NONE),
+            entry.tenant.as_deref().unwrap_or(NONE),
             entry.path.trim_start_matches("/api/v1/"),
             &details.join(" "),
         ]);

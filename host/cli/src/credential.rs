@@ -5,7 +5,7 @@ mod authorize;
 use std::io::{self, IsTerminal, Read};
 
 use clap::{Args, Subcommand};
-use forebay_core::model::names::{CredentialName, Namespace};
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_server::admin::wire::{ClientAuth, Credential, CredentialSpec, OAuth2Spec, Rekeyed};
 
 use crate::client::{Client, HostArguments, Query};
@@ -13,14 +13,14 @@ use crate::exit::CliError;
 use crate::output::{NONE, Table, format_fields, print, print_json};
 
 pub(super) const HELP: &str = "\
-A destination sends the credential that its `credential` key names. Each namespace has its own.
+A destination sends the credential that its `credential` key names. Each tenant has its own.
 
 Examples:
-  forebay credential set crm --namespace acme bearer
+  forebay credential set crm --tenant acme bearer
   forebay destination set crm url=https://api.crm.example credential=crm
   forebay credential list
-  forebay credential show crm --namespace acme
-  forebay credential remove crm --namespace acme
+  forebay credential show crm --tenant acme
+  forebay credential remove crm --tenant acme
   forebay credential rekey";
 
 /// Input beyond this size would exceed the API's request limit.
@@ -31,9 +31,9 @@ const SECRET_BYTES_MAX: u64 = 64 * 1_024;
 pub(super) enum Command {
     /// List credentials and their states
     List {
-        /// Filter by namespace
+        /// Filter by tenant
         #[arg(long, value_name = "NAME")]
-        namespace: Option<Namespace>,
+        tenant: Option<TenantName>,
         #[command(flatten)]
         host: HostArguments,
     },
@@ -60,11 +60,11 @@ pub(super) enum Command {
 pub(super) struct Target {
     /// Credential name
     name: CredentialName,
-    /// Namespace that owns the credential
+    /// Tenant that owns the credential
     #[arg(long, value_name = "NAME", required_unless_present = "shared")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     /// Select the shared credential, for destinations with allow_shared_credential=true
-    #[arg(long, conflicts_with = "namespace")]
+    #[arg(long, conflicts_with = "tenant")]
     shared: bool,
     #[command(flatten)]
     host: HostArguments,
@@ -73,13 +73,13 @@ pub(super) struct Target {
 #[derive(Debug, Subcommand)]
 pub(super) enum Kind {
     /// A bearer token
-    #[command(after_help = "Example:\n  forebay credential set crm --namespace acme bearer --json")]
+    #[command(after_help = "Example:\n  forebay credential set crm --tenant acme bearer --json")]
     Bearer,
     /// HTTP Basic authentication; the secret is USER:PASSWORD
-    #[command(after_help = "Example:\n  forebay credential set crm --namespace acme basic")]
+    #[command(after_help = "Example:\n  forebay credential set crm --tenant acme basic")]
     Basic,
     /// A key in a header
-    #[command(after_help = "Example:\n  forebay credential set crm --namespace acme api-key --header x-api-key")]
+    #[command(after_help = "Example:\n  forebay credential set crm --tenant acme api-key --header x-api-key")]
     ApiKey {
         /// Header name
         #[arg(long, value_name = "NAME")]
@@ -120,19 +120,14 @@ pub(super) struct OAuth2Arguments {
 impl Target {
     fn path(&self, suffix: &str) -> String {
         let query = Query::new(format!("/api/v1/credentials/{}{suffix}", self.name));
-        query
-            .param("namespace", self.namespace.as_ref())
-            .param("shared", self.shared.then_some(true))
-            .as_str()
-            .to_owned()
+        query.param("tenant", self.tenant.as_ref()).param("shared", self.shared.then_some(true)).as_str().to_owned()
     }
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List { namespace, host } => {
-            let list =
-                Client::new(&host)?.get_all(Query::new("/api/v1/credentials").param("namespace", namespace)).await?;
+        Command::List { tenant, host } => {
+            let list = Client::new(&host)?.get_all(Query::new("/api/v1/credentials").param("tenant", tenant)).await?;
             Ok(if host.json { print_json(&list) } else { print(&credential_table(&list.items)) }?)
         }
         Command::Show(target) => {
@@ -206,21 +201,21 @@ async fn rekey(host: &HostArguments) -> Result<(), CliError> {
 }
 
 fn credential_table(credentials: &[Credential]) -> String {
-    let mut table = Table::new(["NAMESPACE", "CREDENTIAL", "TYPE", "STATE", "KEY", "ERROR"]);
-    for Credential { namespace, name, r#type, state, key_id, error, .. } in credentials {
+    let mut table = Table::new(["TENANT", "CREDENTIAL", "TYPE", "STATE", "KEY", "ERROR"]);
+    for Credential { tenant, name, r#type, state, key_id, error, .. } in credentials {
         let [kind, key_id, error] = [r#type, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
-        table.row([namespace.as_deref().unwrap_or("(shared)"), name, kind, state, key_id, error]);
+        table.row([tenant.as_deref().unwrap_or("(shared)"), name, kind, state, key_id, error]);
     }
     table.render()
 }
 
 fn format_credential(credential: Credential) -> String {
-    let Credential { name, namespace, r#type, state, error, expires_at, key_id, changed_at } = credential;
-    let owner = namespace.as_ref().map_or_else(|| "--shared".to_owned(), |name| format!("--namespace {name}"));
+    let Credential { name, tenant, r#type, state, error, expires_at, key_id, changed_at } = credential;
+    let owner = tenant.as_ref().map_or_else(|| "--shared".to_owned(), |name| format!("--tenant {name}"));
     let next = (state == "needs_authorization").then(|| format!("forebay credential authorize {name} {owner}"));
     format_fields(&[
         ("credential", Some(&name)),
-        ("namespace", Some(namespace.as_deref().unwrap_or("(shared)"))),
+        ("tenant", Some(tenant.as_deref().unwrap_or("(shared)"))),
         ("type", r#type.as_deref()),
         ("state", Some(&state)),
         ("error", error.as_deref()),

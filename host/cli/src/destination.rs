@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use clap::{Args, Subcommand, ValueEnum};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_server::admin::wire::{
     Binding, BindingUpdate, DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
 };
@@ -29,9 +29,9 @@ pub(super) enum Command {
     /// Remove a destination created with `set`
     #[command(after_help = REMOVE_HELP)]
     Remove(RemoveArguments),
-    /// Let a namespace's tokens send to a destination, and replace its base URL, credential and rate limit
+    /// Let a tenant's tokens send to a destination, and replace its base URL, credential and rate limit
     Bind(BindArguments),
-    /// Remove a namespace's binding; its pending messages go to the destination's own URL
+    /// Remove a tenant's binding; its pending messages go to the destination's own URL
     Unbind(BindingArguments),
     /// List a destination's bindings
     Bindings(TargetArguments),
@@ -42,9 +42,9 @@ Examples:
   forebay destination list
   forebay destination set crm url=https://crm.example/hooks secret=crm-signing
   forebay destination set acme.hooks url=https://acme.example/hooks subscribe=invoice.paid
-  forebay destination bind shop --namespace acme --url https://acme.shop.example/api
+  forebay destination bind shop --tenant acme --url https://acme.shop.example/api
   forebay destination bindings shop
-  forebay destination unbind shop --namespace acme";
+  forebay destination unbind shop --tenant acme";
 
 const LIST_HELP: &str = "\
 Origins:
@@ -85,14 +85,14 @@ Exit code 4: messages are pending, version mismatch, or the destination is defin
 pub(super) struct ListArguments {
     /// List this tenant's own destinations instead of the shared ones
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     #[command(flatten)]
     host: HostArguments,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
-    /// Destination name, or NAMESPACE.NAME for a tenant's own
+    /// Destination name, or TENANT.NAME for a tenant's own
     #[arg(value_name = "NAME")]
     name: DestinationName,
     #[command(flatten)]
@@ -133,9 +133,9 @@ pub(super) struct RemoveArguments {
 pub(super) struct BindingArguments {
     #[command(flatten)]
     target: TargetArguments,
-    /// Namespace that the binding applies to
+    /// Tenant that the binding applies to
     #[arg(long, value_name = "NAME")]
-    namespace: Namespace,
+    tenant: TenantName,
 }
 
 #[derive(Debug, Args)]
@@ -145,7 +145,7 @@ pub(super) struct BindArguments {
     /// Base URL
     #[arg(long)]
     url: Option<String>,
-    /// Name of one of the namespace's credentials
+    /// Name of one of the tenant's credentials
     #[arg(long, value_name = "NAME")]
     credential: Option<String>,
     /// Request rate, such as 100/10s
@@ -166,7 +166,7 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { namespace, host }) => list(namespace, &host).await,
+        Command::List(ListArguments { tenant, host }) => list(tenant, &host).await,
         Command::Show(TargetArguments { name, host }) => show(&name, &host).await,
         Command::Set(args) => set(args).await,
         Command::Remove(args) => remove(args).await,
@@ -182,26 +182,25 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 async fn set_binding(args: BindingArguments, update: Option<BindingUpdate>) -> Result<(), CliError> {
-    let BindingArguments { target: TargetArguments { name, host }, namespace } = args;
-    let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{namespace}"));
+    let BindingArguments { target: TargetArguments { name, host }, tenant } = args;
+    let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{tenant}"));
     match update {
         Some(update) => client.put(&path, &update).await?.print(&host, |binding| binding_table(&[binding])),
-        None => client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {namespace}\n")),
+        None => client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {tenant}\n")),
     }
 }
 
 fn binding_table(bindings: &[Binding]) -> String {
-    let mut table = Table::new(["NAMESPACE", "URL", "CREDENTIAL", "RATE LIMIT"]);
-    for Binding { namespace, url, credential, rate_limit } in bindings {
+    let mut table = Table::new(["TENANT", "URL", "CREDENTIAL", "RATE LIMIT"]);
+    for Binding { tenant, url, credential, rate_limit } in bindings {
         let [url, credential, rate_limit] = [url, credential, rate_limit].map(|cell| cell.as_deref().unwrap_or(NONE));
-        table.row([namespace, url, credential, rate_limit]);
+        table.row([tenant, url, credential, rate_limit]);
     }
     table.render()
 }
 
-async fn list(namespace: Option<Namespace>, host: &HostArguments) -> Result<(), CliError> {
-    let response =
-        Client::new(host)?.get(Query::new("/api/v1/destinations").param("namespace", namespace).as_str()).await?;
+async fn list(tenant: Option<TenantName>, host: &HostArguments) -> Result<(), CliError> {
+    let response = Client::new(host)?.get(Query::new("/api/v1/destinations").param("tenant", tenant).as_str()).await?;
     response.print(host, |destinations: Destinations| destination_table(&destinations.items))
 }
 

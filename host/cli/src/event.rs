@@ -153,7 +153,7 @@ fn event_table(events: &[wire::EventSummary]) -> String {
     let mut table = Table::new([
         "EVENT",
         "RECEIVED",
-        "NAMESPACE",
+        "TENANT",
         "ROUTE",
         "TYPE",
         "STATE",
@@ -168,7 +168,7 @@ fn event_table(events: &[wire::EventSummary]) -> String {
         table.row([
             &event.id,
             &event.received_at,
-            &event.namespace,
+            &event.tenant,
             &event.route,
             event.event_type.as_deref().unwrap_or(NONE),
             &event.state,
@@ -176,7 +176,7 @@ fn event_table(events: &[wire::EventSummary]) -> String {
             if event.replayed_at.is_some() { "yes" } else { NONE },
             &event.attempt.to_string(),
             &event.body_bytes.to_string(),
-            &event.delivery_key,
+            &event.dedup_key,
             format_anomalies(&event.anomalies).as_deref().unwrap_or(NONE),
         ]);
     }
@@ -197,11 +197,11 @@ fn format_event(event: &wire::EventDetail) -> String {
         ("event", Some(&event.id)),
         ("receipt", Some(&event.receipt_id)),
         ("received", Some(&event.received_at)),
-        ("namespace", Some(&event.namespace)),
+        ("tenant", Some(&event.tenant)),
         ("pack", Some(&format_generation(&event.pack, event.generation))),
         ("route", Some(&event.route)),
         ("type", event.event_type.as_deref()),
-        ("delivery", Some(&event.delivery_key)),
+        ("delivery", Some(&event.dedup_key)),
         ("duplicates", Some(&event.duplicates.to_string())),
         ("anomalies", format_anomalies(&event.anomalies).as_deref()),
         ("source", event.source_key.as_deref()),

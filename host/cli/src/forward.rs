@@ -81,13 +81,13 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let signing = import_secret(&secrets, signing, "FOREBAY_FORWARD_SIGNING_SECRET")?.then_some(signing);
     write_private(data, "forward.toml", args.to_toml(&targets, signing).as_bytes())?;
     let config = serve::load_config(Some(&data.join("forward.toml")), &args.host)?;
-    let (public_url, namespaces) = (config.intake.public_url.clone(), config.namespaces.clone());
+    let (public_url, tenants) = (config.intake.public_url.clone(), config.tenants.clone());
     let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
         .map(|file| if file.is_some() { "https" } else { "http" });
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
     serve::serve(config, launch, |running| {
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
-        let urls = namespaces.iter().map(|namespace| format!("Webhook URL: {base}/in/{namespace}/{provider}\n"));
+        let urls = tenants.iter().map(|tenant| format!("Webhook URL: {base}/in/{tenant}/{provider}\n"));
         // A closed stdout must not stop the host.
         let _ = print(&format!(
             "{}Console:     {}\n",

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
@@ -20,9 +20,9 @@ Examples:
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the lanes on this host's shards, and all paused or closed gates
-    #[command(after_help = "Examples:\n  forebay lane list\n  forebay lane list --namespace acme")]
+    #[command(after_help = "Examples:\n  forebay lane list\n  forebay lane list --tenant acme")]
     List(ListArguments),
-    /// Show a destination's lanes, optionally for one namespace
+    /// Show a destination's lanes, optionally for one tenant
     #[command(after_help = "Example:\n  forebay lane show acme/sink")]
     Show(TargetArguments),
     /// List the longest waits of ready lanes for service, as recorded by all hosts
@@ -33,7 +33,7 @@ pub(super) enum Command {
     Pause(GateArguments),
     /// Resume delivery on a paused or closed lane
     #[command(
-        after_help = "Resuming a whole destination resumes the lanes of every namespace.\n\nExample:\n  forebay lane resume acme/sink"
+        after_help = "Resuming a whole destination resumes the lanes of every tenant.\n\nExample:\n  forebay lane resume acme/sink"
     )]
     Resume(TargetArguments),
     /// Stop delivery indefinitely; pending messages stay visible, and `resume` reopens the lane
@@ -56,10 +56,10 @@ still expire while the lane is closed.
 Example:
   forebay lane close acme/sink --reason 'customer left'";
 
-/// A `[NAMESPACE/]DESTINATION` argument. Without a namespace, it selects all of the destination's lanes.
+/// A `[TENANT/]DESTINATION` argument. Without a tenant, it selects all of the destination's lanes.
 #[derive(Debug, Clone)]
 pub(super) struct LaneSelector {
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     destination: DestinationName,
 }
 
@@ -67,12 +67,12 @@ impl FromStr for LaneSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (namespace, destination) = match text.split_once('/') {
-            Some((namespace, destination)) => (Some(namespace), destination),
+        let (tenant, destination) = match text.split_once('/') {
+            Some((tenant, destination)) => (Some(tenant), destination),
             None => (None, text),
         };
         Ok(Self {
-            namespace: namespace.map(str::parse).transpose().map_err(|error| format!("{error}"))?,
+            tenant: tenant.map(str::parse).transpose().map_err(|error| format!("{error}"))?,
             destination: destination.parse().map_err(|error| format!("{error}"))?,
         })
     }
@@ -80,9 +80,9 @@ impl FromStr for LaneSelector {
 
 #[derive(Debug, Args)]
 pub(super) struct ListArguments {
-    /// Filter by namespace
+    /// Filter by tenant
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     /// Filter by destination
     #[arg(long, value_name = "NAME")]
     destination: Option<DestinationName>,
@@ -104,7 +104,7 @@ pub(super) struct GapsArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
-    /// NAMESPACE/DESTINATION, or DESTINATION for all namespaces
+    /// TENANT/DESTINATION, or DESTINATION for all tenants
     #[arg(value_name = "LANE")]
     target: LaneSelector,
     #[command(flatten)]
@@ -122,8 +122,8 @@ pub(super) struct GateArguments {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { namespace, destination, degraded, host }) => {
-            let query = query(namespace, destination).param("degraded", degraded.then_some(true));
+        Command::List(ListArguments { tenant, destination, degraded, host }) => {
+            let query = query(tenant, destination).param("degraded", degraded.then_some(true));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: wire::Lanes| lane_table(&lanes))
         }
         Command::Show(TargetArguments { target, host }) => show(target, &host).await,
@@ -137,8 +137,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-fn query(namespace: Option<Namespace>, destination: Option<DestinationName>) -> Query {
-    Query::new("/api/v1/lanes").param("namespace", namespace).param("destination", destination)
+fn query(tenant: Option<TenantName>, destination: Option<DestinationName>) -> Query {
+    Query::new("/api/v1/lanes").param("tenant", tenant).param("destination", destination)
 }
 
 fn lane_table(lanes: &wire::Lanes) -> String {
@@ -164,7 +164,7 @@ fn gap_table(gaps: &wire::ServiceGaps) -> String {
     for gap in &gaps.items {
         table.row([
             &format!("{} ms", gap.gap_ms),
-            &lane_name(Some(&gap.namespace), &gap.destination),
+            &lane_name(Some(&gap.tenant), &gap.destination),
             &gap.shard.to_string(),
             &gap.started_at,
             &gap.ended_at,
@@ -176,7 +176,7 @@ fn gap_table(gaps: &wire::ServiceGaps) -> String {
 
 async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError> {
     let name = target.destination.clone();
-    let query = query(target.namespace, Some(target.destination));
+    let query = query(target.tenant, Some(target.destination));
     let response = Client::new(host)?.get(query.as_str()).await?;
     let lanes: wire::Lanes = response.json()?;
     if !host.json && lanes.items.is_empty() && lanes.gates.is_empty() && lanes.remote_shards.is_empty() {
@@ -210,10 +210,10 @@ fn format_lane(lane: &wire::Lane) -> String {
 fn footer(lanes: &wire::Lanes) -> String {
     let mut text = String::new();
     if lanes.has_more {
-        text.push_str("\nmore lanes exist: filter with --namespace or --destination\n");
+        text.push_str("\nmore lanes exist: filter with --tenant or --destination\n");
     }
     for gate in &lanes.gates {
-        let name = lane_name(gate.namespace.as_deref(), &gate.destination);
+        let name = lane_name(gate.tenant.as_deref(), &gate.destination);
         let reason = gate.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         let line = format!("{name} is {} since {}{reason}", gate.gate, gate.changed_at);
         let _ = writeln!(text, "{}", sanitize(&line));
@@ -226,16 +226,16 @@ fn footer(lanes: &wire::Lanes) -> String {
 }
 
 async fn set_gate(lane: TargetArguments, gate: &str, reason: Option<String>) -> Result<(), CliError> {
-    let TargetArguments { target: LaneSelector { namespace, destination }, host } = lane;
-    let (namespace, destination) = (namespace.as_ref().map(Namespace::to_string), destination.to_string());
-    let request = wire::SetGate { destination, namespace, gate: gate.to_owned(), reason };
+    let TargetArguments { target: LaneSelector { tenant, destination }, host } = lane;
+    let (tenant, destination) = (tenant.as_ref().map(TenantName::to_string), destination.to_string());
+    let request = wire::SetGate { destination, tenant, gate: gate.to_owned(), reason };
     let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
     response.print(&host, |result: wire::SetGate| {
-        format!("{} is {}\n", lane_name(result.namespace.as_deref(), &result.destination), result.gate)
+        format!("{} is {}\n", lane_name(result.tenant.as_deref(), &result.destination), result.gate)
     })
 }
 
-/// Formats `NAMESPACE/DESTINATION`, or `DESTINATION` for all namespaces.
-fn lane_name(namespace: Option<&str>, destination: &str) -> String {
-    namespace.map_or_else(|| destination.to_owned(), |namespace| format!("{namespace}/{destination}"))
+/// Formats `TENANT/DESTINATION`, or `DESTINATION` for all tenants.
+fn lane_name(tenant: Option<&str>, destination: &str) -> String {
+    tenant.map_or_else(|| destination.to_owned(), |tenant| format!("{tenant}/{destination}"))
 }

@@ -82,7 +82,7 @@ enum Command {
     /// Inspect, replay and verify events
     #[command(subcommand, after_help = event::HELP)]
     Event(event::Command),
-    /// List the URLs at which a namespace receives webhooks
+    /// List the URLs at which a tenant receives webhooks
     Routes(routes::Arguments),
     /// List recently rejected webhooks and their likely cause
     Rejections(rejections::Arguments),

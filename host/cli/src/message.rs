@@ -74,7 +74,7 @@ Exit code 4: the message is in flight, is in a terminal state, or may have been 
 const REDRIVE_HELP: &str = "\
 Examples:
   forebay message redrive msg_019a…
-  forebay message redrive --namespace acme --destination crm
+  forebay message redrive --tenant acme --destination crm
   forebay message redrive --failure 5xx --since 2d --dry-run
 
 Exit code 4: a message is not dead, or has expired.";
@@ -228,12 +228,12 @@ fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
 
 /// Formats messages as a table.
 pub(super) fn message_table(messages: &[wire::MessageSummary]) -> String {
-    let mut table = Table::new(["MESSAGE", "DUE", "NAMESPACE", "DESTINATION", "STATE", "ATTEMPT", "TYPE", "FINISHED"]);
+    let mut table = Table::new(["MESSAGE", "DUE", "TENANT", "DESTINATION", "STATE", "ATTEMPT", "TYPE", "FINISHED"]);
     for message in messages {
         table.row([
             &message.id,
             &message.due_at,
-            &message.namespace,
+            &message.tenant,
             &message.destination,
             &message.state,
             &message.attempt.to_string(),
@@ -277,7 +277,7 @@ fn format_message(message: wire::MessageDetail) -> String {
         ("type", summary.event_type.as_deref()),
         ("event", summary.event_id.as_deref()),
         ("work item", summary.work_item_id.as_deref()),
-        ("namespace", Some(&summary.namespace)),
+        ("tenant", Some(&summary.tenant)),
         ("destination", Some(&summary.destination)),
         ("adapter", Some(&summary.adapter)),
         ("action", action.map(|action| action.name.as_str())),

@@ -52,7 +52,7 @@ pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
     match repair.coverage.skipped {
         0 => Ok(()),
         remaining => Err(CliError::Failed(format!(
-            "{remaining} events still have no work item: their namespace or pack generation is missing from the store"
+            "{remaining} events still have no work item: their tenant or pack generation is missing from the store"
         ))),
     }
 }

@@ -15,7 +15,7 @@ Example:
 /// Subcommands of `forebay queue`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the next work items, by namespace and claim order, and why each is waiting
+    /// Show the next work items, by tenant and claim order, and why each is waiting
     #[command(after_help = PEEK_HELP)]
     Peek(PeekArguments),
 }

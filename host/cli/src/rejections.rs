@@ -1,7 +1,7 @@
 //! `forebay rejections`: lists recently rejected webhook requests and their likely cause.
 
 use clap::Args;
-use forebay_core::model::names::{Namespace, RouteName};
+use forebay_core::model::names::{RouteName, TenantName};
 use forebay_server::admin::wire::{Rejection, Rejections};
 
 use super::client::{Client, HostArguments, Query};
@@ -13,15 +13,15 @@ Each host keeps its own log in memory. Header values and bodies are never record
 
 Examples:
   forebay rejections
-  forebay rejections --namespace acme --route github --json";
+  forebay rejections --tenant acme --route github --json";
 
 /// Arguments for `forebay rejections`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Filter by namespace
+    /// Filter by tenant
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     /// Filter by route
     #[arg(long, value_name = "NAME")]
     route: Option<RouteName>,
@@ -33,8 +33,8 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let Arguments { namespace, route, limit, host } = args;
-    let query = Query::new("/api/v1/rejections").param("namespace", namespace).param("route", route);
+    let Arguments { tenant, route, limit, host } = args;
+    let query = Query::new("/api/v1/rejections").param("tenant", tenant).param("route", route);
     let response = Client::new(&host)?.get(query.param("limit", Some(limit)).as_str()).await?;
     response.print(&host, |Rejections { items }| {
         if items.is_empty() {
@@ -45,7 +45,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 fn format_entry(entry: Rejection) -> String {
-    let route = entry.namespace.zip(entry.route).map(|(namespace, route)| format!("{namespace}/{route}"));
+    let route = entry.tenant.zip(entry.route).map(|(tenant, route)| format!("{tenant}/{route}"));
     format_fields(&[
         ("route", route.as_deref()),
         ("response", Some(&format!("{} {}", entry.status, entry.reason))),

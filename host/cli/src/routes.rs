@@ -1,7 +1,7 @@
-//! `forebay routes`: lists the URLs at which a namespace receives webhooks.
+//! `forebay routes`: lists the URLs at which a tenant receives webhooks.
 
 use clap::Args;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_server::admin::wire::Routes;
 
 use super::client::{Client, HostArguments, Query};
@@ -12,21 +12,21 @@ const HELP: &str = "\
 URLs start with `intake.public_url`, or else with the listener's address.
 
 Examples:
-  forebay routes --namespace acme";
+  forebay routes --tenant acme";
 
 /// Arguments for `forebay routes`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Namespace whose routes to list
+    /// Tenant whose routes to list
     #[arg(long, value_name = "NAME", default_value = "default")]
-    namespace: Namespace,
+    tenant: TenantName,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { namespace, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new("/api/v1/routes").param("namespace", Some(namespace));
+pub(super) async fn run(Arguments { tenant, host }: Arguments) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/routes").param("tenant", Some(tenant));
     Client::new(&host)?.get(query.as_str()).await?.print(&host, |routes: Routes| {
         let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
         let mut problems = String::new();

@@ -5,7 +5,7 @@ use clap::builder::PossibleValuesParser;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
-use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::work_item::WorkState;
 use forebay_server::admin::wire::List;
 use jiff::Timestamp;
@@ -23,9 +23,9 @@ const LIST_PAGES_MAX: usize = 100;
 #[derive(Debug, Args)]
 #[group(id = "filter")]
 pub(super) struct EventFilter {
-    /// Filter by namespace
+    /// Filter by tenant
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     /// Filter by pack
     #[arg(long, value_name = "NAME")]
     pub(super) pack: Option<PackName>,
@@ -41,7 +41,7 @@ pub(super) struct EventFilter {
     /// Filter by event type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
-    /// Filter by delivery key or source key
+    /// Filter by dedup key or source key
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     /// Filter by the state of the latest work item
@@ -59,7 +59,7 @@ fn failure_classes() -> PossibleValuesParser {
 impl EventFilter {
     pub(super) fn into_query(self) -> Query {
         Query::new("/api/v1/events")
-            .param("namespace", self.namespace)
+            .param("tenant", self.tenant)
             .param("pack", self.pack)
             .param("route", self.route)
             .param("since", self.since)
@@ -74,9 +74,9 @@ impl EventFilter {
 #[derive(Debug, Args)]
 #[group(id = "filter")]
 pub(super) struct MessageFilter {
-    /// Filter by namespace
+    /// Filter by tenant
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     /// Filter by destination
     #[arg(long, value_name = "NAME")]
     destination: Option<DestinationName>,
@@ -106,7 +106,7 @@ pub(super) struct MessageFilter {
 impl MessageFilter {
     pub(super) fn into_query(self) -> Query {
         Query::new("/api/v1/messages")
-            .param("namespace", self.namespace)
+            .param("tenant", self.tenant)
             .param("destination", self.destination)
             .param("event", self.event)
             .param("since", self.since)

@@ -1,7 +1,7 @@
 //! `forebay secret`: stores a tenant's secrets. They are never taken as arguments.
 
 use clap::{Args, Subcommand};
-use forebay_core::model::names::{Namespace, SecretName};
+use forebay_core::model::names::{SecretName, TenantName};
 use forebay_server::admin::wire::{SecretValues, StoredSecret};
 
 use crate::client::{Client, HostArguments, Query};
@@ -13,9 +13,9 @@ pub(super) const HELP: &str = "\
 Stored secrets are encrypted, cannot be read back, and take precedence over files of the same name.
 
 Examples:
-  forebay secret set github --namespace acme
-  forebay secret list --namespace acme
-  forebay secret remove github --namespace acme";
+  forebay secret set github --tenant acme
+  forebay secret list --tenant acme
+  forebay secret remove github --tenant acme";
 
 /// Subcommands of `forebay secret`.
 #[derive(Debug, Subcommand)]
@@ -30,9 +30,9 @@ pub(super) enum Command {
 
 #[derive(Debug, Args)]
 pub(super) struct Owner {
-    /// Namespace that owns the secrets
+    /// Tenant that owns the secrets
     #[arg(long, value_name = "NAME")]
-    namespace: Namespace,
+    tenant: TenantName,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -47,8 +47,8 @@ pub(super) struct Target {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     let (Command::List(owner) | Command::Set(Target { owner, .. }) | Command::Remove(Target { owner, .. })) = &command;
-    let Owner { namespace, host } = owner;
-    let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{namespace}/secrets"));
+    let Owner { tenant, host } = owner;
+    let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{tenant}/secrets"));
     match &command {
         Command::List(_) => {
             let list = client.get_all(Query::new(path)).await?;

@@ -113,8 +113,8 @@ fn shard_table(shards: &[wire::Shard]) -> String {
     let mut text = table.render();
     for shard in shards {
         let number = shard.shard;
-        for wire::NodeWithdrawal { node, until, reason } in &shard.withdrawals {
-            let line = format!("host {node} failed to open shard {number} and will retry after {until}: {reason}");
+        for wire::HostWithdrawal { host, until, reason } in &shard.withdrawals {
+            let line = format!("host {host} failed to open shard {number} and will retry after {until}: {reason}");
             let _ = writeln!(text, "{}", sanitize(&line));
         }
         if let Some(fault) = &shard.fault {

@@ -1,7 +1,7 @@
 //! `forebay state`: views and deletes what packs remember about their sources.
 
 use clap::{Args, Subcommand};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
@@ -12,14 +12,14 @@ use super::search;
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay state list pr-bot --namespace acme
-  forebay state delete poller issues --namespace acme    reset the cursor of the schedule `issues`";
+  forebay state list pr-bot --tenant acme
+  forebay state delete poller issues --tenant acme    reset the cursor of the schedule `issues`";
 
 const DELETE_HELP: &str = "\
 A flow of the source that has already started keeps the state that it saw, and may write it again.
 
 Example:
-  forebay state delete pr-bot 1347 --namespace acme
+  forebay state delete pr-bot 1347 --tenant acme
 
 Exit code 3: the source has no state.";
 
@@ -27,7 +27,7 @@ Exit code 3: the source has no state.";
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the sources of a pack that have state
-    #[command(after_help = "Example:\n  forebay state list pr-bot --namespace acme")]
+    #[command(after_help = "Example:\n  forebay state list pr-bot --tenant acme")]
     List {
         #[command(flatten)]
         owner: OwnerArguments,
@@ -35,7 +35,7 @@ pub(super) enum Command {
         page: search::Page,
     },
     /// Show the state of one source
-    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --namespace acme")]
+    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --tenant acme")]
     Show(SourceArguments),
     /// Delete the state of one source, and print it
     #[command(after_help = DELETE_HELP)]
@@ -47,9 +47,9 @@ pub(super) struct OwnerArguments {
     /// Pack name
     #[arg(value_name = "PACK")]
     pack: PackName,
-    /// Namespace that owns the state
+    /// Tenant that owns the state
     #[arg(long, value_name = "NAME")]
-    namespace: Namespace,
+    tenant: TenantName,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -65,7 +65,7 @@ pub(super) struct SourceArguments {
 
 impl OwnerArguments {
     fn query(&self, path: &str) -> Query {
-        Query::new(path).param("namespace", Some(&self.namespace)).param("pack", Some(&self.pack))
+        Query::new(path).param("tenant", Some(&self.tenant)).param("pack", Some(&self.pack))
     }
 }
 
@@ -101,7 +101,7 @@ fn state_table(states: &[wire::StateSummary]) -> String {
 
 fn format_state(state: &wire::StateDetail) -> String {
     let fields = format_fields(&[
-        ("namespace", Some(&state.namespace)),
+        ("tenant", Some(&state.tenant)),
         ("pack", Some(&state.pack)),
         ("source", Some(&state.key)),
         ("updated", Some(&state.updated_at)),

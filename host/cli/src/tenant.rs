@@ -1,9 +1,9 @@
-//! `forebay tenant`: creates, changes, suspends and deletes namespaces at runtime.
+//! `forebay tenant`: creates, changes, suspends and deletes tenants at runtime.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 use forebay_server::admin::wire::{Erasure, Tenant, TenantSettings};
 
@@ -59,8 +59,8 @@ pub(super) enum Command {
 
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// Namespace name
-    name: Namespace,
+    /// Tenant name
+    name: TenantName,
     #[command(flatten)]
     host: HostArguments,
 }

@@ -96,8 +96,8 @@ fn query_omits_unset_parameters() {
     let none: Option<u32> = None;
     assert_eq!(Query::new("/api/v1/lanes").param("limit", none).as_str(), "/api/v1/lanes");
     let query =
-        Query::new("/api/v1/lanes").param("limit", none).param("degraded", Some(true)).param("namespace", Some("acme"));
-    assert_eq!(query.as_str(), "/api/v1/lanes?degraded=true&namespace=acme");
+        Query::new("/api/v1/lanes").param("limit", none).param("degraded", Some(true)).param("tenant", Some("acme"));
+    assert_eq!(query.as_str(), "/api/v1/lanes?degraded=true&tenant=acme");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn parses_valid_commands() {
     for line in [
         "forebay serve",
         "forebay serve --config f.toml --data d --intake 127.0.0.1:0 --admin 127.0.0.1:0 --pack a.fpk --pack b.fpk --secrets s",
-        "forebay event list --namespace acme --pack github --route github --state dead --limit 5 --json",
+        "forebay event list --tenant acme --pack github --route github --state dead --limit 5 --json",
         &format!("forebay event show {event} --admin http://127.0.0.1:9"),
         &format!("forebay work-item show {work_item}"),
         &format!("forebay work-item skip {work_item}"),
@@ -135,7 +135,7 @@ fn parses_valid_commands() {
         &format!("forebay message redrive {id}"),
         "forebay message redrive --destination sink --json",
         &format!("forebay message resolve {id} --as published"),
-        "forebay lane list --namespace acme --destination sink --json",
+        "forebay lane list --tenant acme --destination sink --json",
         "forebay lane show acme/sink",
         "forebay lane pause sink --reason maintenance",
         "forebay lane resume sink",
@@ -160,7 +160,7 @@ fn rejects_invalid_commands() {
         "forebay sevre",
         "forebay event show 42",
         "forebay event list --state finished",
-        "forebay event list --namespace Acme",
+        "forebay event list --tenant Acme",
         "forebay event list --limit 0",
         &format!("forebay message reschedule {id}"),
         &format!("forebay message reschedule {id} --in 90s --at 2030-01-31T08:00:00Z"),
@@ -260,14 +260,14 @@ async fn api_status_determines_exit_code() {
 #[tokio::test]
 async fn unknown_names_return_not_found() {
     let data = tempfile::tempdir().unwrap();
-    let settings = "namespaces = ['acme']\ndestinations.sink.url = 'http://a.example/'";
+    let settings = "tenants = ['acme']\ndestinations.sink.url = 'http://a.example/'";
     let running = start_host(data.path(), settings).await;
     let admin = format!("http://{}", running.admin_addr());
     let run_cli = async |args: &str| run(parse(&format!("forebay {args} --admin {admin}")).unwrap().command).await;
     for (args, expected) in [
-        ("lane pause acmee/sink", "namespace `acmee` not found"),
-        ("lane close acmee/sink", "namespace `acmee` not found"),
-        ("lane resume acmee/sink", "namespace `acmee` not found"),
+        ("lane pause acmee/sink", "tenant `acmee` not found"),
+        ("lane close acmee/sink", "tenant `acmee` not found"),
+        ("lane resume acmee/sink", "tenant `acmee` not found"),
         ("lane resume nope", "destination `nope`"),
         ("queue peek --pack nope", "pack `nope`"),
         ("event verify --last 5 --pack nope", "pack `nope`"),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
-use forebay_core::model::names::{Namespace, TokenName};
+use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_platform::env::Env;
 use forebay_server::admin::wire;
@@ -16,8 +16,8 @@ use super::time::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay token create billing --role send --namespace acme --expires-in 90d
-  forebay token revoke billing --namespace acme";
+  forebay token create billing --role send --tenant acme --expires-in 90d
+  forebay token revoke billing --tenant acme";
 
 const CREATE_HELP: &str = "\
 Prints only the token. It cannot be shown again, because the host stores just its hash.
@@ -30,7 +30,7 @@ Roles:
 
 Examples:
   forebay token create prometheus --role read
-  forebay token create billing --role read,send --namespace acme --expires-in 90d";
+  forebay token create billing --role read,send --tenant acme --expires-in 90d";
 
 /// Subcommands of `forebay token`.
 #[derive(Debug, Subcommand)]
@@ -49,16 +49,16 @@ pub(super) enum Command {
         expires_in: Option<u64>,
     },
     /// List tokens, without their secrets
-    #[command(after_help = "Example:\n  forebay token list --namespace acme")]
+    #[command(after_help = "Example:\n  forebay token list --tenant acme")]
     List {
-        /// Filter by namespace
+        /// Filter by tenant
         #[arg(long, value_name = "NAME")]
-        namespace: Option<Namespace>,
+        tenant: Option<TenantName>,
         #[command(flatten)]
         host: HostArguments,
     },
     /// Revoke a token on all hosts
-    #[command(after_help = "Example:\n  forebay token revoke billing --namespace acme")]
+    #[command(after_help = "Example:\n  forebay token revoke billing --tenant acme")]
     Revoke(Target),
     /// Describe the token in FOREBAY_ADMIN_TOKEN
     #[command(after_help = "Example:\n  forebay token whoami")]
@@ -70,9 +70,9 @@ pub(super) struct Target {
     /// Token name
     #[arg(value_name = "NAME")]
     name: TokenName,
-    /// Namespace that the token is limited to; defaults to that of your own token, if any
+    /// Tenant that the token is limited to; defaults to that of your own token, if any
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -80,20 +80,19 @@ pub(super) struct Target {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     let tokens = Query::new("/api/v1/tokens");
     match command {
-        Command::Create { target: Target { name, namespace, host }, roles, expires_in } => {
+        Command::Create { target: Target { name, tenant, host }, roles, expires_in } => {
             let expires_at =
                 expires_in.map(|millis| wire::rfc3339(Env::system().now() + Duration::from_millis(millis)));
             let request = wire::NewToken { name: name.to_string(), roles, expires_at };
-            let response =
-                Client::new(&host)?.post_json(tokens.param("namespace", namespace).as_str(), &request).await?;
+            let response = Client::new(&host)?.post_json(tokens.param("tenant", tenant).as_str(), &request).await?;
             response.print(&host, |created: wire::Token| sanitize(&created.token.unwrap_or_default()) + "\n")
         }
-        Command::List { namespace, host } => {
-            let list = Client::new(&host)?.get_all::<wire::Token>(tokens.param("namespace", namespace)).await?;
+        Command::List { tenant, host } => {
+            let list = Client::new(&host)?.get_all::<wire::Token>(tokens.param("tenant", tenant)).await?;
             Ok(if host.json { print_json(&list) } else { print(&table(&list.items)) }?)
         }
-        Command::Revoke(Target { name, namespace, host }) => {
-            let query = Query::new(format!("/api/v1/tokens/{name}")).param("namespace", namespace);
+        Command::Revoke(Target { name, tenant, host }) => {
+            let query = Query::new(format!("/api/v1/tokens/{name}")).param("tenant", tenant);
             Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: wire::Token| format!("revoked {name}\n"))
         }
         Command::Whoami(host) => Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity),
@@ -101,10 +100,10 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 fn table(tokens: &[wire::Token]) -> String {
-    let mut table = Table::new(["NAMESPACE", "NAME", "ROLES", "EXPIRES", "CREATED", "CREATED BY"]);
+    let mut table = Table::new(["TENANT", "NAME", "ROLES", "EXPIRES", "CREATED", "CREATED BY"]);
     for token in tokens {
         table.row([
-            token.namespace.as_deref().unwrap_or("(all)"),
+            token.tenant.as_deref().unwrap_or("(all)"),
             &token.name,
             &token.roles.join(","),
             token.expires_at.as_deref().unwrap_or("never"),
@@ -119,7 +118,7 @@ fn format_identity(identity: wire::Identity) -> String {
     format_fields(&[
         ("name", Some(&identity.name)),
         ("roles", Some(&identity.roles.join(","))),
-        ("namespace", Some(identity.namespace.as_deref().unwrap_or("(all)"))),
+        ("tenant", Some(identity.tenant.as_deref().unwrap_or("(all)"))),
         ("expires", Some(identity.expires_at.as_deref().unwrap_or("never"))),
     ])
 }

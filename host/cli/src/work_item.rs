@@ -112,7 +112,7 @@ pub(super) fn format_work_item(item: &wire::WorkItem) -> String {
         ("work item", Some(&item.id)),
         ("event", Some(&item.event_id)),
         ("type", Some(&item.work_type)),
-        ("namespace", Some(&item.namespace)),
+        ("tenant", Some(&item.tenant)),
         ("pack", Some(&format_generation(&item.pack, item.generation))),
         ("source", item.source_key.as_deref()),
         ("class", Some(&item.queue_class)),

@@ -1,15 +1,15 @@
-//! Registry of a node's destinations.
+//! Registry of a host's destinations.
 //!
-//! Merges *configured* destinations from the node's configuration with *stored* ones, which are set through the API and
-//! shared by all nodes on the database. The stored ones include those that tenants own.
+//! Merges *configured* destinations from the host's configuration with *stored* ones, which are set through the API and
+//! shared by all hosts on the database. The stored ones include those that tenants own.
 //!
 //! Invariants:
 //! - A configured destination overrides a stored one of the same name.
-//! - Each node validates stored destinations by its own configuration rules. An invalid one is reported, and its
-//!   messages wait on that node in their original order.
+//! - Each host validates stored destinations by its own configuration rules. An invalid one is reported, and its
+//!   messages wait on that host in their original order.
 //! - The publisher learns of a destination before the timeline claims for it. Both receive complete snapshots.
 //! - Notifications are hints; the store is also polled every second. The same poll updates the tenants' resources.
-//! - The polling task restarts after a panic. If it is disabled, the node reports not ready, because its destinations
+//! - The polling task restarts after a panic. If it is disabled, the host reports not ready, because its destinations
 //!   may be stale.
 
 mod settings;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
-use forebay_core::model::names::{DestinationName, Namespace, PackName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_platform::env::{self, TaskDisabled};
 use forebay_platform::secrets::Secrets;
 use forebay_store::{DestinationRow, Store, StoreError};
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::settings::{InFlightMax, RawDestination, parse_destination, parse_destination_value};
 use crate::publish::{self, Publisher};
 
-/// Upper bound on the delay before a change made on another node is noticed.
+/// Upper bound on the delay before a change made on another host is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a warning if the host lacks the resources for the given number of destinations.
@@ -42,8 +42,8 @@ pub type CapacityCheck = Arc<dyn Fn(usize) -> Option<String> + Send + Sync + 'st
 pub struct DestinationDeps {
     /// Destinations from the configuration.
     pub configured: Destinations,
-    /// The configured namespaces, for which the secrets of shared destinations are checked.
-    pub namespaces: Vec<Namespace>,
+    /// The configured tenants, for which the secrets of shared destinations are checked.
+    pub configured_tenants: Vec<TenantName>,
     /// Host-wide limits that stored destinations are validated against.
     pub in_flight_max: InFlightMax,
     /// Resource check for the total number of destinations.
@@ -52,11 +52,11 @@ pub struct DestinationDeps {
     pub secrets: Secrets,
     /// Source of stored destinations.
     pub store: Store,
-    /// Per-namespace configuration, which the registry keeps in sync with the store.
+    /// Per-tenant configuration, which the registry keeps in sync with the store.
     pub tenants: Tenants,
 }
 
-/// The current destinations of a node. Clones share state.
+/// The current destinations of a host. Clones share state.
 #[derive(Clone)]
 pub struct DestinationRegistry {
     shared: Arc<Shared>,
@@ -75,27 +75,27 @@ struct Shared {
 
 #[derive(Default)]
 struct PollState {
-    /// Mirror revision of the destinations that were last applied.
+    /// ResourceCache revision of the destinations that were last applied.
     revision: u64,
     /// Errors already logged, to avoid repeating them.
     logged_errors: BTreeMap<DestinationName, String>,
 }
 
-/// Status of one destination on this node.
+/// Status of one destination on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DestinationEntry {
     /// Destination name.
     pub name: DestinationName,
-    /// Effective settings, or `None` if the destination was removed or is invalid on this node.
+    /// Effective settings, or `None` if the destination was removed or is invalid on this host.
     pub destination: Option<Destination>,
-    /// Whether the settings come from this node's configuration.
+    /// Whether the settings come from this host's configuration.
     pub configured: bool,
     /// The stored row with this name, if any.
     pub stored: Option<DestinationRow>,
-    /// Reason why the stored document is invalid on this node.
+    /// Reason why the stored document is invalid on this host.
     pub error: Option<String>,
-    /// Namespaces whose signing secret is missing or invalid on this node, with the reason.
-    pub secret_errors: Vec<(Namespace, String)>,
+    /// Tenants whose signing secret is missing or invalid on this host, with the reason.
+    pub secret_errors: Vec<(TenantName, String)>,
 }
 
 impl DestinationRegistry {
@@ -116,7 +116,7 @@ impl DestinationRegistry {
         Ok(registry)
     }
 
-    /// Returns the per-namespace configuration.
+    /// Returns the per-tenant configuration.
     pub fn tenants(&self) -> &Tenants {
         &self.shared.deps.tenants
     }
@@ -170,12 +170,12 @@ impl DestinationRegistry {
     ///
     /// # Errors
     ///
-    /// Fails if the document is invalid, or if no namespace has a usable signing secret.
+    /// Fails if the document is invalid, or if no tenant has a usable signing secret.
     pub fn check(&self, name: &DestinationName, document: &str) -> Result<(Destination, Vec<String>), Vec<String>> {
         let DestinationDeps { in_flight_max, check_capacity, .. } = &self.shared.deps;
         let destination = parse_destination(name, document, *in_flight_max)?;
         let secret_errors = self.secret_errors(&destination);
-        if !secret_errors.is_empty() && (name.is_owned() || secret_errors.len() == self.shared.deps.namespaces.len()) {
+        if !secret_errors.is_empty() && (name.is_owned() || secret_errors.len() == self.shared.deps.configured_tenants.len()) {
             return Err(secret_errors.into_iter().take(1).map(|(_, reason)| reason).collect());
         }
         let mut warnings: Vec<String> = secret_errors.into_iter().map(|(_, reason)| reason).collect();
@@ -196,7 +196,7 @@ impl DestinationRegistry {
     }
 
     /// Returns the destinations of `owner`, or the shared ones, in name order. Reads from the store.
-    pub async fn entries(&self, owner: Option<&Namespace>) -> Result<Vec<DestinationEntry>, StoreError> {
+    pub async fn entries(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationEntry>, StoreError> {
         let rows = self.shared.deps.store.destinations(owner).await?;
         let mut entries: BTreeMap<DestinationName, DestinationEntry> = BTreeMap::new();
         for destination in self.shared.deps.configured.values().filter(|_| owner.is_none()) {
@@ -224,7 +224,7 @@ impl DestinationRegistry {
 
     /// Returns non-fatal problems for the operator. `referenced` lists the destinations that packs emit to.
     pub async fn warnings(&self, referenced: Vec<(PackName, DestinationName)>) -> Result<Vec<String>, StoreError> {
-        let namespaces = self.shared.deps.namespaces.len();
+        let tenants = self.shared.deps.configured_tenants.len();
         let warning = |entry: DestinationEntry| {
             if entry.stored.as_ref().is_some_and(|row| row.removed) && !entry.configured {
                 return None;
@@ -236,7 +236,7 @@ impl DestinationRegistry {
             if entry.configured && entry.stored.is_some() {
                 return Some(duplicate_warning(name));
             }
-            let (_, reason) = entry.secret_errors.first().filter(|_| entry.secret_errors.len() == namespaces)?;
+            let (_, reason) = entry.secret_errors.first().filter(|_| entry.secret_errors.len() == tenants)?;
             Some(format!("destination `{name}`: {reason}; delivery to this destination is blocked"))
         };
         let mut warnings: Vec<String> = self.entries(None).await?.into_iter().filter_map(warning).collect();
@@ -269,22 +269,22 @@ impl DestinationRegistry {
         }
     }
 
-    fn secret_errors(&self, destination: &Destination) -> Vec<(Namespace, String)> {
-        let DestinationDeps { namespaces, secrets, .. } = &self.shared.deps;
-        let check = |namespace: &Namespace| publish::check_secret(destination, namespace, secrets).err();
+    fn secret_errors(&self, destination: &Destination) -> Vec<(TenantName, String)> {
+        let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;
+        let check = |tenant: &TenantName| publish::check_secret(destination, tenant, secrets).err();
         let owner = destination.name.owner();
-        let senders = if owner.is_some() { owner.as_slice() } else { namespaces.as_slice() };
-        senders.iter().filter_map(|namespace| Some((namespace.clone(), check(namespace)?))).collect()
+        let senders = if owner.is_some() { owner.as_slice() } else { configured_tenants.as_slice() };
+        senders.iter().filter_map(|tenant| Some((tenant.clone(), check(tenant)?))).collect()
     }
 
     /// Applies the stored destinations that have changed.
     async fn refresh(&self, publisher: Option<&Publisher>) -> Result<(), StoreError> {
         let store = &self.shared.deps.store;
         let mut poll_state = self.shared.poll_state.lock().await;
-        let mirror = self.tenants().mirror();
-        mirror.sync().await?;
+        let resources = self.tenants().resources();
+        resources.sync().await?;
         let mut revision = poll_state.revision;
-        let changed = mirror.changed_destinations(&mut revision);
+        let changed = resources.changed_destinations(&mut revision);
         if revision == poll_state.revision {
             return Ok(());
         }
@@ -296,8 +296,8 @@ impl DestinationRegistry {
         if changed.is_some() {
             destinations.copy_owned_from(&previous);
         }
-        for name in changed.unwrap_or_else(|| mirror.owned_destinations()).iter().filter(|name| name.is_owned()) {
-            match mirror.owned_destination(name, |document| self.parse_or_log(name, document)) {
+        for name in changed.unwrap_or_else(|| resources.owned_destinations()).iter().filter(|name| name.is_owned()) {
+            match resources.owned_destination(name, |document| self.parse_or_log(name, document)) {
                 Some(destination) => destinations.insert(destination),
                 // Its ordering is fixed, and need not be remembered.
                 None => destinations.remove(name, Ordering::None),

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::{ClaimRequest, SchedulerLease, Store, StoreError};
@@ -41,7 +41,7 @@ pub trait WorkItemClaims: Send + Sync {
     }
 
     /// Acquires the scheduler lease for `request`, or returns `None` if another owner has it.
-    async fn acquire_lease(&self, request: &ClaimRequest, owner: NodeId) -> Result<Option<SchedulerLease>, StoreError> {
+    async fn acquire_lease(&self, request: &ClaimRequest, owner: HostId) -> Result<Option<SchedulerLease>, StoreError> {
         self.repository().acquire_scheduler_lease(&request.pack, owner, request.lease_duration, request.now).await
     }
 
@@ -68,7 +68,7 @@ pub struct LegacyParts {
     /// Renews, retries and finalizes WorkItems.
     pub repository: Store,
     /// Identifies this process in scheduler leases.
-    pub owner: NodeId,
+    pub owner: HostId,
     /// Opts in to distributed claims for a service that supports them but does not declare it.
     pub distributed: bool,
 }
@@ -98,7 +98,7 @@ impl LegacyParts {
 
 struct Adapter {
     custom: Arc<dyn WorkItemClaims>,
-    owner: NodeId,
+    owner: HostId,
     distributed: bool,
     leases: Mutex<HashMap<PackName, SchedulerLease>>,
 }
@@ -152,7 +152,7 @@ mod tests {
             claims,
             loader: None,
             repository: fixture.store.clone(),
-            owner: fixture.node_id(),
+            owner: fixture.host_id(),
             distributed: false,
         }
     }

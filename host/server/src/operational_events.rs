@@ -15,7 +15,7 @@ use std::time::Duration;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::publish::GONE_REASON;
 use forebay_delivery::timeline::Timeline;
@@ -34,8 +34,8 @@ type Incident<'a> = (&'a IncidentKey, &'a Occurrences);
 /// Where operational events go, and how often.
 #[derive(Debug, Clone)]
 pub struct OperationalEventOptions {
-    /// Namespace that owns the messages.
-    pub namespace: Namespace,
+    /// Tenant that owns the messages.
+    pub tenant: TenantName,
     /// Destination of the messages.
     pub destination: DestinationName,
     /// Minimum time between two reports.
@@ -79,19 +79,19 @@ impl OperationalEvents {
         let messages =
             incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, now)).collect();
         let items = vec![SendItem { key: None, messages }];
-        let request = SendRequest { namespace: self.options.namespace.clone(), items, backlog_max: None, now };
+        let request = SendRequest { tenant: self.options.tenant.clone(), items, backlog_max: None, now };
         self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
     }
 
     /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
     async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
         let gone = self.store.gates().await?.into_iter().filter(|gate| gate.reason.as_deref() == Some(GONE_REASON));
-        let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.namespace?, gate.destination))).collect();
+        let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
             // A tenant's first messages can reach a shard just before its new destination does.
             let is_unknown = lane.blocked == Some(BlockReason::Capability) && !lane.name.destination.is_owned();
-            let endpoint = (lane.name.namespace, lane.name.destination);
+            let endpoint = (lane.name.tenant, lane.name.destination);
             if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
                 keys.push(IncidentKey::new(IncidentKind::BlockedDestination, endpoint.0, endpoint.1));
             } else if matches!(lane.circuit, "open" | "half_open") {
@@ -109,8 +109,8 @@ impl OperationalEvents {
                 && status.state == CredentialState::NeedsAuthorization
                 && (status.error.is_some() || status.expires_at.is_some())
             {
-                let namespace = id.namespace.as_ref().map_or("", Namespace::as_str);
-                keys.push(IncidentKey::new(IncidentKind::LostAuthorization, namespace, &id.name));
+                let tenant = id.tenant.as_ref().map_or("", TenantName::as_str);
+                keys.push(IncidentKey::new(IncidentKind::LostAuthorization, tenant, &id.name));
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -120,7 +120,7 @@ impl OperationalEvents {
     /// Returns `true` if the incident concerns the lane that carries operational events.
     fn is_own(&self, key: &IncidentKey) -> bool {
         !matches!(key.kind, IncidentKind::DeadWorkItem | IncidentKind::LostAuthorization)
-            && key.namespace == self.options.namespace.as_str()
+            && key.tenant == self.options.tenant.as_str()
             && key.subject == self.options.destination.as_str()
     }
 
@@ -135,7 +135,7 @@ impl OperationalEvents {
 /// Describes one or more incidents of the same kind, largest first.
 fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
-    let IncidentKey { kind, namespace, subject } = incidents[0].0;
+    let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
         IncidentKind::DeadWorkItem => ("Dead work items", "pack", "event list --state dead"),
         IncidentKind::DeadMessage => ("Dead messages", "destination", "message list --state dead"),
@@ -146,7 +146,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     };
     let item = |(key, occurrences): &Incident<'_>| {
         json!({
-            "namespace": (!key.namespace.is_empty()).then_some(&key.namespace),
+            "tenant": (!key.tenant.is_empty()).then_some(&key.tenant),
             field: key.subject,
             "count": occurrences.count,
             "since": rfc3339(occurrences.since),
@@ -155,7 +155,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     };
     let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(item).collect();
     let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();
-    let owner = if namespace.is_empty() { String::new() } else { format!(" in {namespace}") };
+    let owner = if tenant.is_empty() { String::new() } else { format!(" in {tenant}") };
     let others = if incidents.len() > 1 { format!(", and {} more", incidents.len() - 1) } else { String::new() };
     json!({
         "type": <&str>::from(kind),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::ids::AuditId;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::connection::database_now;
@@ -31,8 +31,8 @@ pub struct AuditEntry {
     pub operation: String,
     /// Request path, without the query.
     pub path: String,
-    /// Namespace that the request concerns, if any.
-    pub namespace: Option<Namespace>,
+    /// Tenant that the request concerns, if any.
+    pub tenant: Option<TenantName>,
     /// Parameters and body fields, as JSON.
     pub details: String,
     /// HTTP status of the response, once it is known.
@@ -42,8 +42,8 @@ pub struct AuditEntry {
 /// Filter for [`Store::list_audit`].
 #[derive(Debug, Clone, Default)]
 pub struct AuditFilter {
-    /// Matches entries that concern this namespace.
-    pub namespace: Option<Namespace>,
+    /// Matches entries that concern this tenant.
+    pub tenant: Option<TenantName>,
     /// Matches entries of this caller.
     pub actor: Option<String>,
     /// Matches entries of this operation.
@@ -54,11 +54,11 @@ pub struct AuditFilter {
     pub until: Option<Timestamp>,
 }
 
-const COLUMNS: &str = "id, created_at, actor, address, operation, path, namespace, details, status";
+const COLUMNS: &str = "id, created_at, actor, address, operation, path, tenant, details, status";
 const EXPIRED: &str = "SELECT id FROM audit_entry WHERE id < ? ORDER BY id {limit}";
 
 static SAVE: Statement = Statement::insert(
-    "audit_entry (id, created_at, actor, address, operation, path, namespace, details, status)",
+    "audit_entry (id, created_at, actor, address, operation, path, tenant, details, status)",
     Conflict::Set("id", "path, details, status"),
 );
 
@@ -88,7 +88,7 @@ impl Store {
         let upper = filter.until.map_or(AuditId::from_bytes([u8::MAX; 16]), first_id_at);
         let mut scan = Scan::between(&BY_TIME, first_id_at(filter.since.unwrap_or_default()), upper);
         let conditions = Conditions::default()
-            .and("namespace = ?", filter.namespace.as_ref())
+            .and("tenant = ?", filter.tenant.as_ref())
             .and("actor = ?", filter.actor.as_deref())
             .and("operation = ?", filter.operation.as_deref());
         let mut reader = self.reader().await?;
@@ -130,13 +130,13 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, entries: Vec<AuditEntry>) ->
 
 fn bind(values: &mut Values, entry: AuditEntry) {
     values.push(entry.id).push(entry.at).push(entry.actor).push(entry.address).push(entry.operation);
-    values.push(entry.path).push(entry.namespace.as_ref()).push(entry.details).push(entry.status);
+    values.push(entry.path).push(entry.tenant.as_ref()).push(entry.details).push(entry.status);
 }
 
 impl FromColumns for AuditEntry {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (id, at, actor, address) = columns.next()?;
-        let (operation, path, namespace, details) = columns.next()?;
-        Ok(Self { id, at, actor, address, operation, path, namespace, details, status: columns.next()? })
+        let (operation, path, tenant, details) = columns.next()?;
+        Ok(Self { id, at, actor, address, operation, path, tenant, details, status: columns.next()? })
     }
 }

@@ -17,7 +17,7 @@ pub enum StoreError {
     /// The commit may or may not be durable. Read the state back or repeat the operation.
     #[error("commit outcome unknown: {0}")]
     Unknown(String),
-    /// The request refers to something that does not exist, such as a namespace, pack or generation. Nothing was
+    /// The request refers to something that does not exist, such as a tenant, pack or generation. Nothing was
     /// written; do not retry.
     #[error("{0}")]
     Rejected(String),

@@ -11,7 +11,7 @@ pub(crate) fn describe() {
     describe_gauge!(CONNECTIONS, "Connection limit of a pool");
     describe_gauge!(IN_USE, "Connections that are running a transaction or query");
     describe_gauge!(WAITING, "Requests waiting for a connection");
-    describe_gauge!(QUEUE_BYTES, Unit::Bytes, "Size of the deliveries that await their commit");
+    describe_gauge!(QUEUE_BYTES, Unit::Bytes, "Size of the webhooks that await their commit");
 }
 
 /// A gauge that counts what is currently held.

@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use strum::{EnumString, IntoStaticStr};
 
@@ -57,8 +57,8 @@ pub enum IncidentKind {
 pub struct IncidentKey {
     /// Kind of problem.
     pub kind: IncidentKind,
-    /// The affected namespace. Empty for a shared credential.
-    pub namespace: String,
+    /// The affected tenant. Empty for a shared credential.
+    pub tenant: String,
     /// Name of the pack, destination or credential.
     pub subject: String,
 }
@@ -82,24 +82,24 @@ pub struct PendingIncidents {
     last_report: Timestamp,
 }
 
-const COLUMNS: &str = "incident (kind, namespace, subject, count, since, example, quiet_until)";
-const KEY: &str = "namespace, kind, subject";
+const COLUMNS: &str = "incident (kind, tenant, subject, count, since, example, quiet_until)";
+const KEY: &str = "tenant, kind, subject";
 static ADD: Statement = Statement::insert(COLUMNS, Conflict::Add(KEY, "count"));
 static RAISE: Statement = Statement::insert(COLUMNS, Conflict::Ignore(KEY));
 static RECIPIENTS: Statement = Statement::select(
     "(id)",
-    "SELECT message.id, message.namespace, message.destination FROM requested {join} message ON message.id = requested.id",
+    "SELECT message.id, message.tenant, message.destination FROM requested {join} message ON message.id = requested.id",
 );
 
 const PENDING: &str =
-    "SELECT kind, namespace, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since {limit}";
+    "SELECT kind, tenant, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since {limit}";
 const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND quiet_until <= ?";
 const LAST_REPORT: &str = "SELECT reported_at FROM incident_report WHERE id = 1";
 const SET_LAST_REPORT: &str = "UPDATE incident_report SET reported_at = ? WHERE id = 1 AND reported_at = ?";
 
 impl Store {
     /// Records conditions that hold at `now`, except those that any host has raised within `repeat`, and those of
-    /// deleted namespaces.
+    /// deleted tenants.
     pub async fn raise_incidents(
         &self,
         keys: Vec<IncidentKey>,
@@ -147,10 +147,10 @@ async fn raise(
     let now = tx.time(now);
     keys.sort_unstable();
     keys.dedup();
-    let mut existing: Vec<Namespace> = keys.iter().filter_map(|key| key.namespace.parse().ok()).collect();
-    retain_existing(&mut tx.connection, &mut existing, |namespace| namespace).await?;
-    let existing: HashSet<&str> = existing.iter().map(Namespace::as_str).collect();
-    keys.retain(|key| key.namespace.is_empty() || existing.contains(key.namespace.as_str()));
+    let mut existing: Vec<TenantName> = keys.iter().filter_map(|key| key.tenant.parse().ok()).collect();
+    retain_existing(&mut tx.connection, &mut existing, |tenant| tenant).await?;
+    let existing: HashSet<&str> = existing.iter().map(TenantName::as_str).collect();
+    keys.retain(|key| key.tenant.is_empty() || existing.contains(key.tenant.as_str()));
     tx.connection.write(PRUNE, values![now]).await?;
     let once = Occurrences { count: 1, since: now, example: None };
     RAISE.write(&mut tx.connection, keys, |values, key| bind(values, (key, once.clone()), now + repeat)).await
@@ -190,9 +190,9 @@ pub(crate) async fn count_messages(
     let ids = failed.keys().copied().collect();
     let rows: Vec<(MessageId, String, String)> =
         RECIPIENTS.fetch(&mut tx.connection, ids, Values::bind_one, FromColumns::read).await?;
-    for (id, namespace, subject) in rows {
+    for (id, tenant, subject) in rows {
         let (kind, at) = failed[&id];
-        tx.incidents.count(IncidentKey { kind, namespace, subject }, id, at);
+        tx.incidents.count(IncidentKey { kind, tenant, subject }, id, at);
     }
     Ok(())
 }
@@ -225,14 +225,14 @@ impl IncidentDeltas {
 }
 
 fn bind(values: &mut Values, (key, occurrences): (IncidentKey, Occurrences), quiet_until: Timestamp) {
-    values.push(<&str>::from(key.kind)).push(key.namespace).push(key.subject);
+    values.push(<&str>::from(key.kind)).push(key.tenant).push(key.subject);
     values.push(occurrences.count).push(occurrences.since).push(occurrences.example).push(quiet_until);
 }
 
 impl IncidentKey {
     /// Creates a key.
-    pub fn new(kind: IncidentKind, namespace: impl Display, subject: impl Display) -> Self {
-        Self { kind, namespace: namespace.to_string(), subject: subject.to_string() }
+    pub fn new(kind: IncidentKind, tenant: impl Display, subject: impl Display) -> Self {
+        Self { kind, tenant: tenant.to_string(), subject: subject.to_string() }
     }
 }
 
@@ -246,7 +246,7 @@ impl Column for IncidentKind {
 
 impl FromColumns for IncidentKey {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { kind: columns.next()?, namespace: columns.next()?, subject: columns.next()? })
+        Ok(Self { kind: columns.next()?, tenant: columns.next()?, subject: columns.next()? })
     }
 }
 

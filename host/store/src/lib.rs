@@ -104,8 +104,8 @@ pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount};
 pub use shards::gates::{GateChange, GateOrigin, GateRow};
+pub use shards::hosts::{HOSTS_MAX, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
-pub use shards::nodes::{Membership, NODES_MAX};
 pub use shards::service_windows::ServiceWindow;
 pub use shards::withdrawals::Withdrawal;
 pub use shards::{ShardId, ShardLease, ShardRow};
@@ -114,11 +114,11 @@ use tokio::time::timeout_at;
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use work::drain::{DRAIN_ROWS_MAX, DrainProgress, DrainTarget};
 pub use work::duplicates::EventVariant;
-pub use work::enqueue::{Delivery, EnqueueCounts, EnqueueOutcome, NewEvent};
+pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook};
 pub use work::finish::{Disposition, Finish, FinishOutcome, SuccessorLease};
 pub use work::followers::Follower;
 pub use work::replay::{Replay, ReplayOutcome};
-pub use work::shares::NamespaceShares;
+pub use work::shares::TenantShares;
 pub use work::sweep::{Sweep, SweepCursor};
 pub use writer::commit::describe_metrics;
 
@@ -141,11 +141,11 @@ pub struct StoreOptions {
     pub lease_clock: LeaseClock,
     /// Number of Delay Shards. `None` accepts the stored number, or creates the default for the engine.
     pub shards: Option<u16>,
-    /// Maximum number of deliveries queued for the writer.
+    /// Maximum number of webhooks queued for the writer.
     pub queue_requests_max: usize,
-    /// Maximum total body size of the deliveries queued for the writer.
+    /// Maximum total body size of the webhooks queued for the writer.
     pub queue_bytes_max: usize,
-    /// Number of connections for deliveries, and again for finishes, on a shared database.
+    /// Number of connections for webhooks, and again for finishes, on a shared database.
     pub writers: u32,
     /// Size of the reader pool.
     pub readers: u32,
@@ -160,8 +160,8 @@ pub struct StoreOptions {
 pub enum LeaseClock {
     /// The database's clock, so that a host with a skewed clock cannot steal a lease.
     Database,
-    /// The node's local clock. Suitable for a single host, and for tests that control time.
-    Node,
+    /// The host's local clock. Suitable for a single host, and for tests that control time.
+    Host,
 }
 
 /// Minimum `max_allowed_packet`. Bodies are stored in parts, so it does not limit their size.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::rate_limit::{Bucket, RateLimit};
 use forebay_core::model::time::Timestamp;
 
@@ -19,8 +19,8 @@ use crate::{PURGE_PAGE_MAX, Store, StoreError};
 pub struct RateReservation {
     /// Destination that is limited.
     pub destination: DestinationName,
-    /// Namespace that is limited, or `None` for all of them together.
-    pub namespace: Option<Namespace>,
+    /// Tenant that is limited, or `None` for all of them together.
+    pub tenant: Option<TenantName>,
     /// Current limit.
     pub limit: RateLimit,
     /// Number of requests to reserve.
@@ -31,8 +31,8 @@ pub struct RateReservation {
 
 impl RateReservation {
     fn bucket_id(&self) -> String {
-        match &self.namespace {
-            Some(namespace) => format!("{namespace}/{}", self.destination),
+        match &self.tenant {
+            Some(tenant) => format!("{tenant}/{}", self.destination),
             None => self.destination.to_string(),
         }
     }

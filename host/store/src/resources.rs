@@ -5,12 +5,12 @@
 //! Invariants:
 //! - Versions increase across all resources, in commit order, and are never reused.
 //! - A change with an expected version applies to exactly that version or not at all.
-//! - A resource can only be created in a namespace that exists. Setting a [`TENANT_KIND`] resource creates its namespace,
-//!   and removing it marks the namespace as deleted.
+//! - A resource can only be created in a tenant that exists. Setting a [`TENANT_KIND`] resource creates its tenant,
+//!   and removing it marks the tenant as deleted.
 
 use std::borrow::Cow;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::dialect::{Conflict, Lock};
@@ -20,7 +20,7 @@ use crate::engine::values::{Values, values};
 use crate::transaction::{Results, Transaction, check_row_count};
 use crate::{Store, StoreError};
 
-/// Resource kind of tenants. Each namespace has at most one.
+/// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
 
 const PAGE_ROWS: u32 = 1_000;
@@ -32,21 +32,21 @@ const PURGE_LOG_VERSIONS: u64 = 1 << 16;
 pub struct ResourceKey {
     /// Type of the document. Hosts ignore kinds that they do not know.
     pub kind: Cow<'static, str>,
-    /// Owning namespace, if any.
-    pub namespace: Option<Namespace>,
+    /// Owning tenant, if any.
+    pub tenant: Option<TenantName>,
     /// Name of at most 63 bytes.
     pub name: String,
 }
 
 impl ResourceKey {
     /// Creates a key.
-    pub fn new(kind: &'static str, namespace: Option<&Namespace>, name: &str) -> Self {
-        Self { kind: kind.into(), namespace: namespace.cloned(), name: name.to_owned() }
+    pub fn new(kind: &'static str, tenant: Option<&TenantName>, name: &str) -> Self {
+        Self { kind: kind.into(), tenant: tenant.cloned(), name: name.to_owned() }
     }
 
     /// Appends the key's columns to `values`.
     fn bind(&self, mut values: Values) -> Values {
-        values.push(&*self.kind).push(self.namespace.as_ref().map_or("", Namespace::as_str)).push(self.name.as_str());
+        values.push(&*self.kind).push(self.tenant.as_ref().map_or("", TenantName::as_str)).push(self.name.as_str());
         values
     }
 }
@@ -77,7 +77,7 @@ pub enum ResourceOp {
     Remove,
     /// Deletes the row entirely.
     Purge,
-    /// Like `Purge`, and also deletes every namespace's resource that has this kind and the same name.
+    /// Like `Purge`, and also deletes every tenant's resource that has this kind and the same name.
     PurgeWith(&'static str),
 }
 
@@ -90,7 +90,7 @@ pub struct ResourceChange {
     pub op: ResourceOp,
     /// Required current version (0 if the resource must not exist), or `None` to apply unconditionally.
     pub expected: Option<u64>,
-    /// Maximum number of resources of this kind in the namespace.
+    /// Maximum number of resources of this kind in the tenant.
     pub count_max: Option<usize>,
     /// Current time.
     pub now: Timestamp,
@@ -107,8 +107,8 @@ pub enum ResourceOutcome {
     NotFound,
     /// [`ResourceChange::count_max`] has been reached.
     TooMany,
-    /// The namespace does not exist, or is being deleted.
-    NoNamespace,
+    /// The tenant does not exist, or is being deleted.
+    NoTenant,
 }
 
 /// The changes to all resources since some version.
@@ -127,34 +127,33 @@ pub struct ResourceDelta {
 const HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1";
 const LOCK_HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1 {for_update}";
 const SET_HEAD: &str = "UPDATE resource_head SET version = ?, purged_version = ? WHERE id = 1 AND version = ?";
-const CHANGED: &str = "SELECT kind, namespace, name, id, document, version, removed, changed_at FROM resource \
+const CHANGED: &str = "SELECT kind, tenant, name, id, document, version, removed, changed_at FROM resource \
     WHERE version > ? ORDER BY version {limit}";
-const LOCK: &str =
-    "SELECT version, removed, id FROM resource WHERE kind = ? AND namespace = ? AND name = ? {for_update}";
-const COUNT_OTHERS: &str = "SELECT COUNT(*) FROM resource WHERE kind = ? AND namespace = ? AND name <> ?";
-const INSERT: &str = "INSERT INTO resource (document, id, version, removed, created_at, changed_at, kind, namespace, name) \
+const LOCK: &str = "SELECT version, removed, id FROM resource WHERE kind = ? AND tenant = ? AND name = ? {for_update}";
+const COUNT_OTHERS: &str = "SELECT COUNT(*) FROM resource WHERE kind = ? AND tenant = ? AND name <> ?";
+const INSERT: &str = "INSERT INTO resource (document, id, version, removed, created_at, changed_at, kind, tenant, name) \
     VALUES (?, ?, ?, 0, ?, ?, ?, ?, ?)";
 const UPDATE: &str = "UPDATE resource SET document = ?, version = ?, removed = 0, changed_at = ? \
-    WHERE kind = ? AND namespace = ? AND name = ?";
+    WHERE kind = ? AND tenant = ? AND name = ?";
 const REMOVE: &str =
-    "UPDATE resource SET version = ?, removed = 1, changed_at = ? WHERE kind = ? AND namespace = ? AND name = ?";
-const PURGE: &str = "DELETE FROM resource WHERE kind = ? AND namespace = ? AND name = ?";
+    "UPDATE resource SET version = ?, removed = 1, changed_at = ? WHERE kind = ? AND tenant = ? AND name = ?";
+const PURGE: &str = "DELETE FROM resource WHERE kind = ? AND tenant = ? AND name = ?";
 const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = ? AND name = ? {for_update}";
 const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = ? AND name = ?";
 static LOCK_OWNED: Statement = Statement::lock(
-    "(namespace)",
-    "SELECT resource.id FROM requested {join} resource ON resource.namespace = requested.namespace",
+    "(tenant)",
+    "SELECT resource.id FROM requested {join} resource ON resource.tenant = requested.tenant",
     Lock::Update,
 );
-static PURGE_OWNED: Statement = Statement::delete("resource", "namespace");
+static PURGE_OWNED: Statement = Statement::delete("resource", "tenant");
 
 const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > ?";
 static LOG_PURGES: Statement = Statement::insert("resource_purge (version, resource_id)", Conflict::Fail);
 const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= ?";
 
-const LOCK_NAMESPACE: &str = "SELECT deleted_at FROM namespace WHERE name = ? {for_update}";
-const CREATE_NAMESPACE: &str = "INSERT INTO namespace (name, created_at) VALUES (?, ?)";
-const DELETE_NAMESPACE: &str = "UPDATE namespace SET deleted_at = ? WHERE name = ?";
+const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = ? {for_update}";
+const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (?, ?)";
+const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = ? WHERE name = ?";
 
 impl Store {
     /// Returns the changes after version `after`. With 0, returns all resources.
@@ -203,10 +202,10 @@ impl Store {
 
 impl FromColumns for ResourceKey {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (kind, namespace): (String, String) = (columns.next()?, columns.next()?);
-        let namespace = (!namespace.is_empty()).then(|| namespace.parse::<Namespace>()).transpose();
-        let namespace = namespace.map_err(|error| sqlx::Error::Decode(error.into()))?;
-        Ok(Self { kind: kind.into(), namespace, name: columns.next()? })
+        let (kind, tenant): (String, String) = (columns.next()?, columns.next()?);
+        let tenant = (!tenant.is_empty()).then(|| tenant.parse::<TenantName>()).transpose();
+        let tenant = tenant.map_err(|error| sqlx::Error::Decode(error.into()))?;
+        Ok(Self { kind: kind.into(), tenant, name: columns.next()? })
     }
 }
 
@@ -243,19 +242,18 @@ async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<R
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
-    if let Some(namespace) = key.namespace.as_ref().filter(|_| row.is_none() || key.kind == TENANT_KIND) {
-        let deleted_at: Option<Option<Timestamp>> =
-            tx.connection.read_optional(LOCK_NAMESPACE, values![namespace]).await?;
+    if let Some(tenant) = key.tenant.as_ref().filter(|_| row.is_none() || key.kind == TENANT_KIND) {
+        let deleted_at: Option<Option<Timestamp>> = tx.connection.read_optional(LOCK_TENANT, values![tenant]).await?;
         match (deleted_at, &op) {
             (None, ResourceOp::Set(_)) if key.kind == TENANT_KIND => {
-                tx.connection.write(CREATE_NAMESPACE, values![namespace, now]).await?
+                tx.connection.write(CREATE_TENANT, values![tenant, now]).await?
             }
             (Some(None), ResourceOp::Remove) if row.is_some() => {
-                tx.connection.write(DELETE_NAMESPACE, values![now, namespace]).await?;
-                tx.authority.forget(namespace);
+                tx.connection.write(DELETE_TENANT, values![now, tenant]).await?;
+                tx.authority.forget(tenant);
             }
             (Some(None), _) => {}
-            (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoNamespace),
+            (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
         }
     }
     let (version, mut ids) = (head + 1, Vec::new());
@@ -290,11 +288,11 @@ async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<R
     Ok(ResourceOutcome::Applied(version))
 }
 
-/// Deletes all resources of `namespaces`.
-pub(crate) async fn purge_namespaces(tx: &mut Transaction<'_>, namespaces: &[Namespace]) -> Result<(), sqlx::Error> {
+/// Deletes all resources of `tenants`.
+pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), sqlx::Error> {
     let (head, _): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
-    let ids = LOCK_OWNED.fetch(&mut tx.connection, Vec::from_iter(namespaces), Values::bind_one, u64::read).await?;
-    PURGE_OWNED.write(&mut tx.connection, Vec::from_iter(namespaces), Values::bind_one).await?;
+    let ids = LOCK_OWNED.fetch(&mut tx.connection, Vec::from_iter(tenants), Values::bind_one, u64::read).await?;
+    PURGE_OWNED.write(&mut tx.connection, Vec::from_iter(tenants), Values::bind_one).await?;
     log_purges(tx, head, ids).await.map(drop)
 }
 

@@ -9,26 +9,26 @@ use crate::messages::transitions::{Cancel, Discard, OwnerRequest, Redrive, Resch
 use crate::packs::install::{Activation, CHUNK_BYTES_MAX, Chunk, Installation};
 use crate::shards::ShardRequest;
 use crate::shards::checkpoints::{Change, CheckpointRequest};
-use crate::shards::nodes::Heartbeat;
+use crate::shards::hosts::Heartbeat;
 use crate::shards::service_windows::{self, ServiceWindow};
 use crate::shards::withdrawals::{self, Withdraw};
 use crate::work::contention::until_done;
 use crate::work::drain::{ActionDrain, Drain};
-use crate::work::enqueue::EncodedDelivery;
+use crate::work::enqueue::EncodedWebhook;
 use crate::work::replay::Replay;
 use crate::writer::Control;
 use crate::writer::operation::{self, Apply};
 use crate::{
     ActivateOutcome, Admission, AdmissionRequest, CancelOutcome, CheckpointRow, ClaimRequest, CoverageScan,
-    DRAIN_ROWS_MAX, Delivery, DrainProgress, DrainTarget, EnqueueOutcome, Finish, FinishOutcome, GateChange,
-    InstallMode, InstallOutcome, Membership, OutcomeRecord, PurgePage, RateReservation, RedriveOutcome, Renewal,
-    ReplayOutcome, RescheduleOutcome, Resolution, ResolveOutcome, ResourceChange, ResourceOutcome, RetentionCategory,
-    RetentionCursor, SendOutcome, SendRequest, ShardId, ShardLease, Store, StoreError, Sweep, SweepCursor,
+    DRAIN_ROWS_MAX, DrainProgress, DrainTarget, EnqueueOutcome, Finish, FinishOutcome, GateChange, InstallMode,
+    InstallOutcome, Membership, OutcomeRecord, PurgePage, RateReservation, RedriveOutcome, Renewal, ReplayOutcome,
+    RescheduleOutcome, Resolution, ResolveOutcome, ResourceChange, ResourceOutcome, RetentionCategory, RetentionCursor,
+    SendOutcome, SendRequest, ShardId, ShardLease, Store, StoreError, Sweep, SweepCursor, Webhook,
 };
 use bytes::Bytes;
 use forebay_core::model::failure;
-use forebay_core::model::ids::{MessageId, NodeId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
@@ -47,18 +47,18 @@ impl Store {
         Ok(*output.downcast().expect("an operation returns the result of its function"))
     }
 
-    /// Stores a delivery durably.
+    /// Stores a webhook durably.
     ///
     /// # Errors
     ///
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
-    pub async fn enqueue(&self, delivery: Delivery) -> Result<EnqueueOutcome, StoreError> {
-        until_done(EncodedDelivery::encode(delivery).await?, |attempt| self.writer.enqueue(attempt)).await
+    pub async fn enqueue(&self, webhook: Webhook) -> Result<EnqueueOutcome, StoreError> {
+        until_done(EncodedWebhook::encode(webhook).await?, |attempt| self.writer.enqueue(attempt)).await
     }
 
     /// Stores messages that no flow emitted: all of them, or none. Concurrent calls share a transaction.
     ///
-    /// The caller validates the namespace and the messages, and bounds their number and size.
+    /// The caller validates the tenant and the messages, and bounds their number and size.
     pub async fn send(&self, request: SendRequest) -> Result<SendOutcome, StoreError> {
         self.writer.control(|reply| Control::Send(request, reply)).await
     }
@@ -226,10 +226,10 @@ impl Store {
         self.writer.control(|reply| Control::Resolve(Resolve { id, resolution, now }, reply)).await
     }
 
-    /// Creates the namespaces that do not exist yet.
-    pub async fn ensure_namespaces(&self, names: &[Namespace], now: Timestamp) -> Result<(), StoreError> {
+    /// Creates the tenants that do not exist yet.
+    pub async fn ensure_tenants(&self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
         let names = names.to_vec();
-        self.writer.control(|reply| Control::EnsureNamespaces((names, now), reply)).await
+        self.writer.control(|reply| Control::EnsureTenants((names, now), reply)).await
     }
 
     /// Installs a pack by storing its component, one chunk per transaction, and then the generation. Reinstalling the
@@ -271,16 +271,16 @@ impl Store {
         self.writer.control(|reply| Control::Activate(activation, reply)).await
     }
 
-    /// Acquires a shard with a new epoch, even if `node` already owns it. Returns `None` if another node has an
+    /// Acquires a shard with a new epoch, even if `host` already owns it. Returns `None` if another host has an
     /// unexpired lease.
     pub async fn acquire_shard(
         &self,
         shard: ShardId,
-        node: NodeId,
+        node: HostId,
         lease_duration: Duration,
         now: Timestamp,
     ) -> Result<Option<ShardLease>, StoreError> {
-        let request = ShardRequest::Acquire { shard, node, lease_duration, now };
+        let request = ShardRequest::Acquire { shard, host, lease_duration, now };
         self.writer.control(|reply| Control::Shard(request, reply)).await
     }
 
@@ -301,28 +301,28 @@ impl Store {
         Ok(())
     }
 
-    /// Marks `node` as live for `duration`. Returns the membership, including `node`.
-    pub async fn heartbeat(&self, node: NodeId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
-        let heartbeat = Heartbeat { node, duration, now };
+    /// Marks `host` as live for `duration`. Returns the membership, including `host`.
+    pub async fn heartbeat(&self, node: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
+        let heartbeat = Heartbeat { host, duration, now };
         self.writer.control(|reply| Control::Heartbeat(heartbeat, reply)).await
     }
 
-    /// Removes `node` from the membership, so that no more shards are placed on it.
-    pub async fn leave(&self, node: NodeId, now: Timestamp) -> Result<(), StoreError> {
-        let heartbeat = Heartbeat { node, duration: Duration::ZERO, now };
+    /// Removes `host` from the membership, so that no more shards are placed on it.
+    pub async fn leave(&self, node: HostId, now: Timestamp) -> Result<(), StoreError> {
+        let heartbeat = Heartbeat { host, duration: Duration::ZERO, now };
         self.writer.control(|reply| Control::Heartbeat(heartbeat, reply)).await.map(drop)
     }
 
-    /// Excludes `node` from the placement of `shard` for `duration`.
+    /// Excludes `host` from the placement of `shard` for `duration`.
     pub async fn withdraw(
         &self,
         shard: ShardId,
-        node: NodeId,
+        node: HostId,
         duration: Duration,
         reason: String,
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        let request = Withdraw { shard, node, duration, reason: failure::truncate_message(reason), now };
+        let request = Withdraw { shard, host, duration, reason: failure::truncate_message(reason), now };
         self.write(request, |tx, request| Box::pin(withdrawals::apply(tx, request))).await
     }
 

@@ -1,11 +1,11 @@
-//! Decides whether a namespace may call a destination now, at which base URL and with which credential.
+//! Decides whether a tenant may call a destination now, at which base URL and with which credential.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, HeaderValue, Uri};
 use metrics::counter;
@@ -26,7 +26,7 @@ pub struct Access {
     credential: Option<Arc<ActiveCredential>>,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
-    /// Whether the namespace has a binding for the destination.
+    /// Whether the tenant has a binding for the destination.
     is_bound: bool,
 }
 
@@ -68,15 +68,10 @@ impl Hold {
 
 impl Tenants {
     /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the network.
-    pub fn try_access(
-        &self,
-        namespace: &Namespace,
-        destination: &Destination,
-        traffic: Traffic,
-    ) -> Result<Access, Hold> {
+    pub fn try_access(&self, tenant: &TenantName, destination: &Destination, traffic: Traffic) -> Result<Access, Hold> {
         let rate_limited = |wait: Duration| Hold { retry_in: wait.min(HOLD_MAX), reason: HoldReason::RateLimit };
-        let result = self.resolve(namespace, destination, traffic).and_then(|(access, limits)| {
-            self.limiter.try_acquire(namespace, &destination.name, traffic, limits).map_err(rate_limited)?;
+        let result = self.resolve(tenant, destination, traffic).and_then(|(access, limits)| {
+            self.limiter.try_acquire(tenant, &destination.name, traffic, limits).map_err(rate_limited)?;
             Ok(access)
         });
         if let Err(hold) = &result {
@@ -87,13 +82,13 @@ impl Tenants {
     }
 
     /// Returns `true` if the store confirms that there is no binding. This host may not have seen a new one yet.
-    pub async fn confirm_unbound(&self, namespace: &Namespace, destination: &DestinationName) -> bool {
-        self.mirror.sync().await.is_ok() && matches!(self.mirror.binding(namespace, destination), Ok(None))
+    pub async fn confirm_unbound(&self, tenant: &TenantName, destination: &DestinationName) -> bool {
+        self.resources.sync().await.is_ok() && matches!(self.resources.binding(tenant, destination), Ok(None))
     }
 
-    /// Returns the problem with the credential or binding that holds all requests of `namespace`, if any.
-    pub fn problem(&self, namespace: &Namespace, destination: &Destination) -> Option<String> {
-        match self.resolve(namespace, destination, Traffic::Messages).err()?.reason {
+    /// Returns the problem with the credential or binding that holds all requests of `tenant`, if any.
+    pub fn problem(&self, tenant: &TenantName, destination: &Destination) -> Option<String> {
+        match self.resolve(tenant, destination, Traffic::Messages).err()?.reason {
             HoldReason::Unusable(message) => Some(message),
             HoldReason::RateLimit | HoldReason::Refresh => None,
         }
@@ -101,30 +96,29 @@ impl Tenants {
 
     fn resolve(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         destination: &Destination,
         traffic: Traffic,
     ) -> Result<(Access, Limits), Hold> {
-        if !destination.name.is_usable_by(namespace) {
-            return Err(Hold::unusable(format!("destination `{}` belongs to another namespace", destination.name)));
+        if !destination.name.is_usable_by(tenant) {
+            return Err(Hold::unusable(format!("destination `{}` belongs to another tenant", destination.name)));
         }
         // Held reads would make their flows fail.
-        if traffic == Traffic::Messages && self.mirror.namespaces().is_held(namespace) {
-            return Err(Hold::unusable(format!("namespace `{namespace}` is suspended or being deleted")));
+        if traffic == Traffic::Messages && self.resources.tenants().is_held(tenant) {
+            return Err(Hold::unusable(format!("tenant `{tenant}` is suspended or being deleted")));
         }
-        let (policy, binding) = (&destination.access, self.mirror.binding(namespace, &destination.name)?);
+        let (policy, binding) = (&destination.access, self.resources.binding(tenant, &destination.name)?);
         let (url, bound_name, rate_limit) = match binding.as_deref() {
             Some(binding) => (binding.url.clone(), binding.credential.as_ref(), binding.rate_limit),
             None => (None, None, None),
         };
-        let limits = Limits { namespace: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
+        let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
         let Some(name) = bound_name.or(policy.credential.as_ref()) else {
             return Ok((Access { url, is_bound: binding.is_some(), ..Access::default() }, limits));
         };
         // A binding must neither choose among the shared credentials nor redirect one to its own server.
         let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
-        let [own, shared] =
-            [Some(namespace.clone()), None].map(|namespace| CredentialId { namespace, name: name.clone() });
+        let [own, shared] = [Some(tenant.clone()), None].map(|tenant| CredentialId { tenant, name: name.clone() });
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         let credential = self.credentials.try_use(if is_shared { &shared } else { &own })?;
         let is_renewable = self.credentials.is_renewable(&credential);
@@ -133,15 +127,15 @@ impl Tenants {
 }
 
 impl Access {
-    /// Header that marks a message as deliverable only while its namespace has a binding (ACC-3). It is never sent.
+    /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
 
-    /// Returns `true` if the namespace has a binding for the destination.
+    /// Returns `true` if the tenant has a binding for the destination.
     pub fn is_bound(&self) -> bool {
         self.is_bound
     }
 
-    /// Returns the namespace's base URL for `destination`.
+    /// Returns the tenant's base URL for `destination`.
     pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {
         self.url.as_ref().unwrap_or(&destination.url)
     }
@@ -154,7 +148,7 @@ impl Access {
     /// Fails if the guest has set `authorization` or the credential's header, or if a required binding is gone.
     pub fn authenticate(&self, headers: &mut HeaderMap) -> Result<(), String> {
         if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound {
-            return Err("the namespace is not bound to this destination: bind it, then redrive the message".to_owned());
+            return Err("the tenant is not bound to this destination: bind it, then redrive the message".to_owned());
         }
         let Some((name, value)) = self.credential.as_ref().and_then(|credential| credential.header.as_ref()) else {
             return Ok(());

@@ -1,9 +1,9 @@
-//! Bindings: a namespace's overrides of a destination's base URL, credential and rate limit.
+//! Bindings: a tenant's overrides of a destination's base URL, credential and rate limit.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
-use forebay_core::model::names::{CredentialName, DestinationName, Namespace};
+use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
 use forebay_core::model::url;
 use forebay_store::{ResourceKey, ResourceOp};
@@ -11,19 +11,19 @@ use http::Uri;
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::mirror::{Entry, Listing, Mirror};
+use crate::resources::{Entry, Listing, ResourceCache};
 
 /// Resource kind of bindings. Each has the name of its destination.
 pub const BINDING_KIND: &str = "binding";
 
-/// A namespace's overrides for one destination. `None` keeps the destination's setting.
+/// A tenant's overrides for one destination. `None` keeps the destination's setting.
 #[derive(Clone)]
 pub struct Binding {
     /// Base URL.
     pub url: Option<Uri>,
-    /// Name of one of the namespace's credentials.
+    /// Name of one of the tenant's credentials.
     pub credential: Option<CredentialName>,
-    /// The namespace's rate limit.
+    /// The tenant's rate limit.
     pub rate_limit: Option<RateLimit>,
 }
 
@@ -54,32 +54,32 @@ impl Binding {
     }
 }
 
-fn key(namespace: &Namespace, destination: &DestinationName) -> ResourceKey {
-    ResourceKey::new(BINDING_KIND, Some(namespace), destination.as_str())
+fn key(tenant: &TenantName, destination: &DestinationName) -> ResourceKey {
+    ResourceKey::new(BINDING_KIND, Some(tenant), destination.as_str())
 }
 
-impl Mirror {
-    /// Returns the binding of `namespace` for `destination`, if it has one.
+impl ResourceCache {
+    /// Returns the binding of `tenant` for `destination`, if it has one.
     pub fn binding(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         destination: &DestinationName,
     ) -> Result<Option<Arc<Binding>>, TenantError> {
-        self.get(&key(namespace, destination)).map(|entry| entry.derived(Binding::load)).transpose()
+        self.get(&key(tenant, destination)).map(|entry| entry.derived(Binding::load)).transpose()
     }
 
-    /// Returns the namespaces that have a binding for `destination`, in order.
-    pub fn bound_namespaces(&self, destination: &DestinationName, listing: &Listing) -> Vec<Namespace> {
+    /// Returns the tenants that have a binding for `destination`, in order.
+    pub fn bound_tenants(&self, destination: &DestinationName, listing: &Listing) -> Vec<TenantName> {
         self.page(BINDING_KIND, listing, |entry| {
-            let ResourceKey { namespace, name, .. } = &entry.resource.key;
-            namespace.as_ref().filter(|_| name == destination.as_str()).cloned()
+            let ResourceKey { tenant, name, .. } = &entry.resource.key;
+            tenant.as_ref().filter(|_| name == destination.as_str()).cloned()
         })
     }
 
     /// Creates or replaces a binding.
     pub async fn bind(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         destination: &DestinationName,
         binding: &Binding,
     ) -> Result<(), TenantError> {
@@ -89,11 +89,11 @@ impl Mirror {
             rate_limit: binding.rate_limit.as_ref().map(RateLimit::to_string),
         };
         let op = ResourceOp::Set(serde_json::json!(document).to_string());
-        self.update(&key(namespace, destination), |_| Ok(Some(op.clone()))).await
+        self.update(&key(tenant, destination), |_| Ok(Some(op.clone()))).await
     }
 
     /// Removes a binding.
-    pub async fn unbind(&self, namespace: &Namespace, destination: &DestinationName) -> Result<(), TenantError> {
-        self.purge(&key(namespace, destination)).await
+    pub async fn unbind(&self, tenant: &TenantName, destination: &DestinationName) -> Result<(), TenantError> {
+        self.purge(&key(tenant, destination)).await
     }
 }

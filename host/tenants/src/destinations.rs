@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::{DestinationName, MessageType, Namespace, TypePattern};
+use forebay_core::model::names::{DestinationName, MessageType, TenantName, TypePattern};
 use forebay_store::{DESTINATION_KIND, ResourceKey};
 use serde::Deserialize;
 
-use crate::mirror::{Entry, Listing, Mirror};
+use crate::resources::{Entry, Listing, ResourceCache};
 
 struct Owned {
     name: DestinationName,
@@ -27,7 +27,7 @@ fn key(name: &DestinationName) -> ResourceKey {
 
 /// Returns `None` for a shared, removed or damaged destination.
 fn load(entry: &Entry) -> Option<Arc<Owned>> {
-    let owner = entry.resource.key.namespace.as_ref().filter(|_| !entry.resource.removed)?;
+    let owner = entry.resource.key.tenant.as_ref().filter(|_| !entry.resource.removed)?;
     let parse = |entry: &Entry| {
         let Document { subscribe } = entry.parse()?;
         Ok(Owned {
@@ -39,10 +39,10 @@ fn load(entry: &Entry) -> Option<Arc<Owned>> {
     entry.derived(parse).ok()
 }
 
-impl Mirror {
-    /// Returns the destinations of `namespace` that subscribe to `message_type`, in name order.
-    pub fn subscribers(&self, namespace: &Namespace, message_type: &MessageType) -> Vec<DestinationName> {
-        let owned = self.list_in(DESTINATION_KIND, namespace).into_iter().filter_map(|entry| load(&entry));
+impl ResourceCache {
+    /// Returns the destinations of `tenant` that subscribe to `message_type`, in name order.
+    pub fn subscribers(&self, tenant: &TenantName, message_type: &MessageType) -> Vec<DestinationName> {
+        let owned = self.list_in(DESTINATION_KIND, tenant).into_iter().filter_map(|entry| load(&entry));
         let subscribed =
             owned.filter(|owned| owned.subscribe.iter().any(|pattern| pattern.matches(message_type.as_str())));
         subscribed.map(|owned| owned.name.clone()).collect()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 use forebay_store::StoreError;
@@ -12,13 +12,13 @@ use strum::VariantArray;
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle;
-use crate::mirror::Mirror;
+use crate::resources::ResourceCache;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of tenants that share one scan of the messages.
 const BATCH_MAX: usize = 16_384;
 
-impl Mirror {
+impl ResourceCache {
     /// Erases deleted tenants and counts all tenants, until `stop` is cancelled.
     ///
     /// An erasure starts after `grace`, which must outlast any transaction that began before the deletion.
@@ -26,7 +26,7 @@ impl Mirror {
         let work = async {
             loop {
                 for &state in TenantState::VARIANTS {
-                    let count = self.namespaces().count_in(state);
+                    let count = self.tenants().count_in(state);
                     gauge!("forebay_tenants", "state" => <&'static str>::from(state)).set(count as f64);
                 }
                 if let Err(error) = self.erase_deleted(grace).await {
@@ -39,14 +39,14 @@ impl Mirror {
     }
 
     async fn erase_deleted(&self, grace: Duration) -> Result<(), StoreError> {
-        let is_due = |namespace: &Namespace| {
-            self.get(&lifecycle::key(namespace)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)
+        let is_due = |tenant: &TenantName| {
+            self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)
         };
-        let mut deleted = self.namespaces().in_state(TenantState::Deleting);
+        let mut deleted = self.tenants().in_state(TenantState::Deleting);
         deleted.retain(is_due);
         for batch in deleted.chunks(BATCH_MAX) {
-            for namespace in self.store.erase(batch, &self.env).await? {
-                tracing::info!(%namespace, "tenant erased");
+            for tenant in self.store.erase(batch, &self.env).await? {
+                tracing::info!(%tenant, "tenant erased");
             }
         }
         Ok(())

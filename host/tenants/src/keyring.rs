@@ -1,13 +1,13 @@
 //! Encrypts documents with AES-256-GCM, under keys that the database never sees.
 //!
 //! The first line of the key file encrypts, and every line decrypts. A ciphertext is bound to its resource's identity,
-//! so it cannot be copied to another namespace or name.
+//! so it cannot be copied to another tenant or name.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::{BASE64, HEXLOWER};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_platform::env::Env;
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER, Secret, Secrets};
 use forebay_store::{ResourceKey, ResourceOp, Store};
@@ -17,7 +17,7 @@ use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::mirror::{Entry, Mirror};
+use crate::resources::{Entry, ResourceCache};
 use crate::{TenantError, credentials, random_token, secrets};
 
 const KEY_BYTES_MIN: usize = 32;
@@ -53,10 +53,10 @@ impl Keyring {
     }
 
     /// Generates the key file if it is missing, no other host can need it, and nothing is encrypted with a lost one.
-    pub(crate) fn generate_if_missing(&self, mirror: &Mirror) {
+    pub(crate) fn generate_if_missing(&self, resources: &ResourceCache) {
         let mut cache = self.cache.lock();
         *cache = None;
-        if self.may_generate && self.secrets.encryption_keys() == Ok(None) && encrypted(mirror).is_empty() {
+        if self.may_generate && self.secrets.encryption_keys() == Ok(None) && encrypted(resources).is_empty() {
             match self.secrets.create_encryption_key(&random_token(&self.env)) {
                 Ok(()) => tracing::warn!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
                 Err(error) => tracing::warn!(%error, "failed to generate an encryption key"),
@@ -122,8 +122,8 @@ impl Keyring {
 }
 
 /// Returns all encrypted resources.
-pub(crate) fn encrypted(mirror: &Mirror) -> Vec<Arc<Entry>> {
-    [credentials::KIND, secrets::KIND].map(|kind| mirror.list(kind)).concat()
+pub(crate) fn encrypted(resources: &ResourceCache) -> Vec<Arc<Entry>> {
+    [credentials::KIND, secrets::KIND].map(|kind| resources.list(kind)).concat()
 }
 
 /// Returns the ID of the key that encrypts a resource.
@@ -141,6 +141,6 @@ fn derive_key(line: &Secret) -> Result<Key, String> {
     Ok(Key { id: HEXLOWER.encode(&derive("forebay key id").as_ref()[..4]), cipher: LessSafeKey::new(key) })
 }
 
-fn identity(ResourceKey { kind, namespace, name }: &ResourceKey) -> Aad<String> {
-    Aad::from(format!("{kind}/{}/{name}", namespace.as_ref().map_or("", Namespace::as_str)))
+fn identity(ResourceKey { kind, tenant, name }: &ResourceKey) -> Aad<String> {
+    Aad::from(format!("{kind}/{}/{name}", tenant.as_ref().map_or("", TenantName::as_str)))
 }

@@ -1,6 +1,6 @@
-//! Runtime configuration per namespace: the tenant itself, its secrets, credentials, destinations, bindings and settings.
+//! Runtime configuration per tenant: the tenant itself, its secrets, credentials, destinations, bindings and settings.
 //!
-//! Each is a resource in the store, and every host keeps all resources in a [`Mirror`]. [`Tenants::try_access`] decides
+//! Each is a resource in the store, and every host keeps all resources in a [`ResourceCache`]. [`Tenants::try_access`] decides
 //! from memory whether a request may be sent. If it needs a new token or more of its rate limit, a background task
 //! fetches them and the caller is told to come back. Waiting therefore holds no permit and spends no attempt.
 //!
@@ -13,8 +13,8 @@ mod destinations;
 mod erasure;
 mod keyring;
 mod lifecycle;
-mod mirror;
 mod rate_limiter;
+mod resources;
 mod secrets;
 mod settings;
 #[cfg(test)]
@@ -24,7 +24,7 @@ mod tokens;
 use std::sync::Arc;
 
 use data_encoding::BASE64URL_NOPAD;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{Store, StoreError};
@@ -37,9 +37,9 @@ pub use self::credentials::{
 };
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;
-pub use self::mirror::{Listing, Mirror};
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
+pub use self::resources::{Listing, ResourceCache};
 pub use self::secrets::{RekeyProgress, SecretStatus};
 pub use self::settings::Settings;
 pub use self::tokens::{PresentedToken, Token};
@@ -61,28 +61,29 @@ pub enum TenantError {
     Store(#[from] StoreError),
 }
 
-/// A host's view of all namespaces' runtime configuration. Clones share state.
+/// A host's view of all tenants' runtime configuration. Clones share state.
 #[derive(Clone)]
 pub struct Tenants {
-    mirror: Arc<Mirror>,
+    resources: Arc<ResourceCache>,
     credentials: Arc<Credentials>,
     limiter: Arc<RateLimiter>,
     keyring: Arc<Keyring>,
 }
 
 impl Tenants {
-    /// Creates an empty view, which [`Mirror::sync`] fills, along with `namespaces`. Background tasks run on the current
+    /// Creates an empty view, which [`ResourceCache::sync`] fills, along with `tenants`. Background tasks run on the current
     /// tokio runtime.
-    pub fn new(store: Store, namespaces: Namespaces, files: Secrets, clients: TokenClients, env: Env) -> Self {
+    pub fn new(store: Store, tenants: TenantDirectory, files: Secrets, clients: TokenClients, env: Env) -> Self {
         let keyring = Arc::new(Keyring::new(files, &store, env.clone()));
-        let mirror = Arc::new(Mirror::new(store.clone(), namespaces, env.clone()));
-        let credentials = Arc::new(Credentials::new(Arc::clone(&mirror), Arc::clone(&keyring), clients, env.clone()));
-        Self { mirror, credentials, limiter: Arc::new(RateLimiter::new(store, env)), keyring }
+        let resources = Arc::new(ResourceCache::new(store.clone(), tenants, env.clone()));
+        let credentials =
+            Arc::new(Credentials::new(Arc::clone(&resources), Arc::clone(&keyring), clients, env.clone()));
+        Self { resources, credentials, limiter: Arc::new(RateLimiter::new(store, env)), keyring }
     }
 
     /// Returns the copy of the store's resources.
-    pub fn mirror(&self) -> &Arc<Mirror> {
-        &self.mirror
+    pub fn resources(&self) -> &Arc<ResourceCache> {
+        &self.resources
     }
 
     /// Returns the stored credentials.
@@ -93,7 +94,7 @@ impl Tenants {
 
 /// Registers the metric descriptions.
 pub fn describe() {
-    describe_gauge!("forebay_tenants", "Namespaces, by state");
+    describe_gauge!("forebay_tenants", "Tenants, by state");
     describe_counter!("forebay_credential_refreshes_total", "OAuth2 token refreshes, by outcome");
     describe_counter!("forebay_requests_held_total", "Times that a request was postponed before sending, by reason");
     // An alert rule reads this series, and Prometheus only sees an increase if it starts at zero.

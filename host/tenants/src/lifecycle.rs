@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use forebay_core::lanes::WEIGHT_MAX;
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_store::{Resource, ResourceKey, ResourceOp, TENANT_KIND};
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::mirror::{Entry, Mirror};
+use crate::resources::{Entry, ResourceCache};
 
 /// A change to a tenant. `None` keeps a setting, and `Some(None)` restores its default.
 #[derive(Debug, Clone, Default)]
@@ -40,43 +40,43 @@ impl Document {
     }
 }
 
-pub(crate) fn key(namespace: &Namespace) -> ResourceKey {
-    ResourceKey::new(TENANT_KIND, Some(namespace), namespace.as_str())
+pub(crate) fn key(tenant: &TenantName) -> ResourceKey {
+    ResourceKey::new(TENANT_KIND, Some(tenant), tenant.as_str())
 }
 
-fn not_found(namespace: &Namespace) -> TenantError {
-    TenantError::NotFound(format!("namespace `{namespace}`"))
+fn not_found(tenant: &TenantName) -> TenantError {
+    TenantError::NotFound(format!("tenant `{tenant}`"))
 }
 
-impl Mirror {
-    pub(crate) fn decode_tenant(&self, namespace: &Namespace, resource: &Resource) -> Tenant {
+impl ResourceCache {
+    pub(crate) fn decode_tenant(&self, tenant: &TenantName, resource: &Resource) -> Tenant {
         let Document { suspended, weight, packs } = Document::decode(resource);
         Tenant {
-            id: if self.namespaces().is_configured(namespace) { 0 } else { resource.id },
+            id: if self.tenants().is_configured(tenant) { 0 } else { resource.id },
             state: match (resource.removed, suspended) {
                 (true, _) => TenantState::Deleting,
                 (false, true) => TenantState::Suspended,
                 (false, false) => TenantState::Active,
             },
-            weight: weight.unwrap_or_else(|| self.namespaces().default_weight(namespace)).clamp(1, WEIGHT_MAX),
+            weight: weight.unwrap_or_else(|| self.tenants().default_weight(tenant)).clamp(1, WEIGHT_MAX),
             packs: packs.map(|packs| Arc::new(packs.iter().filter_map(|pack| pack.parse().ok()).collect())),
         }
     }
 
     /// Creates or changes a tenant. Fails with [`TenantError::Conflict`] while it is being deleted.
-    pub async fn update_tenant(&self, namespace: &Namespace, update: &TenantUpdate) -> Result<(), TenantError> {
+    pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
         if update.weight.flatten().is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
             return Err(TenantError::Invalid(format!("`weight` must be from 1 to {WEIGHT_MAX}")));
         }
         let merge = |entry: Option<&Entry>| {
             let mut document = match entry {
                 Some(entry) if entry.resource.removed => {
-                    let message = format!("namespace `{namespace}` is being deleted: wait until it is erased");
+                    let message = format!("tenant `{tenant}` is being deleted: wait until it is erased");
                     return Err(TenantError::Conflict(message));
                 }
                 Some(entry) => Document::decode(&entry.resource),
-                None if update.create || self.namespaces().serves(namespace) => Document::default(),
-                None => return Err(not_found(namespace)),
+                None if update.create || self.tenants().serves(tenant) => Document::default(),
+                None => return Err(not_found(tenant)),
             };
             document.suspended = update.suspended.unwrap_or(document.suspended);
             document.weight = update.weight.unwrap_or(document.weight);
@@ -85,20 +85,20 @@ impl Mirror {
             }
             Ok(Some(ResourceOp::Set(serde_json::json!(document).to_string())))
         };
-        self.update(&key(namespace), merge).await
+        self.update(&key(tenant), merge).await
     }
 
-    /// Irrevocably closes a namespace, which [`Mirror::run_erasure`] then erases. Idempotent until that is complete.
-    pub async fn delete_tenant(&self, namespace: &Namespace) -> Result<(), TenantError> {
-        if self.namespaces().is_configured(namespace) {
+    /// Irrevocably closes a tenant, which [`ResourceCache::run_erasure`] then erases. Idempotent until that is complete.
+    pub async fn delete_tenant(&self, tenant: &TenantName) -> Result<(), TenantError> {
+        if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
-                "namespace `{namespace}` is in the configuration: run `forebay tenant suspend {namespace}`, remove it \
-                 from `namespaces`, restart all hosts, and delete it then"
+                "tenant `{tenant}` is in the configuration: run `forebay tenant suspend {tenant}`, remove it \
+                 from `tenants`, restart all hosts, and delete it then"
             )));
         }
         let remove = |entry: Option<&Entry>| {
-            Ok((!entry.ok_or_else(|| not_found(namespace))?.resource.removed).then_some(ResourceOp::Remove))
+            Ok((!entry.ok_or_else(|| not_found(tenant))?.resource.removed).then_some(ResourceOp::Remove))
         };
-        self.update(&key(namespace), remove).await
+        self.update(&key(tenant), remove).await
     }
 }

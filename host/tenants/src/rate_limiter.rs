@@ -1,18 +1,18 @@
 //! Rate limits across hosts.
 //!
-//! Each *consumer* (the messages or the reads of one namespace and destination on this host) reserves a block of
+//! Each *consumer* (the messages or the reads of one tenant and destination on this host) reserves a block of
 //! requests in the store and spends it from memory. Blocks double while they are used up, and shrink when they expire.
 //! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
 //!
 //! A consumer has one block at a time and buckets serve reservations in order, so busy consumers take turns. A block
-//! waits for the namespace's limit before it queues for the total one, so a throttled namespace takes nothing from the
+//! waits for the tenant's limit before it queues for the total one, so a throttled tenant takes nothing from the
 //! others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
 use forebay_platform::env::{self, Env};
 use forebay_store::{RateReservation, Store};
@@ -43,11 +43,11 @@ pub enum Traffic {
 /// The limits that apply to a consumer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
-    pub(crate) namespace: Option<RateLimit>,
+    pub(crate) tenant: Option<RateLimit>,
     pub(crate) total: Option<RateLimit>,
 }
 
-type Consumer = (Namespace, DestinationName, Traffic);
+type Consumer = (TenantName, DestinationName, Traffic);
 
 struct Block {
     limits: Limits,
@@ -67,7 +67,7 @@ enum Phase {
 
 impl Block {
     fn new(limits: Limits, size: u32, now: Duration) -> Self {
-        let size = limits.namespace.iter().chain(&limits.total).fold(size, |size, limit| size.min(limit.block_max()));
+        let size = limits.tenant.iter().chain(&limits.total).fold(size, |size, limit| size.min(limit.block_max()));
         Self { limits, unreserved: limits, size, used: 0, phase: Phase::UsableAt(now) }
     }
 }
@@ -96,7 +96,7 @@ impl RateLimiter {
     /// Takes one request from the consumer's block, or returns the time after which to try again.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
-        namespace: &Namespace,
+        tenant: &TenantName,
         destination: &DestinationName,
         traffic: Traffic,
         limits: Limits,
@@ -104,7 +104,7 @@ impl RateLimiter {
         if limits == Limits::default() {
             return Ok(());
         }
-        let consumer = (namespace.clone(), destination.clone(), traffic);
+        let consumer = (tenant.clone(), destination.clone(), traffic);
         let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));
@@ -119,8 +119,8 @@ impl RateLimiter {
             Phase::UsableAt(_) if block.used == block.size => *block = Block::new(limits, block.size * 2, now),
             Phase::UsableAt(_) => {}
         }
-        let (namespace, limit) = if let Some(limit) = block.unreserved.namespace.take() {
-            (Some(namespace.clone()), limit)
+        let (tenant, limit) = if let Some(limit) = block.unreserved.tenant.take() {
+            (Some(tenant.clone()), limit)
         } else if let Some(limit) = block.unreserved.total.take() {
             (None, limit)
         } else {
@@ -129,7 +129,7 @@ impl RateLimiter {
         };
         block.phase = Phase::RequestedAt(now);
         let (destination, requests) = (destination.clone(), block.size);
-        queued.push((consumer, RateReservation { destination, namespace, limit, requests, now: self.env.now() }));
+        queued.push((consumer, RateReservation { destination, tenant, limit, requests, now: self.env.now() }));
         if !std::mem::replace(is_flushing, true) {
             env::spawn_on(&self.runtime, "rate limiter", Arc::clone(self).flush());
         }

@@ -1,15 +1,15 @@
-//! A namespace's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
+//! A tenant's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
 
 use std::sync::Arc;
 
-use forebay_core::model::names::{Namespace, SecretName};
+use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
 use crate::keyring::{encrypted, key_id};
-use crate::mirror::{Entry, not_found};
+use crate::resources::{Entry, not_found};
 use crate::{TenantError, Tenants};
 
 pub(crate) const KIND: &str = "secret";
@@ -19,7 +19,7 @@ const REKEY_BATCH_MAX: usize = 100;
 /// The attributes of a stored secret that may be shown.
 #[derive(Debug, Clone)]
 pub struct SecretStatus {
-    /// Name within the namespace.
+    /// Name within the tenant.
     pub name: String,
     /// Number of values, or 0 if this host cannot decrypt them.
     pub values: usize,
@@ -40,38 +40,38 @@ pub struct RekeyProgress {
     pub remaining: usize,
 }
 
-fn key(namespace: &Namespace, name: &SecretName) -> ResourceKey {
-    ResourceKey::new(KIND, Some(namespace), name.as_str())
+fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
+    ResourceKey::new(KIND, Some(tenant), name.as_str())
 }
 
 impl Tenants {
     /// Adds the stored secrets to those in `files`. One that cannot be decrypted does not fall back to a file.
     pub fn overlay(&self, files: Secrets) -> Secrets {
         let tenants = self.clone();
-        files.with_stored(Arc::new(move |namespace: &Namespace, name: &SecretName| {
-            let entry = tenants.mirror.get(&key(namespace, name))?;
+        files.with_stored(Arc::new(move |tenant: &TenantName, name: &SecretName| {
+            let entry = tenants.resources.get(&key(tenant, name))?;
             Some(tenants.open_secret(&entry).map_err(|error| SecretError::Invalid {
-                location: format!("of namespace `{namespace}`"),
+                location: format!("of tenant `{tenant}`"),
                 reason: error.to_string(),
             }))
         }))
     }
 
-    /// Describes the secrets of a namespace, in name order.
-    pub fn secrets(&self, namespace: &Namespace) -> Vec<SecretStatus> {
-        self.mirror.list_in(KIND, namespace).iter().map(|entry| self.describe_secret(entry)).collect()
+    /// Describes the secrets of a tenant, in name order.
+    pub fn secrets(&self, tenant: &TenantName) -> Vec<SecretStatus> {
+        self.resources.list_in(KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
     }
 
     /// Describes one secret.
-    pub fn secret(&self, namespace: &Namespace, name: &SecretName) -> Result<SecretStatus, TenantError> {
-        let key = key(namespace, name);
-        self.mirror.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
+    pub fn secret(&self, tenant: &TenantName, name: &SecretName) -> Result<SecretStatus, TenantError> {
+        let key = key(tenant, name);
+        self.resources.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
     }
 
     /// Creates or replaces a secret. It has several `values` during a rotation, newest first.
     pub async fn set_secret(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         name: &SecretName,
         values: &[String],
     ) -> Result<(), TenantError> {
@@ -81,27 +81,27 @@ impl Tenants {
                 "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
             )));
         }
-        self.keyring.generate_if_missing(&self.mirror);
-        let key = key(namespace, name);
-        self.mirror.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
+        self.keyring.generate_if_missing(&self.resources);
+        let key = key(tenant, name);
+        self.resources.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
     }
 
     /// Deletes a secret.
-    pub async fn remove_secret(&self, namespace: &Namespace, name: &SecretName) -> Result<(), TenantError> {
-        self.mirror.purge(&key(namespace, name)).await
+    pub async fn remove_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<(), TenantError> {
+        self.resources.purge(&key(tenant, name)).await
     }
 
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
     pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
         let current = self.keyring.reload()?;
-        let mut outdated = encrypted(&self.mirror);
+        let mut outdated = encrypted(&self.resources);
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
         let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
         let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
         let reseal = |entry: &Entry| self.keyring.seal(&entry.resource.key, &self.keyring.open::<Value>(entry)?);
         for entry in &batch {
             // A resource that was removed in the meantime needs no new key.
-            self.mirror.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
+            self.resources.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
         }
         Ok(RekeyProgress { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
     }

@@ -1,13 +1,13 @@
-//! A namespace's overrides of a pack's `[settings]`.
+//! A tenant's overrides of a pack's `[settings]`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_store::{ResourceKey, ResourceOp};
 
 use crate::TenantError;
-use crate::mirror::{Entry, Mirror};
+use crate::resources::{Entry, ResourceCache};
 
 const KIND: &str = "settings";
 const DOCUMENT_BYTES_MAX: usize = 64 * 1_024;
@@ -15,17 +15,17 @@ const DOCUMENT_BYTES_MAX: usize = 64 * 1_024;
 /// Setting values by name.
 pub type Settings = BTreeMap<String, String>;
 
-impl Mirror {
-    /// Returns the overrides of `namespace` for `pack`, or `None` if it has none.
-    pub fn settings(&self, namespace: &Namespace, pack: &PackName) -> Result<Option<Arc<Settings>>, TenantError> {
-        let entry = self.get(&ResourceKey::new(KIND, Some(namespace), pack.as_str()));
+impl ResourceCache {
+    /// Returns the overrides of `tenant` for `pack`, or `None` if it has none.
+    pub fn settings(&self, tenant: &TenantName, pack: &PackName) -> Result<Option<Arc<Settings>>, TenantError> {
+        let entry = self.get(&ResourceKey::new(KIND, Some(tenant), pack.as_str()));
         entry.map(|entry| entry.derived(Entry::parse)).transpose()
     }
 
     /// Sets the given overrides, and removes those whose value is `None`.
     pub async fn patch_settings(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         pack: &PackName,
         patch: &BTreeMap<String, Option<String>>,
     ) -> Result<(), TenantError> {
@@ -39,6 +39,6 @@ impl Mirror {
             }
             Ok(if settings.is_empty() { entry.map(|_| ResourceOp::Purge) } else { Some(ResourceOp::Set(document)) })
         };
-        self.update(&ResourceKey::new(KIND, Some(namespace), pack.as_str()), merge).await
+        self.update(&ResourceKey::new(KIND, Some(tenant), pack.as_str()), merge).await
     }
 }

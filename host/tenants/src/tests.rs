@@ -6,7 +6,7 @@ use forebay_core::model::destination::Destination;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
-use forebay_store::testing::{Fixture, namespace, pack};
+use forebay_store::testing::{Fixture, pack, tenant};
 use forebay_store::{ResourceKey, ResourceOp};
 use http::HeaderMap;
 use serde_json::{Value, json};
@@ -23,9 +23,9 @@ struct Cluster {
     destination: Destination,
 }
 
-/// An empty namespace stands for the shared credential.
-fn id(namespace: &str) -> CredentialId {
-    CredentialId { namespace: namespace.parse().ok(), name: "api".parse().unwrap() }
+/// An empty tenant stands for the shared credential.
+fn id(tenant: &str) -> CredentialId {
+    CredentialId { tenant: tenant.parse().ok(), name: "api".parse().unwrap() }
 }
 
 fn bearer(token: &str) -> Value {
@@ -67,7 +67,7 @@ impl Cluster {
             let secrets = Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap();
             Tenants::new(
                 fixture.store.clone(),
-                Namespaces::default(),
+                TenantDirectory::default(),
                 secrets,
                 Client::allowing(&["127.0.0.0/8"]).into(),
                 fixture.env.clone(),
@@ -78,14 +78,14 @@ impl Cluster {
         Self { fixture, hosts, destination }
     }
 
-    async fn set(&self, namespace: &str, spec: Value) {
-        self.fixture.store.ensure_namespaces(id(namespace).namespace.as_slice(), self.fixture.now()).await.unwrap();
-        self.hosts[0].credentials.set(&id(namespace), &serde_json::from_value(spec).unwrap()).await.unwrap();
-        self.hosts[1].mirror.sync().await.unwrap();
+    async fn set(&self, tenant: &str, spec: Value) {
+        self.fixture.store.ensure_tenants(id(tenant).tenant.as_slice(), self.fixture.now()).await.unwrap();
+        self.hosts[0].credentials.set(&id(tenant), &serde_json::from_value(spec).unwrap()).await.unwrap();
+        self.hosts[1].resources.sync().await.unwrap();
     }
 
     fn access(&self, host: usize) -> Result<Access, Hold> {
-        self.hosts[host].try_access(&namespace(), &self.destination, Traffic::Messages)
+        self.hosts[host].try_access(&tenant(), &self.destination, Traffic::Messages)
     }
 
     /// Returns the header value that the second host would send, or the reason for its hold.
@@ -102,7 +102,7 @@ impl Cluster {
             host.credentials.drain().await;
         }
         for host in &self.hosts {
-            host.mirror.sync().await.unwrap();
+            host.resources.sync().await.unwrap();
         }
     }
 
@@ -114,15 +114,15 @@ impl Cluster {
         self.header()
     }
 
-    fn state(&self, namespace: &str) -> CredentialState {
-        self.hosts[1].credentials.status(&id(namespace)).unwrap().state
+    fn state(&self, tenant: &str) -> CredentialState {
+        self.hosts[1].credentials.status(&id(tenant)).unwrap().state
     }
 
     /// Makes requests until a rate limit imposes a wait. Returns their number.
-    async fn exhaust(&self, host: usize, namespace: &str, traffic: Traffic) -> u32 {
+    async fn exhaust(&self, host: usize, tenant: &str, traffic: Traffic) -> u32 {
         let mut granted = 0;
         loop {
-            match self.hosts[host].try_access(&namespace.parse().unwrap(), &self.destination, traffic) {
+            match self.hosts[host].try_access(&tenant.parse().unwrap(), &self.destination, traffic) {
                 Ok(_) => granted += 1,
                 Err(hold) if hold.retry_in > Duration::from_millis(5) => return granted,
                 Err(hold) => forebay_platform::env::sleep(hold.retry_in).await,
@@ -177,11 +177,11 @@ async fn shared_credential_needs_consent_and_ignores_bindings() {
     let mut cluster = Cluster::new().await;
     cluster.set("", bearer("shared")).await;
     cluster.set("umbrella", bearer("other")).await;
-    assert_eq!(cluster.header(), "credential `api` is not set: run forebay credential set api --namespace acme");
+    assert_eq!(cluster.header(), "credential `api` is not set: run forebay credential set api --tenant acme");
     cluster.destination.access.allow_shared_credential = true;
     assert_eq!(cluster.header(), "Bearer shared");
     let binding = Binding::parse(Some("https://acme.example/"), None, None).unwrap();
-    cluster.hosts[1].mirror.bind(&namespace(), &cluster.destination.name, &binding).await.unwrap();
+    cluster.hosts[1].resources.bind(&tenant(), &cluster.destination.name, &binding).await.unwrap();
     assert!(cluster.header().contains("is not set"));
     cluster.set("acme", bearer("own")).await;
     assert_eq!(cluster.header(), "Bearer own");
@@ -198,9 +198,9 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     cluster.set("acme", bearer(TOKEN)).await;
     let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
     assert!(!stored.document.contains(TOKEN));
-    let stolen = ResourceKey { namespace: "thief".parse().ok(), ..stored.key };
-    cluster.fixture.store.ensure_namespaces(stolen.namespace.as_slice(), cluster.fixture.now()).await.unwrap();
-    cluster.hosts[0].mirror.compare_and_swap(&stolen, 0, ResourceOp::Set(stored.document)).await.unwrap();
+    let stolen = ResourceKey { tenant: "thief".parse().ok(), ..stored.key };
+    cluster.fixture.store.ensure_tenants(stolen.tenant.as_slice(), cluster.fixture.now()).await.unwrap();
+    cluster.hosts[0].resources.compare_and_swap(&stolen, 0, ResourceOp::Set(stored.document)).await.unwrap();
     cluster.settle().await;
     assert_eq!(cluster.state("thief"), CredentialState::Unreadable);
 
@@ -247,7 +247,7 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
     cluster.settle().await;
     assert_eq!(cluster.header(), "Bearer a4");
     for _ in 0..2 {
-        assert!(cluster.header_after(HOUR).await.contains("forebay credential authorize api --namespace acme"));
+        assert!(cluster.header_after(HOUR).await.contains("forebay credential authorize api --tenant acme"));
     }
     assert_eq!(cluster.state("acme"), CredentialState::NeedsAuthorization);
     assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r1", "r1", "r3", "r4"]);
@@ -330,12 +330,12 @@ async fn reserved_blocks_are_spent_without_the_store() {
 
 // CRD-7
 #[tokio::test]
-async fn settings_are_merged_per_namespace() {
+async fn settings_are_merged_per_tenant() {
     let cluster = Cluster::new().await;
     for (host, patch) in cluster.hosts.iter().zip([json!({"a": "1", "b": "2"}), json!({"a": null, "c": ""})]) {
-        host.mirror.patch_settings(&namespace(), &pack(), &serde_json::from_value(patch).unwrap()).await.unwrap();
+        host.resources.patch_settings(&tenant(), &pack(), &serde_json::from_value(patch).unwrap()).await.unwrap();
     }
-    let settings = |namespace: &str| cluster.hosts[1].mirror.settings(&namespace.parse().unwrap(), &pack()).unwrap();
+    let settings = |tenant: &str| cluster.hosts[1].resources.settings(&tenant.parse().unwrap(), &pack()).unwrap();
     assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));
     assert_eq!(settings("umbrella"), None);
 }
@@ -344,7 +344,7 @@ async fn settings_are_merged_per_namespace() {
 #[tokio::test]
 async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     let (cluster, name) = (Cluster::new().await, "signing".parse().unwrap());
-    cluster.hosts[0].set_secret(&namespace(), &name, &[TOKEN.to_owned()]).await.unwrap();
+    cluster.hosts[0].set_secret(&tenant(), &name, &[TOKEN.to_owned()]).await.unwrap();
     cluster.set("acme", bearer(TOKEN)).await;
     // The second host still lists the credential.
     cluster.hosts[0].credentials.remove(&id("acme")).await.unwrap();
@@ -355,7 +355,7 @@ async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     std::fs::write(&file, new).unwrap();
     cluster.fixture.advance(RECHECK_AFTER);
     let secrets = cluster.hosts[1].overlay(Secrets::empty(cluster.fixture.env.clone()).unwrap());
-    assert_eq!(secrets.get(&namespace(), &name).unwrap()[0].expose(), TOKEN.as_bytes());
+    assert_eq!(secrets.get(&tenant(), &name).unwrap()[0].expose(), TOKEN.as_bytes());
     let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed;
     assert!(stored.len() == 1 && !stored[0].document.contains(TOKEN));
 }
@@ -366,5 +366,5 @@ async fn only_the_owner_gets_access_to_its_destination() {
     let mut cluster = Cluster::new().await;
     cluster.set("acme", bearer(TOKEN)).await;
     cluster.destination.name = "thief.hooks".parse().unwrap();
-    assert_eq!(cluster.header(), "destination `thief.hooks` belongs to another namespace");
+    assert_eq!(cluster.header(), "destination `thief.hooks` belongs to another tenant");
 }

@@ -1,30 +1,30 @@
 //! API tokens (ACC-1).
 //!
-//! A token has the form `fbt.[NAMESPACE.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
+//! A token has the form `fbt.[TENANT.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
 
 use data_encoding::HEXLOWER;
-use forebay_core::model::names::{Namespace, TokenName};
+use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::mirror::{Entry, Listing, Mirror};
+use crate::resources::{Entry, Listing, ResourceCache};
 use crate::{TenantError, random_token};
 
 const KIND: &str = "token";
 const PREFIX: &str = "fbt.";
-/// Maximum number of tokens per namespace, and of tokens for all namespaces.
+/// Maximum number of tokens per tenant, and of tokens for all tenants.
 const TOKENS_MAX: usize = 100;
 
 /// An API token, without its secret.
 #[derive(Debug, Clone)]
 pub struct Token {
-    /// The only namespace that the token may access, or `None` for all.
-    pub namespace: Option<Namespace>,
-    /// Name within the namespace.
+    /// The only tenant that the token may access, or `None` for all.
+    pub tenant: Option<TenantName>,
+    /// Name within the tenant.
     pub name: TokenName,
     /// Granted roles.
     pub roles: Vec<Role>,
@@ -57,18 +57,18 @@ impl PresentedToken {
     pub fn parse(bearer: &[u8]) -> Option<Self> {
         let (id, _secret) = std::str::from_utf8(bearer).ok()?.strip_prefix(PREFIX)?.rsplit_once('.')?;
         let key = match id.split_once('.') {
-            Some((namespace, name)) => ResourceKey::new(KIND, Some(&namespace.parse().ok()?), name),
+            Some((tenant, name)) => ResourceKey::new(KIND, Some(&tenant.parse().ok()?), name),
             None => ResourceKey::new(KIND, None, id),
         };
         Some(Self { key, sha256: hash(bearer) })
     }
 }
 
-impl Mirror {
+impl ResourceCache {
     /// Returns the stored token that matches, even if it has expired, unless its tenant is being deleted (ACC-4).
     pub fn verify_token(&self, presented: &PresentedToken) -> Option<Token> {
         let (token, sha256) = load(&*self.get(&presented.key)?)?;
-        let has_tenant = token.namespace.iter().all(|namespace| self.namespaces().serves(namespace));
+        let has_tenant = token.tenant.iter().all(|tenant| self.tenants().serves(tenant));
         // Comparing digests reveals nothing useful through timing.
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
@@ -80,8 +80,8 @@ impl Mirror {
 
     /// Stores a new token, and returns the text that clients send.
     pub async fn create_token(&self, token: &Token) -> Result<String, TenantError> {
-        let Token { namespace, name, .. } = token;
-        let qualifier = namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
+        let Token { tenant, name, .. } = token;
+        let qualifier = tenant.as_ref().map(|tenant| format!("{tenant}.")).unwrap_or_default();
         let bearer = format!("{PREFIX}{qualifier}{name}.{}", random_token(&self.env));
         let document = Document {
             sha256: hash(bearer.as_bytes()),
@@ -90,7 +90,7 @@ impl Mirror {
             expires_at: token.expires_at.map(Timestamp::as_millis),
         };
         let change = ResourceChange {
-            key: ResourceKey::new(KIND, namespace.as_ref(), name.as_str()),
+            key: ResourceKey::new(KIND, tenant.as_ref(), name.as_str()),
             op: ResourceOp::Set(serde_json::json!(document).to_string()),
             expected: Some(0),
             count_max: Some(TOKENS_MAX),
@@ -98,8 +98,8 @@ impl Mirror {
         };
         let conflict = match self.store.change_resource(change).await? {
             ResourceOutcome::Applied(_) => return Ok(bearer),
-            ResourceOutcome::NotFound | ResourceOutcome::NoNamespace => {
-                return Err(TenantError::NotFound("namespace".to_owned()));
+            ResourceOutcome::NotFound | ResourceOutcome::NoTenant => {
+                return Err(TenantError::NotFound("tenant".to_owned()));
             }
             ResourceOutcome::Stale(_) => format!("token `{name}` already exists: revoke it, or choose another name"),
             ResourceOutcome::TooMany => format!("the limit of {TOKENS_MAX} tokens has been reached: revoke one first"),
@@ -108,14 +108,14 @@ impl Mirror {
     }
 
     /// Deletes a token and returns it.
-    pub async fn revoke_token(&self, namespace: Option<&Namespace>, name: &TokenName) -> Result<Token, TenantError> {
-        let (key, mut revoked) = (ResourceKey::new(KIND, namespace, name.as_str()), None);
+    pub async fn revoke_token(&self, tenant: Option<&TenantName>, name: &TokenName) -> Result<Token, TenantError> {
+        let (key, mut revoked) = (ResourceKey::new(KIND, tenant, name.as_str()), None);
         let purge = |entry: Option<&Entry>| {
             revoked = entry.and_then(load);
             Ok(entry.map(|_| ResourceOp::Purge))
         };
         self.update(&key, purge).await?;
-        let scope = namespace.map_or("all namespaces".to_owned(), |namespace| format!("namespace `{namespace}`"));
+        let scope = tenant.map_or("all tenants".to_owned(), |tenant| format!("tenant `{tenant}`"));
         Ok(revoked.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?.0)
     }
 }
@@ -124,7 +124,7 @@ impl Mirror {
 fn load(entry: &Entry) -> Option<(Token, String)> {
     let Document { sha256, roles, created_by, expires_at } = entry.parse().ok()?;
     let token = Token {
-        namespace: entry.resource.key.namespace.clone(),
+        tenant: entry.resource.key.tenant.clone(),
         name: entry.resource.key.name.parse().ok()?,
         roles: roles.iter().filter_map(|role| role.parse().ok()).collect(),
         created_at: entry.resource.changed_at,

@@ -24,8 +24,7 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     if event.body.len() > FORWARD_BYTES_MAX {
         return Err(bad_output(format!("cannot forward {} bytes (maximum {FORWARD_BYTES_MAX})", event.body.len())));
     }
-    let is_serial =
-        manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Delivery);
+    let is_serial = manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Route);
     let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
     let headers = headers(event);
     let messages = manifest.destinations.iter().map(|destination| EmittedMessage {

@@ -118,7 +118,7 @@ pub struct Invocation<'a> {
     pub timer: Option<&'a DueAction>,
     /// State of the event's source.
     pub state: Option<&'a [u8]>,
-    /// The namespace's overrides of the manifest's settings.
+    /// The tenant's overrides of the manifest's settings.
     pub settings: Option<&'a Arc<BTreeMap<String, String>>>,
     /// Finished steps.
     pub journal: &'a [JournalEntry],

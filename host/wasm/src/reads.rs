@@ -35,7 +35,7 @@ const RESERVED_HEADERS: [HeaderName; 8] = [
 pub struct ReadContext {
     /// The guest's clock.
     pub now: Timestamp,
-    /// The namespace's overrides of the pack's settings.
+    /// The tenant's overrides of the pack's settings.
     pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 

@@ -9,8 +9,8 @@ use crate::{Failure, Timestamp};
 pub struct Event {
     /// Event ID: `evt_` followed by 32 hex digits.
     pub id: String,
-    /// Namespace (tenant) of the event.
-    pub namespace: String,
+    /// Tenant of the event.
+    pub tenant: String,
     /// Manifest route that received the event.
     pub route: String,
     /// Pack generation that admitted the event, starting at 1.
@@ -18,7 +18,7 @@ pub struct Event {
     /// Identifies the object that the event is about, if the route defines a source key.
     pub source_key: Option<String>,
     /// Deduplication key. Deliveries with the same key are the same event.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Time of admission.
     pub received_at: Timestamp,
     /// Content type of the request; empty if it had none.

@@ -78,11 +78,11 @@ impl From<wire::Event> for Event {
     fn from(event: wire::Event) -> Self {
         Self {
             id: event.id,
-            namespace: event.namespace,
+            tenant: event.tenant,
             route: event.route,
             route_version: event.route_version,
             source_key: event.source_key,
-            delivery_key: event.delivery_key,
+            dedup_key: event.dedup_key,
             received_at: Timestamp::from_millis(event.received_at),
             content_type: event.content_type,
             headers: event.headers.into_iter().map(Header::from).collect(),

@@ -57,7 +57,7 @@ pub mod log {
     }
 }
 
-/// The pack's settings, from the manifest or the operator's overrides for the namespace.
+/// The pack's settings, from the manifest or the operator's overrides for the tenant.
 pub mod config {
     use std::fmt::Display;
     use std::str::FromStr;

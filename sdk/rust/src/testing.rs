@@ -20,11 +20,11 @@ const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 pub fn event(headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Event {
     Event {
         id: "evt_0000000000007000800000000000000a".to_owned(),
-        namespace: "test".to_owned(),
+        tenant: "test".to_owned(),
         route: "test".to_owned(),
         route_version: 1,
         source_key: None,
-        delivery_key: "delivery-1".to_owned(),
+        dedup_key: "delivery-1".to_owned(),
         received_at: START,
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(|(name, value)| Header::new(*name, *value)).collect(),

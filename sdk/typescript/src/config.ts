@@ -9,7 +9,7 @@ export function provideSettings(provider: typeof lookUp): void {
   lookUp = provider;
 }
 
-/** The pack's `[settings]`, with the operator's overrides for the namespace. Requires the `config` import. */
+/** The pack's `[settings]`, with the operator's overrides for the tenant. Requires the `config` import. */
 export const config = {
   /** Returns the value of a setting, or `undefined` if it is not set. */
   get: (name: string): string | undefined => lookUp(name),

@@ -8,8 +8,8 @@ export type Trigger = "webhook" | "timer" | "schedule";
 export interface Event extends Payload {
   /** `evt_` followed by 32 hex digits. */
   readonly id: string;
-  /** Namespace (tenant) of the event. */
-  readonly namespace: string;
+  /** Tenant of the event. */
+  readonly tenant: string;
   /** The route that received the event, or the schedule that created it. */
   readonly route: string;
   /** Pack generation that admitted the event, starting at 1. */
@@ -17,7 +17,7 @@ export interface Event extends Payload {
   /** Identifies the object that the event is about, if the route defines a source key. */
   readonly sourceKey: string | undefined;
   /** Deliveries with the same key are the same event. */
-  readonly deliveryKey: string;
+  readonly dedupKey: string;
   /** Time of admission, in milliseconds since the Unix epoch. */
   readonly receivedAt: number;
   /** Content type of the request; empty if it had none. */

@@ -20,11 +20,11 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
   const payload = toPayload(content);
   return Object.assign(payload, {
     id: "evt_0000000000007000800000000000000a",
-    namespace: "test",
+    tenant: "test",
     route: "test",
     routeVersion: 1,
     sourceKey: undefined,
-    deliveryKey: "delivery-1",
+    dedupKey: "delivery-1",
     receivedAt: START,
     contentType: payload.header("content-type") ?? "",
     attempt: 1,

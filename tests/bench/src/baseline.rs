@@ -49,7 +49,7 @@ pub(super) async fn serve(data: &Path, secret: &[u8]) -> anyhow::Result<()> {
     let (rows, queue) = mpsc::channel(QUEUE_MAX);
     let writer = env::spawn("baseline writer", write(connection, queue));
     let app =
-        Router::new().route("/in/{namespace}/{route}", post(admit)).with_state(Intake { secret: secret.into(), rows });
+        Router::new().route("/in/{tenant}/{route}", post(admit)).with_state(Intake { secret: secret.into(), rows });
     let listener = TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, 0)).await?;
     let mut stdout = std::io::stdout();
     writeln!(stdout, "{}", listener.local_addr()?)?;

@@ -127,7 +127,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         path: queue.route.clone(),
         verification: Verification::Plain,
         event_list: None,
-        delivery_key: None,
+        dedup_key: None,
         reused_key: ReusedKey::NewEvent,
         event_type: None,
         header_aliases: Vec::new(),

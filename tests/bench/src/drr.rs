@@ -14,9 +14,9 @@ use serde::Serialize;
 
 /// Lane counts to measure.
 const LANES: [u32; 3] = [10, 1_000, 100_000];
-/// Number of namespaces that the lanes are spread over.
-const NAMESPACES: u32 = 10;
-/// Maximum destinations across all namespaces. Beyond this, destinations have several lanes.
+/// Number of tenants that the lanes are spread over.
+const TENANTS: u32 = 10;
+/// Maximum destinations across all tenants. Beyond this, destinations have several lanes.
 const DESTINATIONS_MAX: u32 = 1_000;
 /// Decisions between clock reads.
 const BATCH: u64 = 10_000;
@@ -62,7 +62,7 @@ pub(super) fn run(args: &Arguments, env: &Env) -> anyhow::Result<()> {
         return Ok(());
     }
     println!(
-        "messages of {} bytes; {NAMESPACES} namespaces, up to {DESTINATIONS_MAX} destinations; every lane backlogged",
+        "messages of {} bytes; {TENANTS} tenants, up to {DESTINATIONS_MAX} destinations; every lane backlogged",
         args.bytes
     );
     for Measurement { lanes, decisions, ns_per_decision } in measurements {
@@ -76,9 +76,9 @@ fn measure(lanes: u32, args: &Arguments, env: &Env) -> Measurement {
     let mut drr = Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass);
     for lane in 0..lanes {
         let destination = lane % DESTINATIONS_MAX;
-        let namespace = destination % NAMESPACES;
+        let tenant = destination % TENANTS;
         drr.insert(&[
-            (("namespace", namespace), 1),
+            (("tenant", tenant), 1),
             (("destination", destination), 1 + destination % 8),
             (("lane", lane), 1),
         ]);

@@ -11,7 +11,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, value_parser};
 use forebay_platform::env::{self, Env};
 use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, destination};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{self, Connection};
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
@@ -48,12 +48,12 @@ pub(super) struct Arguments {
     /// Stop the load early after this many events per host
     #[arg(long, value_name = "N")]
     events: Option<u64>,
-    /// Ordered source keys per namespace
+    /// Ordered source keys per tenant
     #[arg(long, value_name = "N", default_value_t = 512, value_parser = value_parser!(u16).range(1..=512))]
     keys: u16,
-    /// Namespaces; every host receives webhooks for all of them
+    /// Tenants; every host receives webhooks for all of them
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
-    namespaces: u16,
+    tenants: u16,
     /// Database engine
     #[arg(long, value_enum, default_value = "sqlite")]
     database: Database,
@@ -128,7 +128,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         "{:?} +{} ms, {} x {} keys, {} connections per host, messages {}",
         args.database,
         args.round_trip_ms.unwrap_or(0.0),
-        args.namespaces,
+        args.tenants,
         args.keys,
         args.load_args.connections,
         if args.deliver { "delivered" } else { "stored" },
@@ -150,14 +150,14 @@ struct Host {
 
 impl Host {
     async fn start(args: &Arguments, build: &Build, settings: &str, env: &Env) -> anyhow::Result<Self> {
-        let namespaces: Vec<_> = (0..args.namespaces).map(|number| format!("tenant-{number}")).collect();
+        let tenants: Vec<_> = (0..args.tenants).map(|number| format!("tenant-{number}")).collect();
         let deployment = Deployment::new(build.binary.clone(), vec![build.pack.clone()], "")?;
-        std::fs::write(&deployment.host.config, format!("namespaces = {namespaces:?}\n{settings}"))?;
+        std::fs::write(&deployment.host.config, format!("tenants = {tenants:?}\n{settings}"))?;
         let mut deliveries = load::pushes(GITHUB_SECRET.as_bytes());
         deliveries.truncate(args.keys.into());
         let load = Load {
             address: deployment.host.intake,
-            paths: namespaces.iter().map(|namespace| format!("/in/{namespace}/github")).collect(),
+            paths: tenants.iter().map(|tenant| format!("/in/{tenant}/github")).collect(),
             connections: args.load_args.connections.into(),
             duration: args.load_args.duration(),
             requests_max: args.events,
@@ -242,7 +242,7 @@ async fn measure_idle(
     let load = &host.load;
     let (mut accepted, mut delivered) = (Vec::new(), Vec::new());
     for sample in 0..IDLE_SAMPLES {
-        let delivery = Delivery { id: format!("idle-{sample}"), ..load.deliveries[0].clone() };
+        let delivery = Webhook { id: format!("idle-{sample}"), ..load.deliveries[0].clone() };
         let mut connection = Connection::open(load.address).await?;
         received.mark_unchanged();
         let start = env.clock.monotonic();

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use clap::Args;
 use forebay_platform::env::Env;
-use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, NAMESPACE};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, TENANT};
+use forebay_testkit::github::Webhook;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -70,7 +70,7 @@ const NO_WORKERS_CONFIG: &str = "[inbound]\nworkers_per_pack = 0\n";
 
 async fn measure_host(
     load_args: &LoadArguments,
-    deliveries: Arc<Vec<Delivery>>,
+    deliveries: Arc<Vec<Webhook>>,
     env: &Env,
 ) -> anyhow::Result<IntakeStats> {
     let deployment = Deployment::new(
@@ -86,7 +86,7 @@ async fn measure_host(
 
 async fn measure_baseline(
     load_args: &LoadArguments,
-    deliveries: Arc<Vec<Delivery>>,
+    deliveries: Arc<Vec<Webhook>>,
     env: &Env,
 ) -> anyhow::Result<IntakeStats> {
     let dir = tempfile::tempdir()?;
@@ -105,10 +105,10 @@ async fn start_baseline(data: &std::path::Path) -> anyhow::Result<(Child, Socket
     Ok((child, line.parse()?))
 }
 
-fn build_load(address: SocketAddr, load_args: &LoadArguments, deliveries: Arc<Vec<Delivery>>) -> Load {
+fn build_load(address: SocketAddr, load_args: &LoadArguments, deliveries: Arc<Vec<Webhook>>) -> Load {
     Load {
         address,
-        paths: vec![format!("/in/{NAMESPACE}/github")],
+        paths: vec![format!("/in/{TENANT}/github")],
         requests_max: None,
         connections: usize::from(load_args.connections),
         duration: load_args.duration(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::http::Connection;
 use http::StatusCode;
 
@@ -21,8 +21,8 @@ const BODY_BYTES: usize = 6_900;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns one signed push event per repository.
-pub(super) fn pushes(secret: &[u8]) -> Vec<Delivery> {
-    (0..REPOSITORIES).map(|number| Delivery::signed(secret, "", "push", push_body(number, BODY_BYTES))).collect()
+pub(super) fn pushes(secret: &[u8]) -> Vec<Webhook> {
+    (0..REPOSITORIES).map(|number| Webhook::signed(secret, "", "push", push_body(number, BODY_BYTES))).collect()
 }
 
 /// Parameters of a load test.
@@ -39,7 +39,7 @@ pub(super) struct Load {
     /// Number of requests after which to stop early.
     pub(super) requests_max: Option<u64>,
     /// Request templates, sent repeatedly with fresh delivery IDs.
-    pub(super) deliveries: Arc<Vec<Delivery>>,
+    pub(super) deliveries: Arc<Vec<Webhook>>,
 }
 
 /// Results of a load test.
@@ -77,7 +77,7 @@ pub(super) async fn send_each(load: &Load) -> anyhow::Result<u64> {
     let mut connection = Connection::open(load.address).await?;
     let mut accepted = 0;
     for (number, delivery) in load.deliveries.iter().enumerate() {
-        let delivery = Delivery { id: format!("warm-up-{number}"), ..delivery.clone() };
+        let delivery = Webhook { id: format!("warm-up-{number}"), ..delivery.clone() };
         let response = connection.send(delivery.request(&host, &load.paths[0])?).await?;
         accepted += u64::from(response.status == StatusCode::ACCEPTED);
     }

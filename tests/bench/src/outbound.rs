@@ -11,13 +11,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use bytes::Bytes;
 use forebay_core::model::destination::{DEFAULT_DELIVERY_POLICY, Destination, Destinations, LaneLimits};
-use forebay_core::model::ids::{MessageId, NodeId};
+use forebay_core::model::ids::{HostId, MessageId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::publish::{ClaimedMessage, NativeCall, NativeResult, Publisher};
 use forebay_delivery::timeline::{
@@ -248,7 +248,7 @@ impl TimelineHarness {
             memory_bytes: MEMORY_BYTES,
             floors: ResourceFloors::default(),
             restart_policy: PANIC_RESTART_POLICY,
-            namespaces: Namespaces::default(),
+            tenants: TenantDirectory::default(),
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_secs(1),
             checkpoints: CheckpointOptions {
@@ -257,11 +257,11 @@ impl TimelineHarness {
                 retained: 1,
             },
         };
-        let node_id = NodeId::new(env.now(), env.id_entropy());
+        let host_id = HostId::new(env.now(), env.id_entropy());
         let stop = CancellationToken::new();
         let (_, destinations) = watch::channel(Arc::clone(&self.destinations));
         let timeline =
-            Timeline::start(options, node_id, destinations, store, publisher.clone(), env.clone(), stop.clone())
+            Timeline::start(options, host_id, destinations, store, publisher.clone(), env.clone(), stop.clone())
                 .await?;
         Ok(RunningTimeline { timeline, publisher, stop })
     }

@@ -10,15 +10,15 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, LeaseToken, ReceiptId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::Env;
 use forebay_store::{
-    ClaimRequest, Delivery, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, LeaseClock,
-    NamespaceShares, NewEvent, Store, StoreOptions, TransactionTimeouts,
+    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, LeaseClock, NewEvent, Store,
+    StoreOptions, TenantShares, TransactionTimeouts, Webhook,
 };
 use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 use futures_util::future::try_join_all;
@@ -62,14 +62,14 @@ pub(super) struct StoreArguments {
     pub(super) json: bool,
 }
 
-/// A temporary store with one namespace and one pack.
+/// A temporary store with one tenant and one pack.
 pub(super) struct Queue {
     pub(super) store: Store,
     pub(super) env: Env,
     pub(super) pack: PackName,
     pub(super) generation: GenerationNumber,
     pub(super) route: RouteName,
-    namespace: Namespace,
+    tenant: TenantName,
     directory: TempDir,
 }
 
@@ -81,7 +81,7 @@ impl Queue {
         let database_url = url.map(|url| url.parse()).transpose().map_err(anyhow::Error::msg)?;
         let options = StoreOptions {
             data: directory.path().join("data"),
-            lease_clock: if database_url.is_some() { LeaseClock::Database } else { LeaseClock::Node },
+            lease_clock: if database_url.is_some() { LeaseClock::Database } else { LeaseClock::Host },
             database_url,
             shards: Some(2),
             writers: 2,
@@ -92,14 +92,14 @@ impl Queue {
             timeouts: TransactionTimeouts::for_lease(Duration::from_secs(30)),
         };
         let store = Store::open(options, env.clone()).await?;
-        let (namespace, pack, route) = ("bench".parse()?, "bench".parse()?, "bench".parse()?);
-        store.ensure_namespaces(&[Namespace::clone(&namespace)], env.now()).await?;
+        let (tenant, pack, route) = ("bench".parse()?, "bench".parse()?, "bench".parse()?);
+        store.ensure_tenants(&[TenantName::clone(&tenant)], env.now()).await?;
         let component = Bytes::from_static(b"\0asm");
         let installed = store
             .install_pack(&pack, [1; 32], String::new(), component, InstallMode::Active, env.now())
             .await
             .context("failed to install the benchmark pack")?;
-        Ok(Self { store, env: env.clone(), pack, generation: installed.number, route, namespace, directory })
+        Ok(Self { store, env: env.clone(), pack, generation: installed.number, route, tenant, directory })
     }
 
     /// Returns the temporary directory.
@@ -134,11 +134,11 @@ impl Queue {
         Ok(())
     }
 
-    /// Enqueues one event for another namespace, which must exist.
-    pub(super) async fn enqueue_for(&self, namespace: &Namespace, key: &str) -> anyhow::Result<WorkItemId> {
+    /// Enqueues one event for another tenant, which must exist.
+    pub(super) async fn enqueue_for(&self, tenant: &TenantName, key: &str) -> anyhow::Result<WorkItemId> {
         let event = self.event(key, QueueClass::Default, None);
         let id = event.work_item_id;
-        self.store.enqueue(Delivery { namespace: namespace.clone(), ..self.delivery(vec![event]) }).await?;
+        self.store.enqueue(Webhook { tenant: tenant.clone(), ..self.delivery(vec![event]) }).await?;
         Ok(id)
     }
 
@@ -147,7 +147,7 @@ impl Queue {
         NewEvent {
             id: EventId::new(now, self.env.id_entropy()),
             work_item_id: WorkItemId::new(now, self.env.id_entropy()),
-            delivery_key: key.to_owned(),
+            dedup_key: key.to_owned(),
             source_key,
             queue_class,
             event_type: None,
@@ -157,11 +157,11 @@ impl Queue {
         }
     }
 
-    fn delivery(&self, events: Vec<NewEvent>) -> Delivery {
+    fn delivery(&self, events: Vec<NewEvent>) -> Webhook {
         let now = self.env.now();
-        Delivery {
+        Webhook {
             receipt_id: ReceiptId::new(now, self.env.id_entropy()),
-            namespace: self.namespace.clone(),
+            tenant: self.tenant.clone(),
             pack: self.pack.clone(),
             generation: self.generation,
             route: self.route.clone(),
@@ -186,7 +186,7 @@ impl Queue {
             work_types: vec![WorkType::ConnectorEvent],
             classes,
             preference: QueueClasses::NONE,
-            shares: NamespaceShares::default(),
+            shares: TenantShares::default(),
             only: None,
             rows_max,
             budget: None,

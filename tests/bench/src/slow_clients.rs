@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, NAMESPACE};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, TENANT};
+use forebay_testkit::github::Webhook;
 use forebay_testkit::http::Connection;
 use forebay_testkit::process::HostProcess;
 use http::StatusCode;
@@ -74,7 +74,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     let host = deployment.host.start(env).await?;
     let load = Load {
         address: deployment.host.intake,
-        paths: vec![format!("/in/{NAMESPACE}/github")],
+        paths: vec![format!("/in/{TENANT}/github")],
         requests_max: None,
         connections: usize::from(load_args.connections),
         duration: load_args.duration(),
@@ -175,7 +175,7 @@ async fn send_on_new_connections(load: &Load, env: &Env) -> (Duration, u64) {
     let (mut latencies, mut failed) = (Vec::new(), 0);
     while env.clock.monotonic() < deadline {
         let start = env.clock.monotonic();
-        let delivery = Delivery { id: format!("new-{}", start.as_nanos()), ..load.deliveries[0].clone() };
+        let delivery = Webhook { id: format!("new-{}", start.as_nanos()), ..load.deliveries[0].clone() };
         let send =
             async { Connection::open(load.address).await?.send(delivery.request("localhost", &load.paths[0])?).await };
         failed += u64::from(!send.await.is_ok_and(|response| response.status == StatusCode::ACCEPTED));

@@ -9,8 +9,8 @@ use ::http::{HeaderMap, StatusCode};
 use anyhow::{Context, ensure};
 use clap::Args;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, NAMESPACE, destination};
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, TENANT, destination};
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::http::{self, Connection};
 use forebay_testkit::process::HostCommand;
 use forebay_testkit::receiver::{Receiver, Reply};
@@ -126,14 +126,14 @@ impl Load<'_> {
         Ok(self.env.clock.monotonic() - start)
     }
 
-    fn delivery(&self, event_type: &str, number: u64) -> Delivery {
+    fn delivery(&self, event_type: &str, number: u64) -> Webhook {
         let name = format!("repository-{}", self.events + number);
-        Delivery::signed(GITHUB_SECRET.as_bytes(), &name, event_type, self.push.replace("repository-0", &name))
+        Webhook::signed(GITHUB_SECRET.as_bytes(), &name, event_type, self.push.replace("repository-0", &name))
     }
 
-    async fn send(&self, count: u64, delivery: impl Fn(u64) -> Delivery) -> anyhow::Result<()> {
+    async fn send(&self, count: u64, delivery: impl Fn(u64) -> Webhook) -> anyhow::Result<()> {
         eprintln!("sending {count} events");
-        let (authority, path) = (self.host.intake.to_string(), format!("/in/{NAMESPACE}/statuses"));
+        let (authority, path) = (self.host.intake.to_string(), format!("/in/{TENANT}/statuses"));
         let sender = async |first: u64| {
             let mut connection = Connection::open(self.host.intake).await?;
             for number in (first..count).step_by(CONNECTIONS) {

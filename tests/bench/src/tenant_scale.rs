@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use forebay_platform::env::{self, Env};
-use forebay_testkit::deployment::{DESTINATION_SECRET, Deployment, NAMESPACE};
+use forebay_testkit::deployment::{DESTINATION_SECRET, Deployment, TENANT};
 use forebay_testkit::http::{self, Connection};
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::receiver::{Receiver, Reply};
@@ -131,7 +131,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         bench.end_phase("created", &host, args.tenants).await?;
 
         let messages = [0, 86_400_000].map(|delay| json!({"type": "ping", "body": {}, "delay_ms": delay}));
-        bench.call_each("sent", round, &[("POST", "messages?namespace=NAME", json!({"messages": messages}))]).await?;
+        bench.call_each("sent", round, &[("POST", "messages?tenant=NAME", json!({"messages": messages}))]).await?;
         let published = async || Ok(bench.get("stats").await?["messages"]["published"].to_string().parse()?);
         bench.wait_for("published", args.tenants, published).await?;
         bench.end_phase("in use", &host, args.tenants).await?;
@@ -202,7 +202,7 @@ impl Bench<'_> {
         let (mut connection, mut times) = (Connection::open(self.admin).await?, [Duration::ZERO; PROBES]);
         for time in &mut times {
             let started_at = self.env.clock.monotonic();
-            call(&mut connection, NAMESPACE, requests).await?;
+            call(&mut connection, TENANT, requests).await?;
             *time = self.env.clock.monotonic() - started_at;
         }
         times.sort_unstable();
@@ -213,7 +213,7 @@ impl Bench<'_> {
     async fn end_phase(&mut self, phase: &'static str, host: &HostProcess, tenants: usize) -> anyhow::Result<()> {
         let (ended_at, mut follow_seconds) = (self.env.clock.monotonic(), None);
         if let Some(follower) = self.follower {
-            // Unlike the API, metrics do not make a host catch up first. They include the configured namespace.
+            // Unlike the API, metrics do not make a host catch up first. They include the configured tenant.
             let known = async || {
                 Ok(metric_values(follower, "forebay_tenants{")
                     .await?

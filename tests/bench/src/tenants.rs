@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use forebay_core::model::failure::Failure;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{Reading, RequestedRead};
@@ -96,8 +96,8 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
 
 async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handle) -> anyhow::Result<Run> {
     let (store, env) = (&queue.store, &queue.env);
-    let quiet: Namespace = "quiet".parse()?;
-    store.ensure_namespaces(std::slice::from_ref(&quiet), env.now()).await?;
+    let quiet: TenantName = "quiet".parse()?;
+    store.ensure_tenants(std::slice::from_ref(&quiet), env.now()).await?;
     queue.fill("backlog", backlog, QueueClass::Default, |_| None).await?;
     let generations = Generations::default();
     let flow = BusyFlow { manifest: Arc::new(manifest(queue)), duration, env: env.clone() };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{DatabaseServer, Product};
-use forebay_testkit::deployment::{Deployment, NAMESPACE, destination};
+use forebay_testkit::deployment::{Deployment, TENANT, destination};
 use forebay_testkit::http;
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
@@ -152,7 +152,7 @@ impl Host {
                 *process = Process { child: self.command().spawn()?, may_fail_to_start: false };
             }
             // An open route rejects the missing signature.
-            let response = http::post(self.command().intake, &format!("/in/{NAMESPACE}/ledger"), &json!({})).await;
+            let response = http::post(self.command().intake, &format!("/in/{TENANT}/ledger"), &json!({})).await;
             if response.is_ok_and(|response| response.status == 401) {
                 process.may_fail_to_start = false;
                 return Ok(());

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use forebay_platform::env;
-use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
+use forebay_testkit::github::Webhook;
 use futures_util::future::try_join_all;
 use http::Method;
 use rand::rngs::StdRng;
@@ -56,7 +56,7 @@ impl Stream<'_> {
                 Feature::Flow => self.start_flow(operation).await?,
                 Feature::Forward => self.post_webhook("forwarded", operation).await?,
                 Feature::Send => {
-                    self.send(NAMESPACE, operation, json!({"destination": "ordered", "ordering_key": name})).await?;
+                    self.send(TENANT, operation, json!({"destination": "ordered", "ordering_key": name})).await?;
                 }
                 Feature::Delayed => self.send_delayed(operation).await?,
                 Feature::Tenant => self.cycle_tenant(&format!("{name}-{seq}")).await?,
@@ -85,20 +85,20 @@ impl Stream<'_> {
     async fn post_webhook(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
         let id = operation.id.clone();
         let delivery =
-            Delivery::signed(GITHUB_SECRET.as_bytes(), id.to_string(), "push", serde_json::to_vec(&operation)?);
+            Webhook::signed(GITHUB_SECRET.as_bytes(), id.to_string(), "push", serde_json::to_vec(&operation)?);
         self.run.history.record(Entry::Submitted(operation));
-        self.client.call(delivery.request("localhost", &format!("/in/{NAMESPACE}/{route}"))?, &[202]).await?;
+        self.client.call(delivery.request("localhost", &format!("/in/{TENANT}/{route}"))?, &[202]).await?;
         self.run.history.record(Entry::Acknowledged(id));
         Ok(())
     }
 
     /// Sends `message` with the operation as its body. Returns the message's ID.
-    async fn send(&mut self, namespace: &str, operation: Operation, mut message: Value) -> anyhow::Result<String> {
+    async fn send(&mut self, tenant: &str, operation: Operation, mut message: Value) -> anyhow::Result<String> {
         let id = operation.id.clone();
         message["idempotency_key"] = json!(format!("{}-{}", id.stream, id.seq));
         message["body"] = json!(operation);
         self.run.history.record(Entry::Submitted(operation));
-        let request = api(Method::POST, &format!("messages?namespace={namespace}"), &message)?;
+        let request = api(Method::POST, &format!("messages?tenant={tenant}"), &message)?;
         let receipt = self.client.call(request, &[202]).await?.response.json()?;
         self.run.history.record(Entry::Acknowledged(id));
         let message = receipt["items"][0]["messages"][0]["id"].as_str();
@@ -108,7 +108,7 @@ impl Stream<'_> {
     async fn send_delayed(&mut self, operation: Operation) -> anyhow::Result<()> {
         let (id, due) = (operation.id.clone(), self.due());
         let message = json!({"destination": "delayed", "due_at": rfc3339(due)?});
-        let message = self.send(NAMESPACE, Operation { due: Some(due), ..operation }, message).await?;
+        let message = self.send(TENANT, Operation { due: Some(due), ..operation }, message).await?;
         match id.seq % 4 {
             0 => self.postpone(id, &message, due).await,
             1 => self.cancel(id, &message).await,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_server::admin::wire::Stats;
-use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE};
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::http::Connection;
 use forebay_testkit::process::HostProcess;
 use http::StatusCode;
@@ -31,7 +31,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Kills and restarts the host, and checks that nothing was lost.
 pub(super) async fn run(demo: &Demo, host: HostProcess) -> anyhow::Result<HostProcess> {
-    let deliveries: Vec<Delivery> = (0..DELIVERY_COUNT).map(delivery).collect();
+    let deliveries: Vec<Webhook> = (0..DELIVERY_COUNT).map(delivery).collect();
     let before = demo.get_json::<Stats>("/api/v1/stats").await?;
     let received_before = demo.sink.received().len();
 
@@ -56,9 +56,9 @@ pub(super) async fn run(demo: &Demo, host: HostProcess) -> anyhow::Result<HostPr
     Ok(host)
 }
 
-fn delivery(number: usize) -> Delivery {
+fn delivery(number: usize) -> Webhook {
     let body = push_body(number % REPOSITORIES, BODY_BYTES);
-    Delivery::signed(GITHUB_SECRET.as_bytes(), format!("c0ffee00-cc78-11e3-81ab-{number:012x}"), "push", body)
+    Webhook::signed(GITHUB_SECRET.as_bytes(), format!("c0ffee00-cc78-11e3-81ab-{number:012x}"), "push", body)
 }
 
 /// Sends deliveries concurrently and kills the host partway through.
@@ -67,7 +67,7 @@ fn delivery(number: usize) -> Delivery {
 async fn deliver_until_killed(
     demo: &Demo,
     host: HostProcess,
-    deliveries: &[Delivery],
+    deliveries: &[Webhook],
 ) -> anyhow::Result<(BTreeSet<String>, usize)> {
     let load = Arc::new(Load {
         deliveries: deliveries.to_vec(),
@@ -88,7 +88,7 @@ async fn deliver_until_killed(
 }
 
 struct Load {
-    deliveries: Vec<Delivery>,
+    deliveries: Vec<Webhook>,
     next: AtomicUsize,
     accepted: Mutex<BTreeSet<String>>,
     accepted_count: watch::Sender<usize>,
@@ -97,7 +97,7 @@ struct Load {
 /// Sends deliveries until none are left or the host dies. Returns the number of requests without a response (0 or 1).
 async fn deliver(load: Arc<Load>, intake: std::net::SocketAddr) -> usize {
     let Ok(mut connection) = Connection::open(intake).await else { return 0 };
-    let path = format!("/in/{NAMESPACE}/github");
+    let path = format!("/in/{TENANT}/github");
     while let Some(delivery) = load.deliveries.get(load.next.fetch_add(1, Ordering::Relaxed)) {
         let Ok(request) = delivery.request(&intake.to_string(), &path) else { return 1 };
         let Ok(response) = connection.send(request).await else { return 1 };
@@ -113,7 +113,7 @@ async fn deliver(load: Arc<Load>, intake: std::net::SocketAddr) -> usize {
 }
 
 /// Resends every delivery, as a retrying provider would, and checks deduplication.
-async fn redeliver(demo: &Demo, deliveries: &[Delivery], accepted: &BTreeSet<String>) -> anyhow::Result<()> {
+async fn redeliver(demo: &Demo, deliveries: &[Webhook], accepted: &BTreeSet<String>) -> anyhow::Result<()> {
     let mut duplicates = 0;
     let mut unacknowledged = 0;
     for delivery in deliveries {

@@ -1,15 +1,15 @@
 //! The ten scripted deliveries: typical activity in two repositories, one forgery and one duplicate.
 
 use forebay_testkit::deployment::GITHUB_SECRET;
-use forebay_testkit::github::Delivery;
+use forebay_testkit::github::Webhook;
 use serde_json::{Value, json};
 
 /// A delivery and its expected result.
-pub(super) struct ScriptedDelivery {
+pub(super) struct ScriptedWebhook {
     /// Label shown in the output.
     pub(super) description: &'static str,
     /// Request to send.
-    pub(super) delivery: Delivery,
+    pub(super) delivery: Webhook,
     /// Expected result.
     pub(super) expected: Expected,
 }
@@ -26,7 +26,7 @@ pub(super) enum Expected {
 }
 
 /// Returns the deliveries in the order in which they are sent.
-pub(super) fn script() -> Vec<ScriptedDelivery> {
+pub(super) fn script() -> Vec<ScriptedWebhook> {
     let api = repository(1, "acme/api");
     let web = repository(2, "acme/web");
     let pull = json!({ "action": "opened", "number": 42, "pull_request": pull_request(42, "Retry with jitter") });
@@ -51,15 +51,15 @@ pub(super) fn script() -> Vec<ScriptedDelivery> {
     for (index, scripted) in scripted.iter_mut().enumerate() {
         scripted.delivery.id = delivery_id(index);
     }
-    let duplicate = ScriptedDelivery {
+    let duplicate = ScriptedWebhook {
         description: "duplicate of delivery 2",
         delivery: scripted[1].delivery.clone(),
         expected: Expected::Duplicate,
     };
     let body = with_context(&api, push("refs/heads/main"));
-    let forged = ScriptedDelivery {
+    let forged = ScriptedWebhook {
         description: "forged signature",
-        delivery: Delivery::signed(b"wrong secret", delivery_id(8), "push", body),
+        delivery: Webhook::signed(b"wrong secret", delivery_id(8), "push", body),
         expected: Expected::Forged,
     };
     scripted.extend([forged, duplicate]);
@@ -67,20 +67,15 @@ pub(super) fn script() -> Vec<ScriptedDelivery> {
 }
 
 /// Returns a webhook about pull request 43.
-pub(super) fn pull_request_event(action: &str) -> Delivery {
+pub(super) fn pull_request_event(action: &str) -> Webhook {
     let payload = json!({ "action": action, "number": 43, "pull_request": pull_request(43, "Add a retry limit") });
-    Delivery::signed(
-        GITHUB_SECRET.as_bytes(),
-        action,
-        "pull_request",
-        with_context(&repository(1, "acme/api"), payload),
-    )
+    Webhook::signed(GITHUB_SECRET.as_bytes(), action, "pull_request", with_context(&repository(1, "acme/api"), payload))
 }
 
-fn admitted(event: &'static str, description: &'static str, repository: &Value, payload: Value) -> ScriptedDelivery {
+fn admitted(event: &'static str, description: &'static str, repository: &Value, payload: Value) -> ScriptedWebhook {
     let body = with_context(repository, payload);
-    let delivery = Delivery::signed(GITHUB_SECRET.as_bytes(), "", event, body);
-    ScriptedDelivery { description, delivery, expected: Expected::Admitted }
+    let delivery = Webhook::signed(GITHUB_SECRET.as_bytes(), "", event, body);
+    ScriptedWebhook { description, delivery, expected: Expected::Admitted }
 }
 
 fn delivery_id(number: usize) -> String {

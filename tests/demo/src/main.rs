@@ -15,14 +15,14 @@ use anyhow::{Context, ensure};
 use clap::Parser;
 use forebay_platform::env::Env;
 use forebay_server::admin::wire;
-use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, NAMESPACE, destination};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
+use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{self as testkit_http, Connection, HttpResponse};
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::sink::Sink;
 use http::StatusCode;
 
-use self::deliveries::{Expected, ScriptedDelivery};
+use self::deliveries::{Expected, ScriptedWebhook};
 
 /// Short leases, so that the killed host's work is reclaimed quickly.
 const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n[inbound]\nlease_seconds = 7\n[timeline]\nlease_seconds = 2\n";
@@ -72,7 +72,7 @@ async fn main() -> anyhow::Result<()> {
     print::step(1, "Start a host");
     let host = demo.start().await?;
     print::line(format_args!("directory      {}", demo.deployment.path().display()));
-    print::line(format_args!("deliveries to  http://{}/in/{NAMESPACE}/github", demo.deployment.host.intake));
+    print::line(format_args!("deliveries to  http://{}/in/{TENANT}/github", demo.deployment.host.intake));
     print::line(format_args!("messages to    http://{}/notifications", demo.sink.address()));
 
     print::step(2, "Send ten GitHub webhooks");
@@ -96,8 +96,8 @@ async fn main() -> anyhow::Result<()> {
 }
 
 /// A scripted delivery that was admitted, with its Event.
-struct AdmittedDelivery {
-    scripted: ScriptedDelivery,
+struct AdmittedWebhook {
+    scripted: ScriptedWebhook,
     event: String,
 }
 
@@ -110,7 +110,7 @@ impl Demo {
         Ok(host)
     }
 
-    async fn send_script(&self) -> anyhow::Result<Vec<AdmittedDelivery>> {
+    async fn send_script(&self) -> anyhow::Result<Vec<AdmittedWebhook>> {
         let mut admitted = Vec::new();
         for (index, scripted) in deliveries::script().into_iter().enumerate() {
             let started_at = self.env.clock.monotonic();
@@ -126,7 +126,7 @@ impl Demo {
                 elapsed.as_secs_f64() * 1_000.0,
             ));
             if scripted.expected == Expected::Admitted {
-                admitted.push(AdmittedDelivery { scripted, event: event_id(&response)? });
+                admitted.push(AdmittedWebhook { scripted, event: event_id(&response)? });
             }
             if index == 0 {
                 outcome::wait_until_settled(self, &admitted[0].event).await?;
@@ -137,14 +137,14 @@ impl Demo {
     }
 
     /// Delivers to the `github` pack.
-    async fn deliver(&self, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
+    async fn deliver(&self, delivery: &Webhook) -> anyhow::Result<HttpResponse> {
         self.deliver_to("github", delivery).await
     }
 
     /// Delivers on a new connection.
-    async fn deliver_to(&self, route: &str, delivery: &Delivery) -> anyhow::Result<HttpResponse> {
+    async fn deliver_to(&self, route: &str, delivery: &Webhook) -> anyhow::Result<HttpResponse> {
         let intake = self.deployment.host.intake;
-        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/{route}"))?;
+        let request = delivery.request(&intake.to_string(), &format!("/in/{TENANT}/{route}"))?;
         Connection::open(intake).await?.send(request).await
     }
 
@@ -183,7 +183,7 @@ impl Demo {
 }
 
 /// Checks a response against the script and returns a summary to print.
-fn check_response(scripted: &ScriptedDelivery, response: &HttpResponse) -> anyhow::Result<&'static str> {
+fn check_response(scripted: &ScriptedWebhook, response: &HttpResponse) -> anyhow::Result<&'static str> {
     let mismatch = || format!("{}: {} {:?}", scripted.description, response.status, response.body);
     match scripted.expected {
         Expected::Forged => {

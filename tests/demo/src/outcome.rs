@@ -8,14 +8,14 @@ use forebay_platform::env;
 use forebay_server::admin::wire::{EventDetail, MessageSummary, WorkItem};
 use forebay_testkit::deployment::DESTINATION_SECRET;
 
-use super::{AdmittedDelivery, Demo, print};
+use super::{AdmittedWebhook, Demo, print};
 
 /// Time allowed for an event to finish and for its due messages to arrive.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until each event is done, and shows its stages.
-pub(super) async fn run(demo: &Demo, admitted: &[AdmittedDelivery]) -> anyhow::Result<()> {
+pub(super) async fn run(demo: &Demo, admitted: &[AdmittedWebhook]) -> anyhow::Result<()> {
     for (index, entry) in admitted.iter().enumerate() {
         let event = wait_until_settled(demo, &entry.event).await?;
         let admitted_at = parse_time(&event.received_at)?;
@@ -52,7 +52,7 @@ pub(super) async fn wait_until_settled(demo: &Demo, id: &str) -> anyhow::Result<
 
 fn show_work_item(
     number: usize,
-    entry: &AdmittedDelivery,
+    entry: &AdmittedWebhook,
     item: &WorkItem,
     admitted_at: Timestamp,
 ) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use forebay_server::admin::console_url;
-use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, NAMESPACE};
+use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, TENANT};
 
 /// Prints a step heading.
 pub(super) fn step(number: u32, title: &str) {
@@ -42,7 +42,7 @@ pub(super) fn hints_while_running(deployment: &Deployment) {
     println!("Send a webhook (bash)");
     line(format_args!("body='{{\"zen\":\"Hello\",\"repository\":{{\"full_name\":\"acme/api\"}}}}'"));
     line(format_args!(
-        "curl -i http://{}/in/{NAMESPACE}/github -H 'content-type: application/json' -H 'x-github-event: ping' \\",
+        "curl -i http://{}/in/{TENANT}/github -H 'content-type: application/json' -H 'x-github-event: ping' \\",
         deployment.host.intake
     ));
     line(format_args!(

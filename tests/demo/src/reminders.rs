@@ -9,7 +9,7 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::outcome::parse_time;
-use super::{AdmittedDelivery, Demo, print};
+use super::{AdmittedWebhook, Demo, print};
 
 /// New delay of the first reminder.
 const DELAY: Duration = Duration::from_millis(1_500);
@@ -18,7 +18,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Cancels and reschedules the reminders, and checks that only the rescheduled one is delivered.
-pub(super) async fn run(demo: &Demo, admitted: &[AdmittedDelivery]) -> anyhow::Result<()> {
+pub(super) async fn run(demo: &Demo, admitted: &[AdmittedWebhook]) -> anyhow::Result<()> {
     let mut reminders = Vec::new();
     for entry in admitted.iter().filter(|entry| entry.scripted.delivery.event == "pull_request") {
         let event = demo.event(&entry.event).await?;

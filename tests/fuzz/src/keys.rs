@@ -1,6 +1,6 @@
 //! Batch splitting and key extraction, against `serde_json`'s document tree.
 //!
-//! The input is three lines with the JSON pointers of the event list, delivery key and source key, and a body.
+//! The input is three lines with the JSON pointers of the event list, dedup key and source key, and a body.
 //!
 //! - Under every kind of rule, every body yields events with distinct IDs and keys that can be stored (ADM-7).
 //! - A batch yields exactly its elements, in order. Any other body is kept byte for byte.
@@ -29,10 +29,10 @@ static ROUTE: LazyLock<Route> =
 
 fn check(input: &[u8]) -> bool {
     let Some(([list, delivery, source], body)) = split_lines(input) else { return false };
-    let admit = |event_list, delivery_key| {
+    let admit = |event_list, dedup_key| {
         let source_key = Some(KeyRule::Pointer(source.to_owned()));
         let event_type = source_key.clone();
-        events(&Route { event_list, delivery_key: Some(delivery_key), source_key, event_type, ..ROUTE.clone() }, body)
+        events(&Route { event_list, dedup_key: Some(dedup_key), source_key, event_type, ..ROUTE.clone() }, body)
     };
     let name = delivery.trim_start_matches('/').to_owned();
     let composite = KeyRule::Pointers(vec![delivery.to_owned(), source.to_owned()]);
@@ -46,8 +46,8 @@ fn check(input: &[u8]) -> bool {
     let json = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let Ok(document) = serde_json::from_slice::<Value>(json) else { return false };
     let assert_keys = |event: &Event, document: &Value| {
-        let is_generated = event.delivery_key.starts_with(&event.receipt_id.to_string());
-        assert_key(Some(event.delivery_key.as_str()).filter(|_| !is_generated), document.pointer(delivery));
+        let is_generated = event.dedup_key.starts_with(&event.receipt_id.to_string());
+        assert_key(Some(event.dedup_key.as_str()).filter(|_| !is_generated), document.pointer(delivery));
         assert_key(event.source_key.as_deref(), document.pointer(source));
     };
     assert_keys(&single[0], &document);
@@ -68,7 +68,7 @@ fn events(route: &Route, body: &[u8]) -> Vec<Event> {
     let (events, _) = sample(route, HeaderMap::new(), body).events();
     assert!(!events.is_empty(), "the request was dropped");
     assert_eq!(events.iter().map(|event| event.id).collect::<BTreeSet<_>>().len(), events.len());
-    for key in events.iter().flat_map(|event| event.source_key.iter().chain([&event.delivery_key])) {
+    for key in events.iter().flat_map(|event| event.source_key.iter().chain([&event.dedup_key])) {
         assert!(is_storable(key), "{key:?}");
     }
     events

@@ -49,7 +49,7 @@ fn route(keys: &str) -> Route {
 
 fn sample<'a>(route: &'a Route, headers: HeaderMap, body: &[u8]) -> Sample<'a> {
     Sample {
-        namespace: "n".parse().unwrap(),
+        tenant: "n".parse().unwrap(),
         pack: "p".parse().unwrap(),
         generation: GenerationNumber(1),
         route,

@@ -11,8 +11,8 @@ use tempfile::TempDir;
 
 use super::process::{HostCommand, free_address};
 
-/// Namespace of test deliveries.
-pub const NAMESPACE: &str = "demo";
+/// Tenant of test deliveries.
+pub const TENANT: &str = "demo";
 /// Signing secret for inbound GitHub deliveries.
 pub const GITHUB_SECRET: &str = "It's a Secret to Everybody";
 /// Signing secret for outbound messages.
@@ -35,7 +35,7 @@ impl Deployment {
         std::fs::create_dir(&secrets)?;
         write_secret(&secrets.join("github"), GITHUB_SECRET)?;
         write_secret(&secrets.join(DESTINATION_SECRET_NAME), DESTINATION_SECRET)?;
-        std::fs::write(path("forebay.toml"), format!("namespaces = [\"{NAMESPACE}\"]\n{settings}"))?;
+        std::fs::write(path("forebay.toml"), format!("tenants = [\"{TENANT}\"]\n{settings}"))?;
         let host = HostCommand {
             binary,
             config: path("forebay.toml"),

@@ -10,7 +10,7 @@ use sha2::Sha256;
 
 /// A webhook delivery that can be sent repeatedly.
 #[derive(Debug, Clone)]
-pub struct Delivery {
+pub struct Webhook {
     /// `X-GitHub-Delivery`.
     pub id: String,
     /// `X-GitHub-Event`.
@@ -21,7 +21,7 @@ pub struct Delivery {
     pub signature: String,
 }
 
-impl Delivery {
+impl Webhook {
     /// Creates a delivery signed with `secret`.
     pub fn signed(secret: &[u8], id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Self {
         let body = body.into();

@@ -90,9 +90,9 @@ fn is_on_disk(harness: &Harness, text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
     let (mut harness, root) = start(&[], "").await?;
-    let lasting = root.create_token("billing --role read,send --namespace demo");
+    let lasting = root.create_token("billing --role read,send --tenant demo");
     let brief = root.create_token("brief --role admin --expires-in 3s");
-    assert_eq!(root.cli("token create billing --role read --namespace demo").0, 4);
+    assert_eq!(root.cli("token create billing --role read --tenant demo").0, 4);
     harness.kill().await?;
     harness.restart().await?;
     assert!(lasting.cli("token whoami").1.contains("demo/billing"));
@@ -118,11 +118,11 @@ async fn open_host_refuses_to_create_tokens() -> anyhow::Result<()> {
 async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1", Backend::current().create_database());
     let ((_first_host, first), (_second_host, second)) = (start(&[], &settings).await?, start(&[], &settings).await?);
-    let client = second.with_token(&first.create_token("ci --role operate --namespace demo").token);
+    let client = second.with_token(&first.create_token("ci --role operate --tenant demo").token);
     client.expect(404, &format!("POST messages/msg_{:032}/redrive", 0), Value::Null).await;
     assert_eq!(first.get("audit?actor=demo/ci").await["items"][0]["status"], 404);
     assert_eq!(second.get("audit?operation=create_token").await["items"][0]["status"], 200);
-    assert_eq!(first.cli("token revoke ci --namespace demo").0, 0);
+    assert_eq!(first.cli("token revoke ci --tenant demo").0, 0);
     client.wait_until_rejected().await?;
     Ok(())
 }
@@ -132,10 +132,10 @@ async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
 async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let host_wide = root.create_token("ci --role admin");
-    let tenant = root.create_token("owner --role admin --namespace demo --expires-in 1h");
+    let tenant = root.create_token("owner --role admin --tenant demo --expires-in 1h");
     let child = tenant.create_token("ci --role admin");
     let (parent, identity) = (tenant.get("whoami").await, child.get("whoami").await);
-    assert_eq!((&identity["namespace"], &identity["expires_at"]), (&parent["namespace"], &parent["expires_at"]));
+    assert_eq!((&identity["tenant"], &identity["expires_at"]), (&parent["tenant"], &parent["expires_at"]));
     child.with_token(&child.token.replace(".demo.", ".")).expect(401, "GET whoami", Value::Null).await;
     tenant.expect(200, "DELETE tokens/ci", Value::Null).await;
     host_wide.get("whoami").await;
@@ -143,8 +143,8 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
     let bearer = json!({"type": "bearer", "token": "secret"});
     for (status, line, body) in [
         (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
-        (400, "POST tokens?namespace=", json!({"name": "wider", "roles": ["read"]})),
-        (400, "GET events?namespace=demo&namespace=other", Value::Null),
+        (400, "POST tokens?tenant=", json!({"name": "wider", "roles": ["read"]})),
+        (400, "GET events?tenant=demo&tenant=other", Value::Null),
         (403, "GET events?n%61mespace=other", Value::Null),
         (403, "HEAD stats", Value::Null),
         (200, "PUT credentials/crm", bearer.clone()),
@@ -160,8 +160,8 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         tenant.expect(status, line, body).await;
     }
     tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
-    assert_eq!(root.get("lanes").await["gates"][0]["namespace"], "demo");
-    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    assert_eq!(root.get("lanes").await["gates"][0]["tenant"], "demo");
+    assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
     tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
 
     let own = "destination set demo.crm url=https://example.com";
@@ -177,7 +177,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("app --role send --namespace demo");
+    let tenant = root.create_token("app --role send --tenant demo");
     let settings = json!({"url": format!("http://{}/", harness.sink.address())});
     root.expect(200, "PUT destinations/crm", settings.clone()).await;
     root.expect(200, "PUT destinations/crm/bindings/demo", json!({})).await;
@@ -194,7 +194,7 @@ async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyho
     let hosts = [start(&[], &settings).await?, start(&[], &settings).await?];
     for (number, (_, root)) in hosts.iter().cycle().take(6).enumerate() {
         root.expect(200, &format!("PUT tenants/t{number}"), json!({})).await;
-        let tenant = root.create_token(&format!("app --role send --namespace t{number}"));
+        let tenant = root.create_token(&format!("app --role send --tenant t{number}"));
         root.expect(200, &format!("PUT destinations/sink/bindings/t{number}"), json!({})).await;
         tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
         let newest = async || Ok(root.get("messages").await["items"][0]["state"].clone());
@@ -211,18 +211,17 @@ async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
     for name in ["b0", "b-1", "b", "a"] {
         root.expect(200, &format!("PUT tenants/{name}"), json!({})).await;
         root.expect(200, &format!("PUT destinations/sink/bindings/{name}"), json!({})).await;
-        root.expect(200, &format!("PUT credentials/crm?namespace={name}"), json!({"type": "bearer", "token": "t"}))
-            .await;
-        root.create_token(&format!("app --role send --namespace {name}"));
+        root.expect(200, &format!("PUT credentials/crm?tenant={name}"), json!({"type": "bearer", "token": "t"})).await;
+        root.create_token(&format!("app --role send --tenant {name}"));
     }
     root.expect(200, "POST tenants/b-1/suspend", Value::Null).await;
     for (path, field, expected) in [
         ("tenants?", "name", json!(["a", "b", "b-1", "b0", "demo"])),
         ("tenants?prefix=b&state=active&", "name", json!(["b", "b0"])),
-        ("tokens?", "namespace", json!(["a", "b", "b-1", "b0"])),
-        ("credentials?", "namespace", json!(["a", "b", "b-1", "b0"])),
-        ("credentials?namespace=b&", "namespace", json!(["b"])),
-        ("destinations/sink/bindings?", "namespace", json!(["a", "b", "b-1", "b0"])),
+        ("tokens?", "tenant", json!(["a", "b", "b-1", "b0"])),
+        ("credentials?", "tenant", json!(["a", "b", "b-1", "b0"])),
+        ("credentials?tenant=b&", "tenant", json!(["b"])),
+        ("destinations/sink/bindings?", "tenant", json!(["a", "b", "b-1", "b0"])),
     ] {
         let (mut listed, mut cursor) = (Vec::new(), Some(String::new()));
         while let Some(after) = cursor {
@@ -239,8 +238,8 @@ async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("app --role send --namespace demo");
-    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    let tenant = root.create_token("app --role send --tenant demo");
+    assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
     tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1, "delay_ms": 3_600_000})).await;
     let path = format!("messages/{}", root.get("messages").await["items"][0]["id"].as_str().unwrap());
     let state = async || {
@@ -250,10 +249,10 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
         });
         finished.await.map(|message| message["state"].clone())
     };
-    assert_eq!(root.cli("destination unbind sink --namespace demo").0, 0);
+    assert_eq!(root.cli("destination unbind sink --tenant demo").0, 0);
     tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
     assert_eq!(state().await?, "dead");
-    assert_eq!(root.cli("destination bind sink --namespace demo").0, 0);
+    assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
     root.expect(200, &format!("POST {path}/redrive"), Value::Null).await;
     assert_eq!(state().await?, "published");
     Ok(())
@@ -263,9 +262,9 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    for (status, name) in [(202, "x_custom"), (422, "forebay_namespace"), (422, "X-HTTP-Method-Override")] {
+    for (status, name) in [(202, "x_custom"), (422, "forebay_tenant"), (422, "X-HTTP-Method-Override")] {
         let message = json!({"destination": "sink", "body": 1, "headers": {name: "DELETE"}});
-        root.expect(status, "POST messages?namespace=demo", message).await;
+        root.expect(status, "POST messages?tenant=demo", message).await;
     }
     Ok(())
 }
@@ -273,7 +272,7 @@ async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_tenants_destination_removes_its_gates() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("owner --role admin --namespace demo");
+    let tenant = root.create_token("owner --role admin --tenant demo");
     tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
     tenant.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
     tenant.expect(200, "DELETE destinations/demo.crm", Value::Null).await;
@@ -287,7 +286,7 @@ async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()
     let (_harness, root) = start(&[], "").await?;
     for (role, path, body) in [
         ("admin", "tokens", r#"{"name": "backdoor", "roles": ["admin"]}"#),
-        ("send", "messages?namespace=demo", r#"{"destination": "sink", "body": 1}"#),
+        ("send", "messages?tenant=demo", r#"{"destination": "sink", "body": 1}"#),
         ("send", "messages/cancel", "{}"),
         ("send", &format!("messages/msg_{:032}/reschedule", 0), r#"{"delay_ms": 0}"#),
         ("admin", "packs", "a pack file"),
@@ -313,28 +312,28 @@ async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("owner --role admin --namespace demo");
+    let tenant = root.create_token("owner --role admin --tenant demo");
     harness.sink.set_reply(Reply::Custom {
         status: StatusCode::BAD_REQUEST,
         headers: HeaderMap::new(),
         body: "confidential".into(),
     });
-    let sent = root.expect(202, "POST messages?namespace=demo", json!({"destination": "sink", "body": 1})).await;
+    let sent = root.expect(202, "POST messages?tenant=demo", json!({"destination": "sink", "body": 1})).await;
     let path = format!("messages/{}", sent["items"][0]["messages"][0]["id"].as_str().unwrap());
     let has_response = |message: &Value| message["attempts"][0]["response"] == "confidential";
     wait::until("the response is recorded", async || Ok(root.get(&path).await), has_response).await?;
     tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
-    for (destination, namespace, reason) in
+    for (destination, tenant, reason) in
         [("sink", None, "confidential"), ("sink", Some("demo"), "confidential"), ("demo.crm", None, "own")]
     {
-        let gate = json!({"destination": destination, "namespace": namespace, "gate": "paused", "reason": reason});
+        let gate = json!({"destination": destination, "tenant": tenant, "gate": "paused", "reason": reason});
         root.expect(200, "POST lanes/gate", gate).await;
     }
     for path in [path.as_str(), &format!("{path}/why"), "messages", "lanes"] {
         assert!(!tenant.get(path).await.to_string().contains("confidential"), "{path}");
     }
     assert_eq!(tenant.get("lanes").await["gates"][0]["reason"], "own");
-    assert_eq!(root.get("lanes?namespace=demo").await["gates"][1]["reason"], "confidential");
+    assert_eq!(root.get("lanes?tenant=demo").await["gates"][1]["reason"], "confidential");
     Ok(())
 }
 
@@ -352,16 +351,16 @@ async fn lost_encryption_key_is_not_replaced_silently() -> anyhow::Result<()> {
 async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     root.expect(200, "PUT tenants/acme", json!({})).await;
-    let tenant = root.create_token("owner --role admin --namespace acme");
+    let tenant = root.create_token("owner --role admin --tenant acme");
     tenant.get("whoami").await;
     root.expect(200, "DELETE tenants/acme", Value::Null).await;
     tenant.expect(401, "GET whoami", Value::Null).await;
-    assert_eq!(root.cli("token create late --role read --namespace acme").0, 3);
+    assert_eq!(root.cli("token create late --role read --tenant acme").0, 3);
     let status = async || Ok(root.call("GET tenants/acme", Value::Null).await.0);
     wait::until("the tenant is erased", status, |status| *status == 404).await?;
     root.expect(200, "PUT tenants/acme", json!({})).await;
     tenant.expect(401, "GET whoami", Value::Null).await;
-    assert_eq!(root.get("audit?operation=delete_tenant").await["items"][0]["namespace"], "acme");
+    assert_eq!(root.get("audit?operation=delete_tenant").await["items"][0]["tenant"], "acme");
     Ok(())
 }
 
@@ -370,14 +369,14 @@ async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
 async fn audit_log_records_changes_and_denials_without_secrets() -> anyhow::Result<()> {
     const SECRET: &str = "sk_4eC39HqLyjWDarjtT1zd";
     let (harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("owner --role admin --namespace demo");
+    let tenant = root.create_token("owner --role admin --tenant demo");
     tenant.expect(200, "PUT credentials/crm", json!({"type": "bearer", "token": SECRET})).await;
     root.expect(400, &format!("PUT credentials/{SECRET}?{SECRET}=1"), json!({"type": SECRET, SECRET: 1})).await;
     root.expect(400, "POST tokens", json!(["unrecorded", ["admin"], null])).await;
     tenant.expect(403, "POST rekey", Value::Null).await;
     tenant.get("events").await;
 
-    let log: Value = serde_json::from_str(&root.cli("audit --namespace demo --since 1h --json").1)?;
+    let log: Value = serde_json::from_str(&root.cli("audit --tenant demo --since 1h --json").1)?;
     let fields = |entry: &Value| json!(["operation", "actor", "status", "details"].map(|field| &entry[field]));
     let mut entries: Vec<_> = log["items"].as_array().unwrap().iter().map(fields).collect();
     entries.sort_by_key(Value::to_string);

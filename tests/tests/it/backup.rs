@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use forebay_testkit::deployment::NAMESPACE;
+use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::post;
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::programs::{find, run};
@@ -33,7 +33,7 @@ async fn assert_refused(command: &str, data: &Path, file: &Path, reason: &str) {
 /// Sends an event that emits one message.
 async fn send(harness: &Harness) -> anyhow::Result<()> {
     let body = json!({"key": "k", "ops": ["increment", {"emit": "sink"}]});
-    event_ids(&post(harness.deployment.host.intake, &format!("/in/{NAMESPACE}/ordered"), &body).await?).map(drop)
+    event_ids(&post(harness.deployment.host.intake, &format!("/in/{TENANT}/ordered"), &body).await?).map(drop)
 }
 
 async fn operate(harness: &Harness, arguments: &str) -> anyhow::Result<String> {

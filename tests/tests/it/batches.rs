@@ -69,7 +69,7 @@ async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()
     }
     let too_many: Vec<Value> = (0..51).map(|n| note(&format!("many-{n}"), n)).collect();
     let keyless = batch(&[note("new", 1), json!({ "do": "note", "text": "no id" })]);
-    for (body, count, anomaly) in [(batch(&too_many), 51, "too_many_events"), (keyless, 2, "delivery_key_missing")] {
+    for (body, count, anomaly) in [(batch(&too_many), 51, "too_many_events"), (keyless, 2, "dedup_key_missing")] {
         let ids = event_ids(&harness.deliver_to("batch", &signed("ignored", "batch", body)).await?)?;
         assert_eq!(ids.len(), count);
         assert_eq!(harness.admin().event(&ids[count - 1]).await?["anomalies"][0], anomaly);

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use forebay_testkit::github::Delivery;
+use forebay_testkit::github::Webhook;
 use forebay_testkit::receiver::Reply;
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::{cases, paths};
@@ -25,8 +25,8 @@ pub(crate) fn json(harness: &Harness, args: &[&str]) -> (Option<i32>, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejections_diagnose_a_wrong_secret() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
-    harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
-    let (code, log) = json(&harness, &["rejections", "--namespace", "demo", "--route", "github", "--json"]);
+    harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
+    let (code, log) = json(&harness, &["rejections", "--tenant", "demo", "--route", "github", "--json"]);
     assert_eq!((code, log["items"][0]["reason"].as_str()), (Some(0), Some("signature_mismatch")));
     assert_eq!(json(&harness, &["rejections", "--route", "other", "--json"]).1["items"], Value::Array(Vec::new()));
     let text = String::from_utf8(forebay(&harness, &["rejections"]).stdout)?;
@@ -76,7 +76,7 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
     let (code, events) = json(&harness, &["event", "list", "--json"]);
     assert_eq!((code, &events["items"][0]["id"]), (Some(0), &Value::from(event.as_str())));
     let (code, detail) = json(&harness, &["event", "show", &event, "--json"]);
-    assert_eq!((code, &detail["delivery_key"]), (Some(0), &Value::from("one")));
+    assert_eq!((code, &detail["dedup_key"]), (Some(0), &Value::from("one")));
     let (code, messages) = json(&harness, &["message", "list", "--json"]);
     assert_eq!(code, Some(0));
     let message = messages["items"][0]["id"].as_str().expect("missing message ID").to_owned();
@@ -89,7 +89,7 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
         (&["event", "show", &event], "github@1"),
         (&["message", "show", &message], "http"),
         (&["queue", "peek", "--pack", "github"], "blocked behind lane heads"),
-        (&["lane", "list", "--namespace", "demo"], "ELIGIBLE FROM"),
+        (&["lane", "list", "--tenant", "demo"], "ELIGIBLE FROM"),
         (&["message", "why", "--help"], "retry_backoff"),
     ];
     for (args, text) in expectations {

@@ -1,6 +1,6 @@
-//! Chaos test with two nodes on one database server.
+//! Chaos test with two hosts on one database server.
 //!
-//! While webhooks are delivered and messages cancelled, the test kills nodes, deletes their timeline directories,
+//! While webhooks are delivered and messages cancelled, the test kills hosts, deletes their timeline directories,
 //! pauses them past their leases and kills the database. It then audits the result.
 //!
 //! The seed is printed. Set `FOREBAY_SEED` to repeat a fault sequence.
@@ -26,22 +26,22 @@ use tempfile::TempDir;
 const FAULT_COUNT: usize = 14;
 /// Delay between faults, in milliseconds.
 const FAULT_INTERVAL_MS: std::ops::Range<u64> = 100..1_200;
-/// Duration of a node pause. Exceeds both the shard and the work item lease.
+/// Duration of a host pause. Exceeds both the shard and the work item lease.
 const PAUSE: Duration = Duration::from_millis(7_500);
-/// Concurrent providers. Each delivers to both nodes.
+/// Concurrent providers. Each delivers to both hosts.
 const CLIENTS: usize = 4;
 const PACKS: [&str; 2] = ["github", "hostile"];
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    KillNode(usize),
-    /// The node is killed and its timeline directory is deleted.
+    KillHost(usize),
+    /// The host is killed and its timeline directory is deleted.
     WipeTimeline(usize),
-    PauseNode(usize),
+    PauseHost(usize),
     KillDatabase,
 }
 
-/// Two nodes that share a database server and a sink.
+/// Two hosts that share a database server and a sink.
 struct Cluster {
     server: DatabaseServer,
     nodes: [Harness; 2],
@@ -67,17 +67,17 @@ impl Cluster {
 
     async fn inject(&mut self, fault: Fault) -> anyhow::Result<()> {
         match fault {
-            Fault::KillNode(index) => {
-                self.nodes[index].kill().await?;
-                self.nodes[index].restart().await
+            Fault::KillHost(index) => {
+                self.hosts[index].kill().await?;
+                self.hosts[index].restart().await
             }
             Fault::WipeTimeline(index) => {
-                self.nodes[index].kill().await?;
-                std::fs::remove_dir_all(self.nodes[index].deployment.host.data.join("timeline"))?;
-                self.nodes[index].restart().await
+                self.hosts[index].kill().await?;
+                std::fs::remove_dir_all(self.hosts[index].deployment.host.data.join("timeline"))?;
+                self.hosts[index].restart().await
             }
-            Fault::PauseNode(index) => {
-                let host = self.nodes[index].host()?;
+            Fault::PauseHost(index) => {
+                let host = self.hosts[index].host()?;
                 host.signal(Signal::STOP)?;
                 env::sleep(PAUSE).await;
                 host.signal(Signal::CONT)
@@ -95,16 +95,16 @@ async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     println!("FOREBAY_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start().await?;
-    let intakes = [0, 1].map(|index: usize| cluster.nodes[index].deployment.host.intake);
+    let intakes = [0, 1].map(|index: usize| cluster.hosts[index].deployment.host.intake);
     let providers = Providers::start(CLIENTS, &intakes, seed);
-    let canceller = Canceller::start(cluster.nodes.iter().map(Harness::admin).collect(), seed);
-    let mut faults = vec![Fault::PauseNode(0), Fault::WipeTimeline(0), Fault::KillDatabase, Fault::KillNode(1)];
+    let canceller = Canceller::start(cluster.hosts.iter().map(Harness::admin).collect(), seed);
+    let mut faults = vec![Fault::PauseHost(0), Fault::WipeTimeline(0), Fault::KillDatabase, Fault::KillHost(1)];
     let is_long = Backend::current() == Backend::MariaDb || std::env::var_os("FOREBAY_CLUSTER_LONG").is_some();
     if is_long {
-        faults.insert(1, Fault::PauseNode(1));
+        faults.insert(1, Fault::PauseHost(1));
     }
     let candidates =
-        [Fault::KillNode(0), Fault::KillNode(1), Fault::WipeTimeline(0), Fault::WipeTimeline(1), Fault::KillDatabase];
+        [Fault::KillHost(0), Fault::KillHost(1), Fault::WipeTimeline(0), Fault::WipeTimeline(1), Fault::KillDatabase];
     while is_long && faults.len() < FAULT_COUNT {
         faults.push(*candidates.choose(&mut rng).context("no faults to choose from")?);
     }
@@ -116,11 +116,11 @@ async fn cluster_loses_nothing_under_random_faults() -> anyhow::Result<()> {
     let acknowledged = providers.stop().await?;
     let cancelled = canceller.stop().await?;
     ensure!(!cancelled.is_empty(), "nothing was cancelled");
-    let [first, second] = &mut cluster.nodes;
+    let [first, second] = &mut cluster.hosts;
     first.settle_all().await?;
     println!("{} deliveries", acknowledged.len());
     audit::assert_invariants(first, &acknowledged, &cancelled).await?;
-    assert_eq!(first.admin().stats().await?, second.admin().stats().await?, "the nodes disagree");
+    assert_eq!(first.admin().stats().await?, second.admin().stats().await?, "the hosts disagree");
     assert!(first.stop().await?.success());
     assert!(second.stop().await?.success());
     Ok(())

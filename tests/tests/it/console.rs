@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fantoccini::key::Key;
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::receiver::Reply;
 use forebay_tests::browser::Browser;
 use forebay_tests::harness::{Harness, event_ids, signed};
@@ -95,7 +95,7 @@ async fn wait_for_message(harness: &Harness, state: &str) -> anyhow::Result<Valu
 async fn overview_links_to_rejections() -> anyhow::Result<()> {
     let Some(browser) = Browser::start().await? else { return Ok(()) };
     let harness = Harness::start(&["github"]).await?;
-    harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
+    harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
     browser.open(&console_url(&harness)).await?;
     browser.click("//a[contains(., 'demo/github was rejected')]").await?;
     browser.wait_for_text("x-hub-signature-256").await?;
@@ -173,7 +173,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     );
 
     // Filters in the URL survive a reload.
-    browser.open(&format!("{}#/events?namespace=demo&state=done", console_url(&harness))).await?;
+    browser.open(&format!("{}#/events?tenant=demo&state=done", console_url(&harness))).await?;
     browser.wait_for_text(source).await?;
     browser.reload().await?;
     browser.wait_for_text(source).await?;
@@ -333,7 +333,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
 async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["github"]).await?;
     for round in 0..2 {
-        harness.deliver(&Delivery::signed(b"wrong", "forged", "ping", "{}")).await?;
+        harness.deliver(&Webhook::signed(b"wrong", "forged", "ping", "{}")).await?;
         harness.deliver(&signed(format!("good-{round}"), "push", push_body(1, 2_000))).await?;
         harness.deliver(&signed(format!("bad-{round}"), "push", "{}")).await?;
         harness.settle_all().await?;
@@ -361,7 +361,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
     submit(&browser, "Replay 1 event…", &[], "1 work item replayed").await?;
     let events = harness.admin().events().await?;
     let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
-    assert_eq!(Vec::from_iter(replayed.map(|event| event["delivery_key"].clone())), ["good-1"]);
+    assert_eq!(Vec::from_iter(replayed.map(|event| event["dedup_key"].clone())), ["good-1"]);
     assert_page_clean(&browser, &harness).await?;
     browser.close().await
 }
@@ -384,9 +384,9 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
     submit(&browser, "New destination…", &destination, "acme.hooks is saved").await?;
     open_view(&browser, "#/destinations/acme.hooks").await?;
     submit(&browser, "Edit…", &[("credential", "crm")], "saved").await?;
-    open_view(&browser, "#/credentials?namespace=acme").await?;
+    open_view(&browser, "#/credentials?tenant=acme").await?;
     submit(&browser, "New credential…", &[("name", "crm"), ("token", "hunter2")], "saved").await?;
-    open_view(&browser, "#/tokens?namespace=acme").await?;
+    open_view(&browser, "#/tokens?tenant=acme").await?;
     let outcome = submit(&browser, "New token…", &[("name", "viewer")], "Copy the token").await?;
     let token = outcome.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
     open_view(&browser, "#/audit").await?;
@@ -440,8 +440,8 @@ async fn dead_event_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
     browser.wait_for_text("demo/github").await?;
 
     // A rejected filter can be corrected, and keeps the focus.
-    browser.fill("namespace", &format!("demo!{}", Key::Enter)).await?;
-    browser.wait_for_text("not a valid namespace name").await?;
+    browser.fill("tenant", &format!("demo!{}", Key::Enter)).await?;
+    browser.wait_for_text("not a valid tenant name").await?;
     browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
 
     // An explicit refresh ends the selection, which would block it.

@@ -91,7 +91,7 @@ impl Provider {
 
     async fn authorize(&self, host: &Harness) -> anyhow::Result<()> {
         let mut child =
-            spawn(host, &format!("credential authorize api --namespace demo --redirect-uri {}", self.redirect_uri))?;
+            spawn(host, &format!("credential authorize api --tenant demo --redirect-uri {}", self.redirect_uri))?;
         let mut lines = BufReader::new(child.stderr.take().context("no stderr")?).lines();
         let mut printed = String::new();
         while let Some(line) = lines.next_line().await? {
@@ -137,7 +137,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     )
     .await?;
     let (hosts, requests) = ([&first, &second], [json!({"path": "/a"}), json!({"path": "/b"})]);
-    let set = format!("credential set api --namespace demo oauth2 --client-id forebay --token-url {issuer}/token");
+    let set = format!("credential set api --tenant demo oauth2 --client-id forebay --token-url {issuer}/token");
     let for_user = format!("{set} --authorize-url {issuer}/auth?prompt=consent --scope openid --scope offline_access");
     assert!(cli(&first, &for_user, CLIENT_SECRET).await?.contains("needs_authorization"));
     provider.authorize(&second).await?;
@@ -156,13 +156,13 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     assert!(first.sink.received().is_empty(), "a first authorization is not an incident");
     get(provider.address, "/withdraw").await?;
     let token_expired = async || {
-        let status = first.admin().get("/api/v1/credentials/api?namespace=demo").await?;
+        let status = first.admin().get("/api/v1/credentials/api?tenant=demo").await?;
         let now = forebay_server::admin::wire::rfc3339(forebay_platform::env::Env::system().now());
         Ok(status["expires_at"].as_str() < Some(now.as_str()))
     };
     wait::until("the access token expires", token_expired, |expired| *expired).await?;
     let held = start_flow(&first, 0, &requests).await?;
-    assert_held(&hosts, "forebay credential authorize api --namespace demo").await?;
+    assert_held(&hosts, "forebay credential authorize api --tenant demo").await?;
     let events = wait::until("the operator is told", async || Ok(first.sink.received()), |all| !all.is_empty()).await?;
     let event: Value = serde_json::from_slice(&events[0].body)?;
     assert_eq!(event["type"], "forebay.credential.needs_authorization");
@@ -181,24 +181,24 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
 
 // CRD-1, CRD-2, CRD-3, CRD-4, CRD-7
 #[tokio::test]
-async fn namespace_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
+async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
     const KEY: &str = "key-of-tenant";
     let echo = format!("HTTP/1.1 200 OK\r\nx-echo: {KEY}\r\ncontent-length: {}\r\n\r\n{KEY}", KEY.len());
     let mut api = Sink::start(move |_| SinkResponse::Raw(echo.clone())).await;
     let mut host =
         Harness::start_with(&["scripted"], "[destinations.api]\nurl = 'https://a.example'\ncredential = 'api'\n")
             .await?;
-    let bind = "destination bind api --namespace demo --url";
+    let bind = "destination bind api --tenant demo --url";
     assert!(cli(&host, &format!("{bind} http://169.254.169.254/"), "").await.is_err());
     cli(&host, &format!("{bind} http://{}/v1?account=7", api.address), "").await?;
     assert!(cli(&host, "destination bindings api", "").await?.contains("/…"));
-    assert!(cli(&host, "pack settings scripted --namespace demo valeu=1", "").await.is_err());
-    cli(&host, "pack settings scripted --namespace demo value=old", "").await?;
+    assert!(cli(&host, "pack settings scripted --tenant demo valeu=1", "").await.is_err());
+    cli(&host, "pack settings scripted --tenant demo value=old", "").await?;
     let requests = [json!({"path": "/{setting}"})];
     let held = start_flow(&host, 0, &requests).await?;
-    assert_held(&[&host], "forebay credential set api --namespace demo").await?;
-    cli(&host, "pack settings scripted --namespace demo value=new", "").await?;
-    let shown = cli(&host, "credential set api --namespace demo --json api-key --header x-key", KEY).await?;
+    assert_held(&[&host], "forebay credential set api --tenant demo").await?;
+    cli(&host, "pack settings scripted --tenant demo value=new", "").await?;
+    let shown = cli(&host, "credential set api --tenant demo --json api-key --header x-key", KEY).await?;
     assert!(!shown.contains(KEY));
     for (event, setting) in [(held, "old"), (start_flow(&host, 0, &requests).await?, "new")] {
         assert_eq!(results(&host, &event).await?, ["200 *************"]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bytes::Bytes;
 use forebay_platform::env::Env;
-use forebay_testkit::deployment::{NAMESPACE, destination};
+use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::providers::Provider;
 use forebay_testkit::sink::Sink;
@@ -69,7 +69,7 @@ impl Example {
         let intake = harness.deployment.host.intake;
         let route = fixture.route.as_deref().unwrap_or(self.pack);
         let now = Env::system().now().as_millis() / 1_000;
-        let mut request = Request::post(format!("/in/{NAMESPACE}/{route}")).header("host", intake.to_string());
+        let mut request = Request::post(format!("/in/{TENANT}/{route}")).header("host", intake.to_string());
         let signature = self.provider.signature(self.secret, &self.delivery_id(fixture), now, signed_body);
         // Drop the fixture's stale timestamp. The signature supplies a current one.
         let headers = fixture.headers.iter().filter(|(name, _)| name.as_str() != "webhook-timestamp");
@@ -108,8 +108,8 @@ async fn examples_match_fixtures_and_reject_forgeries() -> anyhow::Result<()> {
             altered.push(b' ');
             let forged = example.deliver(&harness, &fixture, &fixture.body, altered.into()).await?;
             assert_eq!(forged.status, StatusCode::UNAUTHORIZED, "{case}: {forged:?}");
-            // The checks below need a delivery key.
-            if fixture.expected["anomalies"][0] == "delivery_key_missing" {
+            // The checks below need a dedup key.
+            if fixture.expected["anomalies"][0] == "dedup_key_missing" {
                 continue;
             }
             let response = example.deliver(&harness, &fixture, &fixture.body, fixture.body.clone()).await?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::database::Backend;
-use forebay_testkit::deployment::{NAMESPACE, destination};
+use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
 use forebay_testkit::{all_engines, apply, server_engines};
 use forebay_tests::browser::Browser;
@@ -87,17 +87,17 @@ impl TestEnv {
         let mut harness = Harness::prepare(&[], &(destination("api", api.address, API_SETTINGS) + settings)).await?;
         harness.deployment.host.packs = vec![write_pack(&harness, manifest)?];
         let config = &harness.deployment.host.config;
-        std::fs::write(config, std::fs::read_to_string(config)?.replace("namespaces = [", "namespaces = ['other', "))?;
+        std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", "tenants = ['other', "))?;
         harness.restart().await?;
         Ok(Self { harness, requests, _api: api })
     }
 
     async fn send(&self, key: &str, ops: Value) -> anyhow::Result<String> {
-        self.send_to(NAMESPACE, json!({"key": key, "ops": ops})).await
+        self.send_to(TENANT, json!({"key": key, "ops": ops})).await
     }
 
-    async fn send_to(&self, namespace: &str, body: Value) -> anyhow::Result<String> {
-        let (intake, path) = (self.harness.deployment.host.intake, format!("/in/{namespace}/ordered"));
+    async fn send_to(&self, tenant: &str, body: Value) -> anyhow::Result<String> {
+        let (intake, path) = (self.harness.deployment.host.intake, format!("/in/{tenant}/ordered"));
         Ok(event_ids(&forebay_testkit::http::post(intake, &path, &body).await?)?.remove(0))
     }
 
@@ -356,16 +356,16 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     assert_eq!(env.harness.admin().get(&journal).await?["state"]["data"], "\"12\"");
     let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
     assert_eq!(env.results(&intruder).await?, [""]);
-    let keyless = env.send_to(NAMESPACE, json!({"ops": ["increment"]})).await?;
+    let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;
     assert!(env.finished(&keyless, 0).await?["failure"].to_string().contains("no source key"));
-    assert!(env.forebay("state list scripted --namespace demo").await?.contains("a/b"));
-    let shown = env.forebay("state show scripted a/b --namespace demo").await?;
+    assert!(env.forebay("state list scripted --tenant demo").await?.contains("a/b"));
+    let shown = env.forebay("state show scripted a/b --tenant demo").await?;
     assert!(shown.contains("\"12\"") && shown.contains("expires"), "{shown}");
 
     env.forebay("lane pause sink").await?;
     let waiting = env.send("a/b", json!([call("/{state}"), call_sink(), "get_state"])).await?;
     env.waiting_at(&waiting, 1).await?;
-    env.forebay("state delete scripted a/b --namespace demo").await?;
+    env.forebay("state delete scripted a/b --tenant demo").await?;
     env.forebay("lane resume sink").await?;
     assert_eq!(env.results(&waiting).await?, ["200 12", "200 ", "12"], "a resumed flow keeps the state that it saw");
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, [""]);
@@ -403,7 +403,7 @@ async fn schedule_keeps_its_cursor_across_a_restart() -> anyhow::Result<()> {
     let script = json!({"ops": ["increment", call("/page/{state}/ok")]});
     let manifest = format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\nevery_seconds = 1");
     let mut env = TestEnv::start(&manifest).await?;
-    wait::until("both namespaces poll", async || Ok(env.count("/page/1/").1), |keys| *keys == 2).await?;
+    wait::until("both tenants poll", async || Ok(env.count("/page/1/").1), |keys| *keys == 2).await?;
     env.harness.stop().await?;
     env.harness.restart().await?;
     wait::until("both reach page 3", async || Ok(env.count("/page/3/").1), |keys| *keys == 2).await?;
@@ -427,9 +427,9 @@ async fn await_clock(env: &TestEnv, count: usize) -> anyhow::Result<()> {
     ticks(env, "clock", ticks(env, "clock", 0).await? + count).await.map(drop)
 }
 
-/// Waits until a schedule has at least this many Events in the test namespace, and returns their number.
+/// Waits until a schedule has at least this many Events in the test tenant, and returns their number.
 async fn ticks(env: &TestEnv, schedule: &str, at_least: usize) -> anyhow::Result<usize> {
-    let is_tick = |event: &&Value| event["namespace"] == NAMESPACE && event["route"] == schedule;
+    let is_tick = |event: &&Value| event["tenant"] == TENANT && event["route"] == schedule;
     let count = async || Ok(env.harness.admin().events().await?.iter().filter(is_tick).count());
     wait::until("the schedule ticks", count, |count| *count >= at_least).await
 }

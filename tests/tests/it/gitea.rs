@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use forebay_platform::env;
-use forebay_testkit::deployment::{GITHUB_SECRET, NAMESPACE, destination};
+use forebay_testkit::deployment::{GITHUB_SECRET, TENANT, destination};
 use forebay_testkit::http::{Connection, get};
 use forebay_testkit::optional::skip_test;
 use forebay_testkit::process::free_address;
@@ -125,7 +125,7 @@ async fn json_and_form_hooks_are_stored() -> anyhow::Result<()> {
     add_pack(&mut harness, "github", |text| text + "[[routes]]\npath = 'gitea'\nverify = 'gitea'\nsecret = 'github'")?;
     harness.restart().await?;
     gitea.create("user/repos", json!({ "name": "demo" })).await?;
-    let url = format!("http://{}/in/{NAMESPACE}/gitea", harness.deployment.host.intake);
+    let url = format!("http://{}/in/{TENANT}/gitea", harness.deployment.host.intake);
     for content_type in ["json", "form"] {
         let config = json!({ "url": url, "content_type": content_type, "secret": GITHUB_SECRET });
         let hook = json!({ "type": "gitea", "active": true, "events": ["issues", "issue_comment"], "config": config });
@@ -158,7 +158,7 @@ async fn start_connectors(gitea: &Gitea, proxy: &Proxy) -> anyhow::Result<Harnes
     })?;
 
     gitea.create("user/repos", json!({ "name": "demo", "auto_init": true })).await?;
-    let url = format!("http://{}/in/{NAMESPACE}/pr-bot", harness.deployment.host.intake);
+    let url = format!("http://{}/in/{TENANT}/pr-bot", harness.deployment.host.intake);
     let config = json!({ "url": url, "content_type": "json", "secret": GITHUB_SECRET });
     let hook = json!({ "type": "gitea", "active": true, "events": ["pull_request"], "config": config });
     gitea.create(&format!("{REPO}/hooks"), hook).await?;
@@ -167,7 +167,7 @@ async fn start_connectors(gitea: &Gitea, proxy: &Proxy) -> anyhow::Result<Harnes
 
     harness.restart().await?;
     let admin = harness.deployment.host.admin;
-    let request = Request::put(format!("/api/v1/credentials/gitea?namespace={NAMESPACE}"))
+    let request = Request::put(format!("/api/v1/credentials/gitea?tenant={TENANT}"))
         .header("host", admin.to_string())
         .header("content-type", "application/json")
         .body(json!({ "type": "bearer", "token": token["sha1"] }).to_string().into())?;
@@ -235,8 +235,7 @@ async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {
 
     let comments = gitea.comments().await?;
     assert_eq!((containing(&comments, "<!-- pr-bot -->"), comments.len()), (pulls, 7 * pulls), "{comments:#?}");
-    let expected: BTreeSet<_> =
-        comments.iter().map(|comment| format!("{NAMESPACE}:comment-{}", comment["id"])).collect();
+    let expected: BTreeSet<_> = comments.iter().map(|comment| format!("{TENANT}:comment-{}", comment["id"])).collect();
     let archived = async || Ok(harness.sink.received().into_iter().map(|request| request.id).collect::<BTreeSet<_>>());
     wait::until("every comment is archived", archived, |archived| *archived == expected).await?;
     let messages = harness.admin().messages().await?;

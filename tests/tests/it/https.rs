@@ -69,6 +69,6 @@ async fn https_delivery_is_tunnelled_through_egress_proxy() -> anyhow::Result<()
         closed = tunnel => anyhow::bail!("the tunnel closed: {closed:?}"),
         settled = harness.settle() => settled?,
     };
-    assert_eq!(harness.sink.received()[0].headers["forebay-namespace"], "demo");
+    assert_eq!(harness.sink.received()[0].headers["forebay-tenant"], "demo");
     Ok(())
 }

@@ -83,7 +83,7 @@ async fn concurrent_duplicates_publish_one_message() -> anyhow::Result<()> {
     let first = harness.admin().event(&first[0]).await?;
     assert_eq!(json!([first["type"], first["duplicates"], first["variants"][0]["type"]]), json!(["push", 50, "ping"]));
     let other = event_ids(&harness.deliver(&signed("the-same", "issues", cases::github_body("issues"))).await?)?;
-    assert_eq!(harness.admin().event(&other[0]).await?["anomalies"], json!(["delivery_key_reused"]));
+    assert_eq!(harness.admin().event(&other[0]).await?["anomalies"], json!(["dedup_key_reused"]));
     Ok(())
 }
 

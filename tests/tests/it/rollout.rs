@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use forebay_platform::env;
-use forebay_testkit::deployment::NAMESPACE;
+use forebay_testkit::deployment::TENANT;
 use forebay_testkit::github::push_body;
 use forebay_testkit::http::Connection;
 use forebay_tests::harness::{Harness, event_ids, signed};
@@ -57,7 +57,7 @@ async fn deliver(harness: Arc<Harness>, client: usize, stop: Arc<AtomicBool>) ->
     let mut events = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let delivery = signed(format!("{client}-{}", events.len()), "push", push_body(client, 1_000));
-        let response = connection.send(delivery.request("localhost", &format!("/in/{NAMESPACE}/github"))?).await?;
+        let response = connection.send(delivery.request("localhost", &format!("/in/{TENANT}/github"))?).await?;
         ensure!(response.status == StatusCode::ACCEPTED, "{}: {:?}", response.status, response.body);
         events.extend(event_ids(&response)?);
     }

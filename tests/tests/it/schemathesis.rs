@@ -25,7 +25,7 @@ async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
     }
     harness.deliver_to("in-order", &signed("dead", "behavior", r#"{"source":"a"}"#)).await?;
     let scheduled = json!({"destination": "sink", "body": 1, "delay_ms": 86_400_000});
-    assert_eq!(harness.admin().post("/api/v1/messages?namespace=demo", scheduled).await?.status, 202);
+    assert_eq!(harness.admin().post("/api/v1/messages?tenant=demo", scheduled).await?.status, 202);
     harness.settle().await?;
     harness.stop().await?;
     harness.deployment.host.env.push(("FOREBAY_ADMIN_TOKEN", TOKEN.to_owned()));

@@ -16,7 +16,7 @@ use crate::cli;
 use crate::forward::edit_config;
 
 async fn post(harness: &Harness, body: Value) -> anyhow::Result<HttpResponse> {
-    harness.admin().post("/api/v1/messages?namespace=demo", body).await
+    harness.admin().post("/api/v1/messages?tenant=demo", body).await
 }
 
 /// Sends a request that must be accepted, and returns its results.
@@ -90,7 +90,7 @@ async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
     harness.restart().await?;
     let file = harness.deployment.path().join("input");
     let run = |args: &str| {
-        let line = format!("message send --namespace demo {args} {}", file.display());
+        let line = format!("message send --tenant demo {args} {}", file.display());
         cli::forebay(&harness, &line.split(' ').collect::<Vec<_>>()).status.code()
     };
     let bodies: Vec<_> = (0..20).map(|number| format!(r#"{{"z": {number}, "a": [1e400, 0.10, "\u00e9"]}}"#)).collect();
@@ -135,7 +135,7 @@ async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
         assert!(response.status == status && response.json()?.to_string().contains(reason), "{response:?}");
     }
     assert_eq!(post(&harness, json!({"messages": vec![&good; 1_001]})).await?.status, 400);
-    assert_eq!(harness.admin().post("/api/v1/messages?namespace=missing", good.clone()).await?.status, 404);
+    assert_eq!(harness.admin().post("/api/v1/messages?tenant=missing", good.clone()).await?.status, 404);
     assert!(harness.admin().messages().await?.is_empty());
     let results = send(&harness, json!({"messages": [good, good]})).await?;
     assert!(results[0]["duplicate"] == false && results[1]["duplicate"] == true);
@@ -157,12 +157,12 @@ async fn full_backlog_refuses_only_new_messages() -> anyhow::Result<()> {
 
 // SND-3
 #[tokio::test(flavor = "multi_thread")]
-async fn one_namespace_cannot_fill_the_backlog() -> anyhow::Result<()> {
+async fn one_tenant_cannot_fill_the_backlog() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[send]\nbacklog_max = 16").await?;
     assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
     let batch = |count| json!({"messages": vec![message(json!({"delay_ms": 3_600_000})); count]});
-    for (namespace, share) in [("demo", 12), ("other", 3)] {
-        let (admin, path) = (harness.admin(), format!("/api/v1/messages?namespace={namespace}"));
+    for (tenant, share) in [("demo", 12), ("other", 3)] {
+        let (admin, path) = (harness.admin(), format!("/api/v1/messages?tenant={tenant}"));
         assert_overload(&admin.post(&path, batch(share + 1)).await?, 429, "backlog_full");
         assert_eq!(admin.post(&path, batch(share)).await?.status, 202);
         assert_overload(&admin.post(&path, batch(1)).await?, 429, "backlog_full");
@@ -176,7 +176,7 @@ async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "[intake]\ndeadline_ms = 300_000").await?;
     harness.deployment.host.limits = Some("ulimit -n 1024".to_owned());
     harness.restart().await?;
-    let head = "POST /api/v1/messages?namespace=demo HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n";
+    let head = "POST /api/v1/messages?tenant=demo HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n";
     let mut stalled = Vec::new();
     while stalled.len() < 16 {
         stalled.push(PartialRequest::send(harness.admin().address, head, "{}".into()).await?);
@@ -198,9 +198,9 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     harness.restart().await?;
     let (admin, body) = (harness.admin(), message(json!({"idempotency_key": "key"})).to_string());
     let mut stalled = Vec::new();
-    for (namespace, share) in [("demo", 48), ("b", 12), ("c", 3), ("d", 1)] {
+    for (tenant, share) in [("demo", 48), ("b", 12), ("c", 3), ("d", 1)] {
         let head = format!(
-            "POST /api/v1/messages?namespace={namespace} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+            "POST /api/v1/messages?tenant={tenant} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
              content-length: {}\r\n\r\n",
             body.len()
         );
@@ -208,8 +208,8 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
             stalled.push(PartialRequest::send(admin.address, &head, body.clone().into()).await?);
         }
         admin.wait_for_metric("forebay_send_in_flight", stalled.len() as f64).await?;
-        if namespace == "demo" {
-            assert_overload(&post(&harness, message(json!({}))).await?, 429, "namespace_busy");
+        if tenant == "demo" {
+            assert_overload(&post(&harness, message(json!({}))).await?, 429, "tenant_busy");
         }
     }
     assert_overload(&post(&harness, message(json!({}))).await?, 503, "busy");
@@ -217,7 +217,7 @@ async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
     let statuses = try_join_all(stalled.into_iter().map(PartialRequest::finish)).await?;
     assert!(statuses.iter().all(|status| status.contains("202")), "{statuses:?}");
     harness.settle_all().await?;
-    assert_eq!(harness.sink.received().len(), 5, "the webhook, and one message per namespace");
+    assert_eq!(harness.sink.received().len(), 5, "the webhook, and one message per tenant");
     assert_eq!(admin.metric("forebay_send_bytes_in_flight").await?, Some(0.0));
     Ok(())
 }
@@ -253,7 +253,7 @@ async fn hosts_agree_on_keys_and_subscriptions() -> anyhow::Result<()> {
 
 // SND-2, SND-4
 #[tokio::test(flavor = "multi_thread")]
-async fn type_reaches_only_the_namespaces_subscribers() -> anyhow::Result<()> {
+async fn type_reaches_only_the_tenants_subscribers() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
     allow_local_subscribers(&harness)?;
     harness.restart().await?;

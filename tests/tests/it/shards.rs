@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
-use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, NAMESPACE, destination};
+use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::push_body;
 use forebay_testkit::http::{self, Connection};
 use forebay_testkit::proxy::Proxy;
@@ -50,7 +50,7 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     };
     let mut deliver = async |number: usize| -> anyhow::Result<u64> {
         let delivery = signed(format!("d-{number}"), "push", push_body(0, 1_000));
-        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/github"))?;
+        let request = delivery.request(&intake.to_string(), &format!("/in/{TENANT}/github"))?;
         let before = proxy.sequential_round_trips();
         Connection::open(intake).await?.send(request).await?;
         wait::until("the message arrives", async || Ok(arrived.has_changed()?), |changed| *changed).await?;

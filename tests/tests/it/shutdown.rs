@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_platform::env;
-use forebay_testkit::deployment::NAMESPACE;
+use forebay_testkit::deployment::TENANT;
 use forebay_testkit::github::push_body;
 use forebay_testkit::http::Connection;
 use forebay_testkit::receiver::Reply;
@@ -24,7 +24,7 @@ async fn deliver(harness: &Harness) -> anyhow::Result<Vec<String>> {
     let mut acknowledged = Vec::new();
     for number in 0..DELIVERIES {
         let delivery = signed(format!("delivery-{number}"), "push", push_body(number % 7, 2_000));
-        let request = delivery.request(&intake.to_string(), &format!("/in/{NAMESPACE}/github"))?;
+        let request = delivery.request(&intake.to_string(), &format!("/in/{TENANT}/github"))?;
         let response = connection.send(request).await?;
         assert_eq!(response.status, StatusCode::ACCEPTED);
         acknowledged.extend(event_ids(&response)?);

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{DESTINATION_SECRET, GITHUB_SECRET};
-use forebay_testkit::github::Delivery;
+use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{self, Connection};
 use forebay_tests::harness::Harness;
 use forebay_tests::{paths, wait};
@@ -58,8 +58,8 @@ fn subscribe(host: &Harness, destination: &str, settings: &str) -> Result<Value>
 }
 
 /// Has the `scripted` pack perform `ops`, and returns the status of the webhook.
-async fn script(host: &Harness, namespace: &str, ops: Value) -> Result<u16> {
-    let (intake, path) = (host.deployment.host.intake, format!("/in/{namespace}/ordered"));
+async fn script(host: &Harness, tenant: &str, ops: Value) -> Result<u16> {
+    let (intake, path) = (host.deployment.host.intake, format!("/in/{tenant}/ordered"));
     Ok(http::post(intake, &path, &json!({"key": "k", "ops": ops})).await?.status.as_u16())
 }
 
@@ -78,7 +78,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     assert_eq!(script(&host, "acme", json!([])).await?, 404);
     assert_eq!(run(&host, "tenant create acme --weight 3")?["weight"], 3);
     run(&host, "tenant create globex")?;
-    run_with_input(&host, "secret set signing --namespace acme", SIGNING_SECRET)?;
+    run_with_input(&host, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&host, "acme.billing", "invoice.* secret=signing")?;
     subscribe(&host, "acme.all", "* secret=signing")?;
     subscribe(&host, "acme.users", "invoice,user.*")?;
@@ -116,7 +116,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     assert_eq!((host.admin().events().await?.len(), host.admin().messages().await?.len()), (1, 1));
     assert_eq!(run(&host, "tenant create acme")?["weight"], 1);
     for kind in ["secret", "destination"] {
-        assert_eq!(run(&host, &format!("{kind} list --namespace acme"))?["items"], json!([]));
+        assert_eq!(run(&host, &format!("{kind} list --tenant acme"))?["items"], json!([]));
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
 async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     let host = Harness::start(&["github"]).await?;
     let status = async |secret: &str| -> Result<u16> {
-        let request = Delivery::signed(secret.as_bytes(), "1", "ping", "{}").request("host", "/in/acme/github")?;
+        let request = Webhook::signed(secret.as_bytes(), "1", "ping", "{}").request("host", "/in/acme/github")?;
         Ok(Connection::open(host.deployment.host.intake).await?.send(request).await?.status.as_u16())
     };
     assert_fails(&host, "tenant create acme --packs gitbub", "not installed");
@@ -138,16 +138,16 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     assert_eq!(status(GITHUB_SECRET).await?, 404);
 
     run(&host, "tenant set acme --packs github")?;
-    let stored = run_with_input(&host, "secret set github --namespace acme", "newer\nolder\n")?;
+    let stored = run_with_input(&host, "secret set github --tenant acme", "newer\nolder\n")?;
     assert!(stored["values"] == 2 && !stored.to_string().contains("newer"), "{stored}");
     assert_eq!([status("newer").await?, status("older").await?, status(GITHUB_SECRET).await?], [202, 202, 401]);
-    run(&host, "secret remove github --namespace acme")?;
+    run(&host, "secret remove github --tenant acme")?;
     assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [401, 202]);
 
-    assert_ne!(run(&host, "rejections --namespace acme")?["items"], json!([]));
+    assert_ne!(run(&host, "rejections --tenant acme")?["items"], json!([]));
     run(&host, "tenant delete acme --yes")?;
     run(&host, "tenant create acme")?;
-    assert_eq!(run(&host, "rejections --namespace acme")?["items"], json!([]));
+    assert_eq!(run(&host, "rejections --tenant acme")?["items"], json!([]));
     Ok(())
 }
 
@@ -170,12 +170,8 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
 
     // Names are only checked once they are resolved.
     let url = format!("http://localhost:{port}/");
-    run_with_input(
-        &host,
-        &format!("credential set oauth --namespace acme oauth2 --client-id c --token-url {url}"),
-        "s",
-    )?;
-    for owner in ["--shared", "--namespace demo"] {
+    run_with_input(&host, &format!("credential set oauth --tenant acme oauth2 --client-id c --token-url {url}"), "s")?;
+    for owner in ["--shared", "--tenant demo"] {
         run_with_input(&host, &format!("credential set api {owner} bearer"), "token")?;
     }
     for (name, credential) in [("direct", ""), ("oauth", "oauth"), ("borrowed", "api")] {
@@ -184,15 +180,11 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     script(&host, "acme", json!([{"emit": "type:x"}])).await?;
     host.admin().wait_for_metric("forebay_publish_denied_total{destination=\"tenant\"}", 1.0).await?;
     let is_denied = |credential: &Value| credential["error"].to_string().contains("not a public network");
-    wait::until(
-        "the token request is denied",
-        async || run(&host, "credential show oauth --namespace acme"),
-        is_denied,
-    )
-    .await?;
+    wait::until("the token request is denied", async || run(&host, "credential show oauth --tenant acme"), is_denied)
+        .await?;
     let held = host.admin().get("/api/v1/messages?destination=acme.borrowed").await?;
     let why = run(&host, &format!("message why {}", held["items"][0]["id"].as_str().context("no message")?))?;
-    assert!(why.to_string().contains("credential set api --namespace acme"), "{why}");
+    assert!(why.to_string().contains("credential set api --tenant acme"), "{why}");
     assert!(host.sink.received().is_empty());
     Ok(())
 }
@@ -205,7 +197,7 @@ async fn other_hosts_follow_a_tenant() -> Result<()> {
     let mut first = start(Harness::prepare(&["scripted"], &settings).await?).await?;
     let second = start(Harness::prepare_with_sink(first.sink.clone(), &[], &settings)?).await?;
     run(&first, "tenant create acme --packs=")?;
-    run_with_input(&first, "secret set signing --namespace acme", SIGNING_SECRET)?;
+    run_with_input(&first, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&first, "acme.hooks", "* secret=signing")?;
     run(&first, "tenant set acme --all-packs")?;
     let emit = async || script(&second, "acme", json!([{"emit": "type:x"}])).await;

@@ -59,13 +59,13 @@ async fn preview_diffs_requests_without_sending() -> anyhow::Result<()> {
 #[tokio::test]
 async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     let host = Harness::start(&["scripted"]).await?;
-    cli(&host, "pack settings scripted --namespace demo value=old").await?;
+    cli(&host, "pack settings scripted --tenant demo value=old").await?;
     run(&host, json!(["increment"]), 1).await?;
     let step = call("/{state}/{setting}/{random}/{now}");
     let timer = json!({"set_timer": {"name": "t", "ms": 0, "ops": [step, step, "increment"]}});
     let event = run(&host, json!([step, step, "increment", timer]), 2).await?;
     let id = event["id"].as_str().context("no ID")?;
-    cli(&host, "pack settings scripted --namespace demo value=new").await?;
+    cli(&host, "pack settings scripted --tenant demo value=new").await?;
     let verification: Value = serde_json::from_str(&cli(&host, &format!("event verify {id} --json")).await?)?;
     assert_eq!(verification["same"], 2, "{verification}");
 

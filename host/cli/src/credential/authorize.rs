@@ -21,8 +21,8 @@ first. If the browser runs on another machine, or the redirect URI is not local,
 ends up at.
 
 Examples:
-  forebay credential authorize crm --namespace acme
-  forebay credential authorize crm --namespace acme --redirect-uri https://app.example/done";
+  forebay credential authorize crm --tenant acme
+  forebay credential authorize crm --tenant acme --redirect-uri https://app.example/done";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

@@ -31,7 +31,7 @@ pub(super) struct FixtureSender {
     pub(super) secrets: PathBuf,
     /// The host's public URL, for signatures that cover it.
     pub(super) public_url: Option<String>,
-    pub(super) namespace: String,
+    pub(super) tenant: String,
     /// Mock provider for the packs' readers. `None` with `--config`.
     pub(super) provider: Option<Arc<MockProvider>>,
     pub(super) env: Env,
@@ -67,9 +67,9 @@ impl FixtureSender {
     /// Signs and sends a webhook, and waits for its events to run.
     async fn send_webhook(&self, name: &str, mut fixture: Fixture<'_>) -> anyhow::Result<String> {
         let now = self.env.now();
-        sign::refresh_delivery_key(&mut fixture, now)?;
+        sign::refresh_dedup_key(&mut fixture, now)?;
         if let Some(secret) = fixture.route.verification.secret() {
-            let path = format!("/in/{}/{}", self.namespace, fixture.route.path);
+            let path = format!("/in/{}/{}", self.tenant, fixture.route.path);
             let uri = format!("{}{path}", self.public_url.as_deref().unwrap_or_default());
             sign::sign(&mut fixture, &uri, &self.secrets, &self.read_secret(secret.as_str())?, now)?;
         }
@@ -88,15 +88,15 @@ impl FixtureSender {
     }
 
     fn read_secret(&self, name: &str) -> anyhow::Result<String> {
-        let namespaced = self.secrets.join(&self.namespace).join(name);
-        let file = if namespaced.exists() { namespaced } else { self.secrets.join(name) };
+        let own = self.secrets.join(&self.tenant).join(name);
+        let file = if own.exists() { own } else { self.secrets.join(name) };
         let text =
             std::fs::read_to_string(&file).with_context(|| format!("failed to read secret {}", file.display()))?;
         Ok(sign::first_secret(&text)?.to_owned())
     }
 
     async fn post(&self, fixture: Fixture<'_>) -> anyhow::Result<reqwest::Response> {
-        let url = format!("http://{}/in/{}/{}", self.intake, self.namespace, fixture.route.path);
+        let url = format!("http://{}/in/{}/{}", self.intake, self.tenant, fixture.route.path);
         Ok(http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?)
     }
 

@@ -176,7 +176,7 @@ impl DevSession {
             }
         }
         let config = load_config(args, &file)?;
-        let namespace = config.namespaces[0].to_string();
+        let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
         let launch = LaunchOptions { data, secrets: Some(secrets.clone()), packs: Vec::new() };
         let running = App::start(config, launch).await.map_err(|error| CliError::Failed(error.to_string()))?;
@@ -184,18 +184,11 @@ impl DevSession {
         let client = Arc::new(Client::with_url(&admin, None)?);
         let intake = running.intake_addr();
         print_line(&format!(
-            "host started: webhooks at http://{intake}/in/{namespace}/ROUTE, admin API at http://{}",
+            "host started: webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
             running.admin_addr()
         ));
-        let sender = FixtureSender {
-            intake,
-            client: client.clone(),
-            secrets,
-            public_url,
-            namespace,
-            provider,
-            env: env.clone(),
-        };
+        let sender =
+            FixtureSender { intake, client: client.clone(), secrets, public_url, tenant, provider, env: env.clone() };
         let builder = Builder { client, target_directory: args.target_directory.clone(), env };
         let generates_secrets = args.secrets.is_none();
         let send_lock = Arc::new(Mutex::new(()));

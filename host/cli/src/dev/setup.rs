@@ -15,8 +15,8 @@ use forebay_platform::secrets::pack_secrets_dir;
 
 use super::keypair;
 
-/// The namespace in the generated configuration.
-pub(super) const NAMESPACE: &str = "default";
+/// The tenant in the generated configuration.
+pub(super) const TENANT: &str = "default";
 
 /// A `(pack, reader)` name pair.
 pub(super) type ReaderName = (String, String);
@@ -34,7 +34,7 @@ pub(super) fn render_config(
     provider: SocketAddr,
 ) -> String {
     let mut text = format!(
-        "namespaces = [\"{NAMESPACE}\"]\n[intake]\npublic_url = \"https://dev.localhost\"\n\
+        "tenants = [\"{TENANT}\"]\n[intake]\npublic_url = \"https://dev.localhost\"\n\
          [publish]\nallow_networks = [\"127.0.0.0/8\"]\n"
     );
     for name in destinations {
@@ -65,7 +65,7 @@ pub(super) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io
     }
     let mut created = Vec::new();
     for (name, verification) in route_secrets.chain(reader_secrets) {
-        if dir.join(NAMESPACE).join(&name).exists() {
+        if dir.join(TENANT).join(&name).exists() {
             continue;
         }
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(&name));
@@ -109,7 +109,7 @@ mod tests {
         let [receiver, provider] = ["127.0.0.1:9", "127.0.0.1:10"].map(|address| address.parse().unwrap());
         std::fs::write(&file, render_config(&destinations, receiver, &readers, provider)).unwrap();
         let config = Config::load(&Sources { file: Some(&file), ..Sources::default() }).unwrap();
-        assert_eq!(config.namespaces[0].as_str(), NAMESPACE);
+        assert_eq!(config.tenants[0].as_str(), TENANT);
         let origins: Vec<String> = config.readers.iter().map(|reader| reader.origin.to_string()).collect();
         assert_eq!(origins, ["http://127.0.0.1:10/hub-spot/contacts", "http://127.0.0.1:10/hub-spot/deal_s"]);
     }

@@ -1,4 +1,4 @@
-//! Prepares a fixture for sending: gives it a fresh delivery key to avoid deduplication, and signs it with the route's
+//! Prepares a fixture for sending: gives it a fresh dedup key to avoid deduplication, and signs it with the route's
 //! scheme.
 
 use std::path::Path;
@@ -24,9 +24,9 @@ use crate::fixture::Fixture;
 /// Prefix of Standard Webhooks secrets, not part of the key.
 const STANDARD_WEBHOOKS_PREFIX: &str = "whsec_";
 
-/// Makes the fixture's delivery key unique using the current time.
-pub(super) fn refresh_delivery_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
-    fixture.route.delivery_key.as_ref().map_or(Ok(()), |rule| refresh(fixture, rule, now))
+/// Makes the fixture's dedup key unique using the current time.
+pub(super) fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
+    fixture.route.dedup_key.as_ref().map_or(Ok(()), |rule| refresh(fixture, rule, now))
 }
 
 /// Changes the value that `rule` selects. A missing value stays missing: the fixture may be testing that.
@@ -250,31 +250,30 @@ mod tests {
     }
 
     #[test]
-    fn refreshes_delivery_key_in_header_or_body() {
-        let by_header = manifest("verify = \"plain\"\ndelivery_key = { header = \"x-id\" }");
+    fn refreshes_dedup_key_in_header_or_body() {
+        let by_header = manifest("verify = \"plain\"\ndedup_key = { header = \"x-id\" }");
         let mut request = fixture(&by_header, &[("x-id", "one")], "{}");
-        refresh_delivery_key(&mut request, NOW).unwrap();
+        refresh_dedup_key(&mut request, NOW).unwrap();
         assert_eq!(request.headers["x-id"], "one-18bcfe5687b");
-        let by_pointer = manifest("verify = \"plain\"\ndelivery_key = { pointer = \"/id\" }");
+        let by_pointer = manifest("verify = \"plain\"\ndedup_key = { pointer = \"/id\" }");
         let mut request = fixture(&by_pointer, &[], r#"{"id":"one"}"#);
-        refresh_delivery_key(&mut request, NOW).unwrap();
+        refresh_dedup_key(&mut request, NOW).unwrap();
         assert_eq!(&request.body[..], br#"{"id":"one-18bcfe5687b"}"#);
-        let list =
-            manifest("verify = \"plain\"\ndelivery_key = { pointer = \"/id\" }\nevent_list = { pointer = \"/e\" }");
+        let list = manifest("verify = \"plain\"\ndedup_key = { pointer = \"/id\" }\nevent_list = { pointer = \"/e\" }");
         let mut request = fixture(&list, &[], r#"{"e":[{"id":"a"},{"id":7},{}]}"#);
-        refresh_delivery_key(&mut request, NOW).unwrap();
+        refresh_dedup_key(&mut request, NOW).unwrap();
         assert_eq!(&request.body[..], br#"{"e":[{"id":"a-18bcfe5687b"},{"id":1700000000123},{}]}"#);
     }
 
     #[test]
-    fn missing_delivery_key_is_unchanged() {
-        let by_header = manifest("verify = \"plain\"\ndelivery_key = { header = \"x-id\" }");
+    fn missing_dedup_key_is_unchanged() {
+        let by_header = manifest("verify = \"plain\"\ndedup_key = { header = \"x-id\" }");
         let mut request = fixture(&by_header, &[], "{}");
-        refresh_delivery_key(&mut request, NOW).unwrap();
+        refresh_dedup_key(&mut request, NOW).unwrap();
         assert!(request.headers.is_empty());
-        let by_pointer = manifest("verify = \"plain\"\ndelivery_key = { pointer = \"/id\" }");
+        let by_pointer = manifest("verify = \"plain\"\ndedup_key = { pointer = \"/id\" }");
         let mut request = fixture(&by_pointer, &[], "no JSON");
-        refresh_delivery_key(&mut request, NOW).unwrap();
+        refresh_dedup_key(&mut request, NOW).unwrap();
         assert_eq!(&request.body[..], b"no JSON");
     }
 }

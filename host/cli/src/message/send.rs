@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_server::admin::wire;
 
 use super::parse_time;
@@ -15,7 +15,7 @@ use crate::time::parse_delay_ms;
 
 const HELP: &str = r#"Examples:
   forebay message send --to crm --body '{"order":7}' --in 2h --idempotency-key order-7
-  forebay message send --namespace acme --type invoice.paid --file invoice.json
+  forebay message send --tenant acme --type invoice.paid --file invoice.json
   forebay message send --batch messages.json
 
 Exit code 4: an idempotency key was already used for a different message."#;
@@ -25,9 +25,9 @@ Exit code 4: an idempotency key was already used for a different message."#;
 #[command(group = ArgGroup::new("content").required(true).args(["body", "file", "batch"]))]
 #[command(group = ArgGroup::new("target").required(true).multiple(true).args(["to", "event_type", "batch"]))]
 pub(crate) struct Arguments {
-    /// Namespace; defaults to the token's, or else to `default`
+    /// Tenant; defaults to the token's, or else to `default`
     #[arg(long, value_name = "NAME")]
-    namespace: Option<Namespace>,
+    tenant: Option<TenantName>,
     #[command(flatten)]
     message: MessageArguments,
     /// File with a request body of the API, {"messages":[…]}; `-` reads standard input
@@ -75,7 +75,7 @@ struct MessageArguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let (client, query) = (Client::new(&args.host)?, Query::new("/api/v1/messages").param("namespace", args.namespace));
+    let (client, query) = (Client::new(&args.host)?, Query::new("/api/v1/messages").param("tenant", args.tenant));
     let response = match args.batch {
         Some(file) => client.post_file(query.as_str(), read(&file)?).await?,
         None => client.post_json(query.as_str(), &args.message.into_request()?).await?,

@@ -66,7 +66,7 @@ pub(super) enum Command {
     /// Dry-run a pack on past events and show how the results differ
     #[command(after_help = preview::HELP)]
     Preview(preview::Arguments),
-    /// Show or override a pack's settings in one namespace
+    /// Show or override a pack's settings in one tenant
     #[command(after_help = settings::HELP)]
     Settings(settings::Arguments),
 }

@@ -1,9 +1,9 @@
-//! `forebay pack settings`: shows and overrides a pack's settings in one namespace.
+//! `forebay pack settings`: shows and overrides a pack's settings in one tenant.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_server::admin::wire::{PackSettings, SettingsUpdate};
 
 use crate::client::{Client, HostArguments};
@@ -15,17 +15,17 @@ Overrides apply to all generations and hosts. Flows that are waiting for steps k
 not encrypted: store tokens with `forebay credential set`.
 
 Examples:
-  forebay pack settings orders --namespace acme
-  forebay pack settings orders --namespace acme channel=sales
-  forebay pack settings orders --namespace acme --unset channel";
+  forebay pack settings orders --tenant acme
+  forebay pack settings orders --tenant acme channel=sales
+  forebay pack settings orders --tenant acme --unset channel";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// Pack name
     pack: PackName,
-    /// Namespace whose settings to show or change
+    /// Tenant whose settings to show or change
     #[arg(long, value_name = "NAME")]
-    namespace: Namespace,
+    tenant: TenantName,
     /// Settings to override
     #[arg(value_name = "KEY=VALUE", value_parser = crate::usage::parse_pair)]
     set: Vec<(String, String)>,
@@ -36,8 +36,8 @@ pub(crate) struct Arguments {
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { pack, namespace, set, unset, host }: Arguments) -> Result<(), CliError> {
-    let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/settings/{namespace}"));
+pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments) -> Result<(), CliError> {
+    let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/settings/{tenant}"));
     let mut overrides: BTreeMap<_, _> = unset.into_iter().map(|key| (key, None)).collect();
     overrides.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
     let response = if overrides.is_empty() {
@@ -48,7 +48,7 @@ pub(super) async fn run(Arguments { pack, namespace, set, unset, host }: Argumen
     response.print(&host, |PackSettings { defaults, overrides }| {
         let mut table = Table::new(["SETTING", "VALUE", "FROM"]);
         for (key, value) in BTreeMap::from_iter(defaults.iter().chain(&overrides)) {
-            table.row([key, value, if overrides.contains_key(key) { "namespace" } else { "manifest" }]);
+            table.row([key, value, if overrides.contains_key(key) { "tenant" } else { "manifest" }]);
         }
         table.render()
     })

@@ -16,7 +16,7 @@ pub enum BlockReason {
     ClockGated,
     /// The shard has no owner, or its owner is still catching up.
     Recovering,
-    /// This node cannot call the destination.
+    /// This host cannot call the destination.
     Capability,
     /// The circuit is open, or half-open with all probes in flight.
     CircuitOpen,

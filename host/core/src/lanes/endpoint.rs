@@ -1,4 +1,4 @@
-//! State shared by all lanes from one namespace to one destination.
+//! State shared by all lanes from one tenant to one destination.
 //!
 //! Health and rate limits do not depend on the ordering key, so these lanes share one circuit and one backoff. A
 //! failure observed in one lane protects the retry budget of the others.
@@ -9,7 +9,7 @@ use super::block_reason::BlockReason;
 use super::circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 use crate::model::time::Timestamp;
 
-/// Circuit and backoff of one destination for one namespace.
+/// Circuit and backoff of one destination for one tenant.
 #[derive(Debug)]
 pub struct Endpoint {
     policy: CircuitPolicy,

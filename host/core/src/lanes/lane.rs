@@ -29,7 +29,7 @@ pub struct Permit {
 #[derive(Debug)]
 pub struct DestinationLane {
     gate: Gate,
-    /// Whether this node can call the destination.
+    /// Whether this host can call the destination.
     capable: bool,
     ordered: bool,
     /// Number of claimed messages whose outcome is not known yet.
@@ -61,7 +61,7 @@ impl DestinationLane {
         Self { ordered: true, ..Self::new(LaneLimits { messages: limits.messages.min(1), ..limits }) }
     }
 
-    /// Replaces the in-flight limits. `None` means that this node cannot call the destination.
+    /// Replaces the in-flight limits. `None` means that this host cannot call the destination.
     ///
     /// Outstanding permits stay valid and count against the new limits.
     pub fn set_limits(&mut self, limits: Option<LaneLimits>) {

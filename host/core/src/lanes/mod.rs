@@ -4,7 +4,7 @@
 //! - [`PermitAllocator`] enforces the in-flight limits of hosts, shards and destinations.
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
 //! - [`Layout`] assigns executors to queue classes.
-//! - [`assign_shards`] assigns shards to nodes.
+//! - [`assign_shards`] assigns shards to hosts.
 //! - [`WorkScheduler`] picks a shard's next work class; [`ResourcePressure`] limits its claims when resources run low.
 //!
 //! Invariants:

@@ -1,10 +1,10 @@
 //! The permit allocator: weighted fair limits on in-flight messages and bytes, shared by all shards of a host.
 //!
-//! A permit covers one message from claim to outcome. A *flow* is the traffic of one namespace to one destination on
+//! A permit covers one message from claim to outcome. A *flow* is the traffic of one tenant to one destination on
 //! one shard. Each of its permits takes capacity from four *pools*, always in this order: the destination's share of
 //! the shard, the shard, the destination's share of the host, and the host. All pools follow the same rules:
 //!
-//! - Requests that have to wait are served by [`Drr`] over namespaces, then shards, then flows.
+//! - Requests that have to wait are served by [`Drr`] over tenants, then shards, then flows.
 //! - A pool that destinations share has a *reserve*, from which only a destination that holds nothing may take.
 //! - If the next request has not fitted for [`STALL_TIMEOUT`], requests for other destinations may overtake it. Neither
 //!   hanging destinations nor a large message can therefore starve a healthy destination.
@@ -22,7 +22,7 @@ use slab::Slab;
 use super::drr::{Drr, DrrStart, MESSAGE_DRR_OPTIONS};
 use super::turn::message_cost;
 use crate::model::destination::{DESTINATION_SHARE_DIVISOR, RESERVE_DIVISOR};
-use crate::model::names::{DestinationName, Namespace};
+use crate::model::names::{DestinationName, TenantName};
 
 /// Time for which a request that does not fit holds up those behind it. Waiting shards should poll this often.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(50);
@@ -50,14 +50,14 @@ pub struct FlowId(usize);
 #[derive(Debug, Clone)]
 pub struct FlowSpec {
     /// The sender.
-    pub namespace: Namespace,
-    /// Share of the namespace on the host.
-    pub namespace_weight: u32,
+    pub tenant: TenantName,
+    /// Share of the tenant on the host.
+    pub tenant_weight: u32,
     /// The receiver.
     pub destination: DestinationName,
-    /// Share of the destination within the namespace and shard.
+    /// Share of the destination within the tenant and shard.
     pub destination_weight: u32,
-    /// Maximum permits that the shard may hold for the destination, over all namespaces.
+    /// Maximum permits that the shard may hold for the destination, over all tenants.
     pub destination_max: usize,
 }
 
@@ -65,9 +65,9 @@ pub struct FlowSpec {
 #[derive(Debug)]
 pub struct PermitAllocator<S> {
     limits: InFlightLimits,
-    namespaces: HashMap<Namespace, usize>,
-    next_namespace: usize,
-    flow_ids: HashMap<(S, Namespace, DestinationName), FlowId>,
+    tenants: HashMap<TenantName, usize>,
+    next_tenant: usize,
+    flow_ids: HashMap<(S, TenantName, DestinationName), FlowId>,
     flows: Slab<Flow<S>>,
     /// Index into `pools` by scope. `None` stands for all shards or all destinations.
     pool_ids: HashMap<(Option<S>, Option<DestinationName>), usize>,
@@ -83,7 +83,7 @@ pub struct PermitAllocator<S> {
 #[derive(Debug)]
 struct Flow<S> {
     shard: S,
-    names: (Namespace, DestinationName),
+    names: (TenantName, DestinationName),
     /// Index of the destination's host-wide pool, which doubles as its identifier.
     destination: usize,
     pools: [usize; STAGES],
@@ -99,8 +99,8 @@ struct Flow<S> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Key {
-    Namespace(usize),
-    Shard { namespace: usize, pool: usize },
+    Tenant(usize),
+    Shard { tenant: usize, pool: usize },
     Flow(FlowId),
 }
 
@@ -128,8 +128,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         assert!(limits.messages > 0 && limits.bytes > 0, "in-flight limits must be positive");
         Self {
             limits,
-            namespaces: HashMap::new(),
-            next_namespace: 0,
+            tenants: HashMap::new(),
+            next_tenant: 0,
             flow_ids: HashMap::new(),
             flows: Slab::new(),
             pool_ids: HashMap::new(),
@@ -146,12 +146,12 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         let (shard_pool, destination) = (self.pool(Some(shard), None), self.pool(None, name));
         let pools = [self.pool(Some(shard), name), shard_pool, destination, self.pool(None, None)];
         self.pools[pools[0]].limits.messages = spec.destination_max.max(1);
-        self.next_namespace += 1;
-        let namespace = *self.namespaces.entry(spec.namespace.clone()).or_insert(self.next_namespace);
-        let id = *self.flow_ids.entry((shard, spec.namespace.clone(), spec.destination.clone())).or_insert_with(|| {
+        self.next_tenant += 1;
+        let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
+        let id = *self.flow_ids.entry((shard, spec.tenant.clone(), spec.destination.clone())).or_insert_with(|| {
             FlowId(self.flows.insert(Flow {
                 shard,
-                names: (spec.namespace.clone(), spec.destination.clone()),
+                names: (spec.tenant.clone(), spec.destination.clone()),
                 destination,
                 pools,
                 requests: Default::default(),
@@ -163,8 +163,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.flows[id.0].is_registered = true;
         for pool in pools {
             self.pools[pool].drr.insert(&[
-                (Key::Namespace(namespace), spec.namespace_weight),
-                (Key::Shard { namespace, pool: shard_pool }, shard_weight),
+                (Key::TenantName(tenant), spec.tenant_weight),
+                (Key::Shard { tenant, pool: shard_pool }, shard_weight),
                 (Key::Flow(id), spec.destination_weight),
             ]);
         }
@@ -173,7 +173,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Cancels a flow, if it is registered, and frees it once it has no permits. Its id may then be reused.
     pub fn unregister(&mut self, shard: S, spec: &FlowSpec) {
-        if let Some(&id) = self.flow_ids.get(&(shard, spec.namespace.clone(), spec.destination.clone())) {
+        if let Some(&id) = self.flow_ids.get(&(shard, spec.tenant.clone(), spec.destination.clone())) {
             self.retire(id);
         }
     }
@@ -194,12 +194,12 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.remove_if_unused(id);
     }
 
-    /// Frees an unregistered flow without permits, and the pools and namespace that only it used.
+    /// Frees an unregistered flow without permits, and the pools and tenant that only it used.
     fn remove_if_unused(&mut self, id: FlowId) {
         if self.flows[id.0].is_registered || self.flows[id.0].permits > 0 {
             return;
         }
-        let Flow { shard, names: (namespace, name), destination, pools, .. } = self.flows.remove(id.0);
+        let Flow { shard, names: (tenant, name), destination, pools, .. } = self.flows.remove(id.0);
         self.ready.entry(shard).and_modify(|ready| ready.retain(|flow| *flow != id));
         pools.iter().for_each(|pool| self.pools[*pool].drr.remove(Key::Flow(id)));
         // A destination's pool is followed by the one that it shares with other destinations.
@@ -211,10 +211,10 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 self.pools[pools[stage + 1]].messages_by_destination.remove(&destination);
             }
         }
-        if !self.pools[pools[STAGES - 1]].drr.contains(Key::Namespace(self.namespaces[&namespace])) {
-            self.namespaces.remove(&namespace);
+        if !self.pools[pools[STAGES - 1]].drr.contains(Key::TenantName(self.tenants[&tenant])) {
+            self.tenants.remove(&tenant);
         }
-        self.flow_ids.remove(&(shard, namespace, name));
+        self.flow_ids.remove(&(shard, tenant, name));
     }
 
     /// Limits the permits of a shard. Outstanding permits stay valid.

@@ -1,23 +1,23 @@
-//! Assignment of shards to nodes by rendezvous hashing with bounded loads.
+//! Assignment of shards to hosts by rendezvous hashing with bounded loads.
 //!
-//! Every node computes the same assignment from the same membership list. For each shard, nodes are ranked by a hash of
-//! node and shard, and the best node with spare capacity wins. Loads differ by at most one, and most shards stay in
-//! place when a node joins or leaves.
+//! Every host computes the same assignment from the same membership list. For each shard, hosts are ranked by a hash of
+//! host and shard, and the best host with spare capacity wins. Loads differ by at most one, and most shards stay in
+//! place when a host joins or leaves.
 //!
-//! A node that cannot open a shard withdraws from it. The shard then goes to the next node, even if that exceeds the
-//! node's share. If all nodes have withdrawn, the shard is still assigned so that opening is retried.
+//! A host that cannot open a shard withdraws from it. The shard then goes to the next host, even if that exceeds the
+//! host's share. If all hosts have withdrawn, the shard is still assigned so that opening is retried.
 
 use crate::model::hash::fnv1a;
-use crate::model::ids::NodeId;
+use crate::model::ids::HostId;
 
-/// Returns the node assigned to each shard in `0..shards`. All entries are `None` if `live` is empty.
+/// Returns the host assigned to each shard in `0..shards`. All entries are `None` if `live` is empty.
 ///
-/// The order of `live` does not matter. `has_withdrawn` reports whether a node has withdrawn from a shard.
+/// The order of `live` does not matter. `has_withdrawn` reports whether a host has withdrawn from a shard.
 pub fn assign_shards(
     shards: u16,
-    live: &[NodeId],
-    has_withdrawn: impl Fn(u16, &NodeId) -> bool,
-) -> Vec<Option<NodeId>> {
+    live: &[HostId],
+    has_withdrawn: impl Fn(u16, &HostId) -> bool,
+) -> Vec<Option<HostId>> {
     if live.is_empty() {
         return vec![None; usize::from(shards)];
     }
@@ -29,8 +29,8 @@ pub fn assign_shards(
         let has_capacity = |index: usize| assigned[index] < share || (assigned[index] == share && remainder > 0);
         // Withdrawal and spare capacity take precedence over rank.
         let fitness = |index: &usize| {
-            let node = live[*index];
-            (!has_withdrawn(shard, &node), has_capacity(*index), rank(shard, &node), node)
+            let host = live[*index];
+            (!has_withdrawn(shard, &host), has_capacity(*index), rank(shard, &host), host)
         };
         let chosen = (0..live.len()).max_by_key(fitness).expect("`live` is not empty");
         if assigned[chosen] == share {
@@ -42,8 +42,8 @@ pub fn assign_shards(
     owners
 }
 
-fn rank(shard: u16, node: &NodeId) -> u64 {
-    let hash = fnv1a(node.as_bytes().iter().copied().chain(shard.to_be_bytes()));
+fn rank(shard: u16, node: &HostId) -> u64 {
+    let hash = fnv1a(host.as_bytes().iter().copied().chain(shard.to_be_bytes()));
     // FNV mixes its last bytes poorly into the high bits that dominate comparisons, so apply splitmix64's finalizer.
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -57,18 +57,18 @@ mod tests {
     use super::*;
     use crate::model::time::Timestamp;
 
-    fn nodes(count: u8) -> Vec<NodeId> {
-        (0..count).map(|number| NodeId::new(Timestamp::from_millis(1_700_000_000_000), [number; 10])).collect()
+    fn hosts(count: u8) -> Vec<HostId> {
+        (0..count).map(|number| HostId::new(Timestamp::from_millis(1_700_000_000_000), [number; 10])).collect()
     }
 
     /// Assigns shards without any withdrawals.
-    fn assign_all(shards: u16, live: &[NodeId]) -> Vec<Option<NodeId>> {
+    fn assign_all(shards: u16, live: &[HostId]) -> Vec<Option<HostId>> {
         assign_shards(shards, live, |_, _| false)
     }
 
-    fn loads(owners: &[Option<NodeId>]) -> Vec<usize> {
+    fn loads(owners: &[Option<HostId>]) -> Vec<usize> {
         let mut loads = BTreeMap::new();
-        owners.iter().flatten().for_each(|node| *loads.entry(*node).or_insert(0) += 1);
+        owners.iter().flatten().for_each(|host| *loads.entry(*host).or_insert(0) += 1);
         loads.into_values().collect()
     }
 
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn shards_are_spread_evenly() {
         for (shards, count) in [(8_u16, 1_u8), (8, 2), (8, 3), (8, 8), (9, 2), (64, 5), (256, 7)] {
-            let mut loads = loads(&assign_all(shards, &nodes(count)));
+            let mut loads = loads(&assign_all(shards, &hosts(count)));
             loads.sort_unstable();
             assert_eq!(loads.len(), usize::from(count));
             assert_eq!(loads.iter().sum::<usize>(), usize::from(shards));
@@ -86,16 +86,16 @@ mod tests {
 
     // TL-7
     #[test]
-    fn more_nodes_than_shards() {
-        let owners = assign_all(2, &nodes(5));
+    fn more_hosts_than_shards() {
+        let owners = assign_all(2, &hosts(5));
         assert!(owners[0].is_some() && owners[1].is_some() && owners[0] != owners[1]);
         assert_eq!(assign_all(2, &[]), [None, None]);
     }
 
     // TL-7
     #[test]
-    fn assignment_is_independent_of_node_order() {
-        let mut live = nodes(5);
+    fn assignment_is_independent_of_host_order() {
+        let mut live = hosts(5);
         let owners = assign_all(64, &live);
         live.reverse();
         assert_eq!(assign_all(64, &live), owners);
@@ -103,9 +103,9 @@ mod tests {
 
     // TL-7
     #[test]
-    fn joining_node_moves_few_shards() {
-        let (before, after) = (assign_all(256, &nodes(7)), assign_all(256, &nodes(8)));
-        let newcomer = nodes(8)[7];
+    fn joining_host_moves_few_shards() {
+        let (before, after) = (assign_all(256, &hosts(7)), assign_all(256, &hosts(8)));
+        let newcomer = hosts(8)[7];
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
         let assigned = after.iter().filter(|owner| **owner == Some(newcomer)).count();
         assert_eq!(assigned, 32);
@@ -115,15 +115,15 @@ mod tests {
     // TL-7
     #[test]
     fn withdrawal_reassigns_shard_with_few_moves() {
-        let live = nodes(3);
+        let live = hosts(3);
         let before = assign_all(9, &live);
         for (shard, owner) in (0..).zip(&before) {
-            let withdrawn = |other: u16, node: &NodeId| other == shard && Some(*node) == *owner;
+            let withdrawn = |other: u16, node: &HostId| other == shard && Some(*host) == *owner;
             let after = assign_shards(9, &live, withdrawn);
             assert_ne!(after[usize::from(shard)], *owner);
             let mut reversed = live.clone();
             reversed.reverse();
-            assert_eq!(assign_shards(9, &reversed, withdrawn), after, "node order should not matter");
+            assert_eq!(assign_shards(9, &reversed, withdrawn), after, "host order should not matter");
             let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
             assert!(moved <= 3, "one withdrawal moved {moved} shards");
         }
@@ -131,12 +131,12 @@ mod tests {
 
     // TL-7
     #[test]
-    fn shard_is_assigned_even_if_all_nodes_withdrew() {
-        let live = nodes(2);
+    fn shard_is_assigned_even_if_all_hosts_withdrew() {
+        let live = hosts(2);
         let owners = assign_shards(4, &live, |shard, _| shard == 2);
         assert!(owners.iter().all(Option::is_some));
-        // The remaining node takes all shards, exceeding its share.
-        let owners = assign_shards(4, &live, |_, node| *node == live[0]);
+        // The remaining host takes all shards, exceeding its share.
+        let owners = assign_shards(4, &live, |_, host| *host == live[0]);
         assert!(owners.iter().all(|owner| *owner == Some(live[1])), "{owners:?}");
     }
 }

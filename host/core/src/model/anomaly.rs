@@ -8,10 +8,10 @@ use strum::{IntoStaticStr, VariantArray};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Anomaly {
-    /// The route's delivery key is absent, so the event is not deduplicated.
-    DeliveryKeyMissing,
-    /// Another Event has the same delivery key, but a different payload or source.
-    DeliveryKeyReused,
+    /// The route's dedup key is absent, so the event is not deduplicated.
+    DedupKeyMissing,
+    /// Another Event has the same dedup key, but a different payload or source.
+    DedupKeyReused,
     /// The route's source key is absent, so the event joins no source lane.
     SourceKeyMissing,
     /// The route needs a value from the body, which is not JSON.

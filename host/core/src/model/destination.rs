@@ -14,7 +14,7 @@ use super::retry::RetryPolicy;
 /// Maximum number of shared destinations created through the API, including removed ones that still have messages.
 pub const API_DESTINATIONS_MAX: usize = 1_024;
 
-/// Maximum number of destinations that one namespace owns, and thus of the subscribers of a message.
+/// Maximum number of destinations that one tenant owns, and thus of the subscribers of a message.
 pub const OWNED_DESTINATIONS_MAX: usize = 16;
 
 /// Ordering of every owned destination. It is fixed, because a change would rebuild indexes that all tenants share.
@@ -183,20 +183,20 @@ pub struct Destination {
     pub limits: LaneLimits,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
-    /// Number of shards that each namespace's messages are spread over; 1 if the destination is ordered.
+    /// Number of shards that each tenant's messages are spread over; 1 if the destination is ordered.
     pub partitions: u16,
 }
 
-/// Requirements for sending a request to a destination. A namespace's binding can override them.
+/// Requirements for sending a request to a destination. A tenant's binding can override them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessPolicy {
-    /// Credential to send, looked up in the sender's namespace.
+    /// Credential to send, looked up in the sender's tenant.
     pub credential: Option<CredentialName>,
-    /// Whether a namespace without that credential uses the shared one of the same name.
+    /// Whether a tenant without that credential uses the shared one of the same name.
     pub allow_shared_credential: bool,
-    /// Limit for each namespace.
+    /// Limit for each tenant.
     pub rate_limit: Option<RateLimit>,
-    /// Limit for all namespaces together.
+    /// Limit for all tenants together.
     pub total_rate_limit: Option<RateLimit>,
 }
 

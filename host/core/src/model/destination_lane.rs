@@ -5,7 +5,7 @@ use std::fmt;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::hash::fnv1a;
-use super::names::{DestinationName, Namespace};
+use super::names::{DestinationName, TenantName};
 
 /// Ordering guarantee of a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,11 +59,11 @@ impl OrderingDomain {
     }
 }
 
-/// Identity of a Destination Lane: namespace, destination and ordering domain.
+/// Identity of a Destination Lane: tenant, destination and ordering domain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneName {
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Target destination, which also determines the adapter.
     pub destination: DestinationName,
     /// Ordering domain within the destination.
@@ -73,7 +73,7 @@ pub struct LaneName {
 impl fmt::Display for LaneName {
     /// Formats as `acme/sink` (unordered), `acme/sink#7` (hashed) or `acme/sink:key` (exact).
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.namespace, self.destination)?;
+        write!(formatter, "{}/{}", self.tenant, self.destination)?;
         match &self.ordering {
             OrderingDomain::Unordered => Ok(()),
             OrderingDomain::Hash(bucket) => write!(formatter, "#{bucket}"),

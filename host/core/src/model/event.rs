@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ids::{EventId, ReceiptId};
-use super::names::{Namespace, PackName, RouteName};
+use super::names::{PackName, RouteName, TenantName};
 use super::pack::GenerationNumber;
 use super::time::Timestamp;
 use super::trace::TraceContext;
@@ -11,7 +11,7 @@ use super::trace::TraceContext;
 /// Maximum length of an event's or message's content type, in bytes. Far above any real provider's.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 1_024;
 
-/// Maximum length of a stored delivery key or source key, in bytes.
+/// Maximum length of a stored dedup key or source key, in bytes.
 pub const KEY_BYTES_MAX: usize = 512;
 
 /// Maximum length of an event's type, in bytes.
@@ -24,8 +24,8 @@ pub struct Event {
     pub id: EventId,
     /// Receipt of the request that carried the event.
     pub receipt_id: ReceiptId,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Pack that owns the route.
     pub pack: PackName,
     /// Generation that admitted the event and will process it.
@@ -35,7 +35,7 @@ pub struct Event {
     /// Key of the object that the event describes, if the route orders by source.
     pub source_key: Option<String>,
     /// Deduplication key: deliveries with the same key are the same Event.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// The provider's name for this kind of event.
     pub event_type: Option<String>,
     /// SHA-256 of the raw body.

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::event::Event;
 use super::ids::MessageId;
 use super::journal::JournalUpdate;
-use super::names::{Namespace, PackName, RouteName};
+use super::names::{PackName, RouteName, TenantName};
 use super::time::Timestamp;
 
 /// Everything that a run commits besides its messages.
@@ -47,15 +47,15 @@ pub struct RecordedInput {
     pub started_at: Timestamp,
     /// State of the source, if it had any.
     pub state: Option<Bytes>,
-    /// The namespace's overrides of the pack's settings.
+    /// The tenant's overrides of the pack's settings.
     pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 
 /// Identifies a source, and thereby its lane and its state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceId {
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Owning pack.
     pub pack: PackName,
     /// The source key.
@@ -66,7 +66,7 @@ impl SourceId {
     /// Returns the source of `event`, or `None` if it has no source key.
     pub fn of(event: &Event) -> Option<Self> {
         let key = event.source_key.clone()?;
-        Some(Self { namespace: event.namespace.clone(), pack: event.pack.clone(), key })
+        Some(Self { tenant: event.tenant.clone(), pack: event.pack.clone(), key })
     }
 }
 
@@ -93,7 +93,7 @@ impl TimerKey {
             None => ("", event.id.as_bytes()),
         };
         let mut digest = Sha256::new();
-        for part in [event.namespace.as_str(), event.pack.as_str(), source, name] {
+        for part in [event.tenant.as_str(), event.pack.as_str(), source, name] {
             digest.update((part.len() as u64).to_be_bytes());
             digest.update(part);
         }

@@ -90,7 +90,7 @@ identifier!(
 );
 identifier!(
     /// Identifies a host process. Regenerated on every start.
-    NodeId, "node", "a node"
+    HostId, "host", "a host"
 );
 identifier!(
     /// Identifies an entry of the audit log.

@@ -2,7 +2,7 @@
 //!
 //! This module holds the decisions and the store applies them. The tests explore every interleaving.
 //!
-//! An item belongs to at most two lanes, its source lane and its route's delivery lane, and has the same position in
+//! An item belongs to at most two lanes, its source lane and its route's route lane, and has the same position in
 //! both. A generation of a source projection belongs only to its projection lane.
 //!
 //! ```text
@@ -29,7 +29,7 @@ use super::work_item::WorkState;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LaneKind {
     /// All events of one route.
-    Delivery,
+    Route,
     /// All events with one source key.
     Source,
     /// The projection of one source: its active generation and the one queued behind it. Items in a projection lane
@@ -40,8 +40,8 @@ pub enum LaneKind {
 /// Ids of the lanes that a WorkItem belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LaneIds {
-    /// The route's delivery lane.
-    pub delivery: Option<i64>,
+    /// The route's route lane.
+    pub route: Option<i64>,
     /// The source lane or projection lane.
     pub source: Option<i64>,
 }
@@ -50,14 +50,14 @@ impl LaneIds {
     /// Returns these lanes, with `id` as the lane of `kind`.
     pub fn with(self, kind: LaneKind, id: i64) -> Self {
         match kind {
-            LaneKind::Delivery => Self { delivery: Some(id), ..self },
+            LaneKind::Route => Self { route: Some(id), ..self },
             LaneKind::Source | LaneKind::Projection => Self { source: Some(id), ..self },
         }
     }
 
-    /// Returns the ids, starting with the delivery lane.
+    /// Returns the ids, starting with the route lane.
     pub fn ids(self) -> impl Iterator<Item = i64> {
-        self.delivery.into_iter().chain(self.source)
+        self.route.into_iter().chain(self.source)
     }
 
     /// Returns `true` if the item is not in any lane.

@@ -1,4 +1,4 @@
-//! User-chosen names of namespaces, packs, routes, readers, destinations and secrets.
+//! User-chosen names of tenants, packs, routes, readers, destinations and secrets.
 //!
 //! Each is a cheaply cloned newtype around `Arc<str>`, validated once when parsed.
 
@@ -94,14 +94,14 @@ macro_rules! name {
 
 name!(
     /// Name of a tenant, which has its own events, secrets and share of every queue.
-    Namespace, "namespace"
+    TenantName, "tenant"
 );
 name!(
     /// Name of a pack.
     PackName, "pack"
 );
 name!(
-    /// Name of a route: the last segment of `/in/{namespace}/{route}`.
+    /// Name of a route: the last segment of `/in/{tenant}/{route}`.
     RouteName, "route"
 );
 name!(
@@ -109,11 +109,11 @@ name!(
     ReaderName, "reader"
 );
 name!(
-    /// Name of a stored credential, unique within its namespace.
+    /// Name of a stored credential, unique within its tenant.
     CredentialName, "credential", check_credential_name
 );
 name!(
-    /// Name of an API token, unique within its namespace.
+    /// Name of an API token, unique within its tenant.
     TokenName, "token"
 );
 name!(
@@ -141,8 +141,8 @@ impl TypePattern {
 ///
 /// | Form | Receiver |
 /// |---|---|
-/// | `crm` | A destination that all namespaces share |
-/// | `acme.hooks` | A destination that namespace `acme` owns |
+/// | `crm` | A destination that all tenants share |
+/// | `acme.hooks` | A destination that tenant `acme` owns |
 /// | `flow:github` | A pack's own flow |
 /// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -169,7 +169,7 @@ impl DestinationName {
     }
 
     /// Parses the name of a destination of `owner`, or of a shared one.
-    pub fn within(owner: Option<&Namespace>, name: &str) -> Result<Self, ParseNameError> {
+    pub fn within(owner: Option<&TenantName>, name: &str) -> Result<Self, ParseNameError> {
         owner.map_or_else(|| Self::parse_configured(name), |owner| format!("{owner}.{name}").parse())
     }
 
@@ -177,19 +177,19 @@ impl DestinationName {
         self.0.split_once('.').filter(|_| !self.0.starts_with(TYPE_PREFIX))
     }
 
-    /// Returns the namespace that owns the destination, if any.
-    pub fn owner(&self) -> Option<Namespace> {
-        self.split_owner().map(|(owner, _)| Namespace(owner.into()))
+    /// Returns the tenant that owns the destination, if any.
+    pub fn owner(&self) -> Option<TenantName> {
+        self.split_owner().map(|(owner, _)| TenantName(owner.into()))
     }
 
-    /// Returns `true` if a namespace owns the destination.
+    /// Returns `true` if a tenant owns the destination.
     pub fn is_owned(&self) -> bool {
         self.split_owner().is_some()
     }
 
-    /// Returns `false` if another namespace owns the destination.
-    pub fn is_usable_by(&self, namespace: &Namespace) -> bool {
-        self.split_owner().is_none_or(|(owner, _)| owner == namespace.as_str())
+    /// Returns `false` if another tenant owns the destination.
+    pub fn is_usable_by(&self, tenant: &TenantName) -> bool {
+        self.split_owner().is_none_or(|(owner, _)| owner == tenant.as_str())
     }
 
     /// Returns the name without its owner.
@@ -266,10 +266,10 @@ mod tests {
     #[test]
     fn names_are_validated_on_parse() {
         for valid in ["a", "0", "github", "acme-2_eu", &"x".repeat(63)] {
-            assert_eq!(valid.parse::<Namespace>().unwrap().as_str(), valid);
+            assert_eq!(valid.parse::<TenantName>().unwrap().as_str(), valid);
         }
         for invalid in ["", "-a", "_a", "A", "a/b", "a.b", "ä", "a b", &"x".repeat(64)] {
-            assert!(invalid.parse::<Namespace>().is_err(), "{invalid:?}");
+            assert!(invalid.parse::<TenantName>().is_err(), "{invalid:?}");
         }
     }
 
@@ -277,7 +277,7 @@ mod tests {
     fn pasted_key_is_not_a_secret_name() {
         let key = "8f742231b10e8888abcd99aaabbb85a5";
         assert!(key.parse::<SecretName>().unwrap_err().to_string().starts_with("`<redacted>` is not"));
-        assert!(key.parse::<Namespace>().is_ok());
+        assert!(key.parse::<TenantName>().is_ok());
     }
 
     #[test]

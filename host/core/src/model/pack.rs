@@ -229,14 +229,14 @@ impl GuestLimits {
 /// An inbound webhook route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Last segment of the URL, `/in/{namespace}/{path}`.
+    /// Last segment of the URL, `/in/{tenant}/{path}`.
     pub path: RouteName,
     /// Request authentication.
     pub verification: Verification,
     /// Location of the events, if requests are batched.
     pub event_list: Option<EventList>,
     /// Location of the deduplication key. Without one, every request is a new delivery.
-    pub delivery_key: Option<KeyRule>,
+    pub dedup_key: Option<KeyRule>,
     /// Policy for a delivery that has a known key but a different payload.
     pub reused_key: ReusedKey,
     /// Location of the event's type.
@@ -343,7 +343,7 @@ pub enum Ordering {
     Source,
     /// All events of the route are processed one at a time, in arrival order. An event with a source key also waits for
     /// earlier events of that source from other routes.
-    Delivery,
+    Route,
 }
 
 /// Whether later events supersede earlier ones that are still waiting.

@@ -1,4 +1,4 @@
-//! Tenants: the namespaces that a host serves, from its configuration or created at runtime.
+//! The tenants that a host serves, from its configuration or created at runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::change_log::ChangeLog;
-use super::names::{Namespace, PackName};
+use super::names::{PackName, TenantName};
 
 /// Lifecycle state of a tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -22,10 +22,10 @@ pub enum TenantState {
     Deleting,
 }
 
-/// The settings of a namespace.
+/// The settings of a tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tenant {
-    /// Differs from that of any deleted tenant of the same name. Zero for a configured namespace.
+    /// Differs from that of any deleted tenant of the same name. Zero for a configured tenant.
     pub id: u64,
     /// Lifecycle state.
     pub state: TenantState,
@@ -48,63 +48,63 @@ impl Tenant {
 
 /// The live set of a host's tenants. Clones share state.
 ///
-/// Collect it from the configured namespaces and their weights. The default is for components that run without a
-/// configuration: it lists no tenant, and treats every namespace as configured.
+/// Collect it from the configured tenants and their weights. The default is for components that run without a
+/// configuration: it lists no tenant, and treats every tenant as configured.
 #[derive(Debug, Clone, Default)]
-pub struct Namespaces(Arc<RwLock<State>>);
+pub struct TenantDirectory(Arc<RwLock<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    configured: Option<BTreeMap<Namespace, u32>>,
-    tenants: BTreeMap<Namespace, Tenant>,
+    configured: Option<BTreeMap<TenantName, u32>>,
+    tenants: BTreeMap<TenantName, Tenant>,
     /// Indexed by [`TenantState`].
-    by_state: [BTreeSet<Namespace>; TenantState::VARIANTS.len()],
-    changes: ChangeLog<Namespace>,
+    by_state: [BTreeSet<TenantName>; TenantState::VARIANTS.len()],
+    changes: ChangeLog<TenantName>,
 }
 
-impl Namespaces {
+impl TenantDirectory {
     /// Returns a tenant in any state.
-    pub fn get(&self, namespace: &Namespace) -> Option<Tenant> {
-        self.0.read().tenants.get(namespace).cloned()
+    pub fn get(&self, tenant: &TenantName) -> Option<Tenant> {
+        self.0.read().tenants.get(tenant).cloned()
     }
 
-    /// Returns `true` if the namespace exists and is not being deleted.
-    pub fn serves(&self, namespace: &Namespace) -> bool {
-        self.get(namespace).is_some_and(|tenant| tenant.state != TenantState::Deleting)
+    /// Returns `true` if the tenant exists and is not being deleted.
+    pub fn serves(&self, tenant: &TenantName) -> bool {
+        self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Deleting)
     }
 
-    /// Returns `true` if the namespace is suspended or being deleted. An unknown one may be configured on another host.
-    pub fn is_held(&self, namespace: &Namespace) -> bool {
-        self.get(namespace).is_some_and(|tenant| tenant.state != TenantState::Active)
+    /// Returns `true` if the tenant is suspended or being deleted. An unknown one may be configured on another host.
+    pub fn is_held(&self, tenant: &TenantName) -> bool {
+        self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
     }
 
-    /// Returns the scheduling weight, which is 1 for an unknown namespace.
-    pub fn weight(&self, namespace: &Namespace) -> u32 {
-        self.get(namespace).map_or(1, |tenant| tenant.weight)
+    /// Returns the scheduling weight, which is 1 for an unknown tenant.
+    pub fn weight(&self, tenant: &TenantName) -> u32 {
+        self.get(tenant).map_or(1, |tenant| tenant.weight)
     }
 
-    /// Returns `true` if the namespace is in the configuration file.
-    pub fn is_configured(&self, namespace: &Namespace) -> bool {
-        self.0.read().configured.as_ref().is_none_or(|configured| configured.contains_key(namespace))
+    /// Returns `true` if the tenant is in the configuration file.
+    pub fn is_configured(&self, tenant: &TenantName) -> bool {
+        self.0.read().configured.as_ref().is_none_or(|configured| configured.contains_key(tenant))
     }
 
     /// Returns the weight from the configuration file, or 1.
-    pub fn default_weight(&self, namespace: &Namespace) -> u32 {
-        self.0.read().configured_weight(namespace).unwrap_or(1)
+    pub fn default_weight(&self, tenant: &TenantName) -> u32 {
+        self.0.read().configured_weight(tenant).unwrap_or(1)
     }
 
-    /// Returns the namespaces in the configuration file, in order.
-    pub fn configured(&self) -> Vec<Namespace> {
+    /// Returns the tenants in the configuration file, in order.
+    pub fn configured(&self) -> Vec<TenantName> {
         self.0.read().configured.iter().flat_map(BTreeMap::keys).cloned().collect()
     }
 
     /// Returns the names of the tenants in `state`, in order.
-    pub fn in_state(&self, state: TenantState) -> Vec<Namespace> {
+    pub fn in_state(&self, state: TenantState) -> Vec<TenantName> {
         self.page(Some(state), Bound::Unbounded, usize::MAX)
     }
 
     /// Returns up to `limit` names from `start` on, in order, of all tenants or of those in `state`.
-    pub fn page(&self, state: Option<TenantState>, start: Bound<&Namespace>, limit: usize) -> Vec<Namespace> {
+    pub fn page(&self, state: Option<TenantState>, start: Bound<&TenantName>, limit: usize) -> Vec<TenantName> {
         let (all, range) = (self.0.read(), (start, Bound::Unbounded));
         match state {
             Some(state) => all.by_state[state as usize].range(range).take(limit).cloned().collect(),
@@ -128,35 +128,35 @@ impl Namespaces {
     }
 
     /// Returns the tenants that changed after `revision`. See [`ChangeLog::catch_up`].
-    pub fn catch_up(&self, revision: &mut u64) -> Option<Vec<Namespace>> {
+    pub fn catch_up(&self, revision: &mut u64) -> Option<Vec<TenantName>> {
         self.0.read().changes.catch_up(revision)
     }
 
-    /// Sets or removes a tenant's runtime settings. Without them, a configured namespace reverts to its defaults.
-    pub fn set(&self, namespace: &Namespace, tenant: Option<Tenant>) {
+    /// Sets or removes a tenant's runtime settings. Without them, a configured tenant reverts to its defaults.
+    pub fn set(&self, name: &TenantName, tenant: Option<Tenant>) {
         let mut state = self.0.write();
-        if let Some(previous) = state.tenants.remove(namespace) {
-            state.by_state[previous.state as usize].remove(namespace);
+        if let Some(previous) = state.tenants.remove(name) {
+            state.by_state[previous.state as usize].remove(name);
         }
-        if let Some(tenant) = tenant.or_else(|| state.configured_weight(namespace).map(Tenant::with_weight)) {
-            state.by_state[tenant.state as usize].insert(namespace.clone());
-            state.tenants.insert(namespace.clone(), tenant);
+        if let Some(tenant) = tenant.or_else(|| state.configured_weight(name).map(Tenant::with_weight)) {
+            state.by_state[tenant.state as usize].insert(name.clone());
+            state.tenants.insert(name.clone(), tenant);
         }
-        state.changes.record(namespace.clone());
+        state.changes.record(name.clone());
     }
 }
 
 impl State {
-    fn configured_weight(&self, namespace: &Namespace) -> Option<u32> {
-        self.configured.as_ref()?.get(namespace).copied()
+    fn configured_weight(&self, tenant: &TenantName) -> Option<u32> {
+        self.configured.as_ref()?.get(tenant).copied()
     }
 }
 
-impl FromIterator<(Namespace, u32)> for Namespaces {
-    fn from_iter<T: IntoIterator<Item = (Namespace, u32)>>(weights: T) -> Self {
-        let namespaces = Self::default();
-        namespaces.0.write().configured = Some(BTreeMap::from_iter(weights));
-        namespaces.configured().iter().for_each(|name| namespaces.set(name, None));
-        namespaces
+impl FromIterator<(TenantName, u32)> for TenantDirectory {
+    fn from_iter<T: IntoIterator<Item = (TenantName, u32)>>(weights: T) -> Self {
+        let tenants = Self::default();
+        tenants.0.write().configured = Some(BTreeMap::from_iter(weights));
+        tenants.configured().iter().for_each(|name| tenants.set(name, None));
+        tenants
     }
 }

@@ -22,7 +22,7 @@ use strum::IntoStaticStr;
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
 use super::lane::LaneIds;
-use super::names::Namespace;
+use super::names::TenantName;
 use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
 use super::queue::QueueClass;
 use super::retry::RetryPolicy;
@@ -102,8 +102,8 @@ pub struct ClaimedWorkItem {
     pub event_id: EventId,
     /// Kind of execution.
     pub work_type: WorkType,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Generation that must execute the item.
     pub generation: GenerationNumber,
     /// Proof of ownership.

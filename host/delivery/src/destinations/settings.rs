@@ -47,15 +47,15 @@ section! {
         /// Message types to receive, such as `["invoice.paid", "user.*"]`. Only for a tenant's own destination.
         #[schemars(length(max = 256))]
         subscribe: Vec<String> = Vec::new(),
-        /// Name of the credential to send, as stored by `forebay credential set`. Each namespace uses its own, and its
+        /// Name of the credential to send, as stored by `forebay credential set`. Each tenant uses its own, and its
         /// requests wait until it has one.
         credential: Option<String> = None,
-        /// Whether a namespace without its own credential uses the shared credential of the same name.
+        /// Whether a tenant without its own credential uses the shared credential of the same name.
         allow_shared_credential: bool = false,
-        /// Request rate of each namespace across all hosts, such as `100/10s` or `5000/h burst 50`. Messages, steps and
+        /// Request rate of each tenant across all hosts, such as `100/10s` or `5000/h burst 50`. Messages, steps and
         /// batch reads all count. If unset, there is no limit.
         rate_limit: Option<String> = None,
-        /// Like `rate_limit`, but for all namespaces together.
+        /// Like `rate_limit`, but for all tenants together.
         total_rate_limit: Option<String> = None,
         /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response.
         #[serde(rename = "deadline_ms", with = "Millis")]
@@ -94,10 +94,10 @@ section! {
         /// per key, and `hashed` spreads keys over `ordering_domains` lanes. An ordered lane has one message in flight,
         /// and a retrying or uncertain message blocks those behind it. Changing the mode rebuilds every shard index.
         ordering: RawOrdering = RawOrdering::None,
-        /// Number of lanes per namespace when `ordering` is `hashed`.
+        /// Number of lanes per tenant when `ordering` is `hashed`.
         #[schemars(range(min = 1, max = 4_096))]
         ordering_domains: u16 = 64,
-        /// Number of shards that each namespace's messages are spread over, so that several hosts can send them. Each
+        /// Number of shards that each tenant's messages are spread over, so that several hosts can send them. Each
         /// partition has its own in-flight limits and circuit. Requires `ordering = "none"`.
         #[schemars(range(min = 1, max = 64))]
         partitions: u16 = 1,
@@ -134,7 +134,7 @@ impl RawDestination {
         let path = |key: &str| format!("destinations.{name}.{key}");
         let is_owned = parsed_name.as_ref().is_some_and(DestinationName::is_owned);
         if !is_owned && !self.subscribe.is_empty() {
-            report.reject(&path("subscribe"), "needs a tenant's own destination, which is named NAMESPACE.NAME");
+            report.reject(&path("subscribe"), "needs a tenant's own destination, which is named TENANT.NAME");
         }
         let subscribe =
             self.subscribe.iter().filter_map(|text| parse_key(Some(text), &path("subscribe"), report)).collect();

@@ -1,8 +1,8 @@
 use std::sync::atomic::{self, AtomicU32};
 
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::outbound::Client;
-use forebay_store::testing::{Fixture, namespace};
+use forebay_store::testing::{Fixture, tenant};
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
 
 use super::*;
@@ -22,7 +22,7 @@ struct Harness {
 }
 
 impl Harness {
-    /// Opens a registry with the namespaces `acme` and `umbrella` and the configured destination `fixed`.
+    /// Opens a registry with the tenants `acme` and `umbrella` and the configured destination `fixed`.
     async fn open() -> Self {
         let fixture = Fixture::new().await;
         let dir = fixture.directory.path().join("secrets");
@@ -34,12 +34,12 @@ impl Harness {
         let secrets = Secrets::open(&dir, fixture.env.clone()).unwrap();
         let deps = DestinationDeps {
             configured: [fixed].into_iter().collect(),
-            namespaces: vec![namespace(), "umbrella".parse().unwrap()],
+            configured_tenants: vec![tenant(), "umbrella".parse().unwrap()],
             in_flight_max,
             check_capacity: Arc::new(|count| (count > 3).then(|| format!("{count} is too many"))),
             tenants: Tenants::new(
                 fixture.store.clone(),
-                Namespaces::default(),
+                TenantDirectory::default(),
                 secrets.clone(),
                 Client::allowing(&[]).into(),
                 fixture.env.clone(),
@@ -106,11 +106,11 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
 
 // LAN-6
 #[tokio::test]
-async fn secret_must_exist_for_at_least_one_namespace() {
+async fn secret_must_exist_for_at_least_one_tenant() {
     let harness = Harness::open().await;
     let check = |document: &str| harness.registry.check(&"crm".parse().unwrap(), document);
     let (_, warnings) = check(r#"{"url":"https://a.example/","secret":"half"}"#).unwrap();
-    assert!(warnings.len() == 1 && warnings[0].contains("`half` for namespace `umbrella`"), "{warnings:?}");
+    assert!(warnings.len() == 1 && warnings[0].contains("`half` for tenant `umbrella`"), "{warnings:?}");
     let problems = check(r#"{"url":"https://a.example/","secret":"none"}"#).unwrap_err();
     assert!(problems.len() == 1 && problems[0].contains("missing secret `none`"), "{problems:?}");
     assert!(check("[]").is_err() && check(r#"{"url":"gopher://a/"}"#).is_err());

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::{Namespace, SecretName};
+use forebay_core::model::names::{SecretName, TenantName};
 use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::Payload;
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
@@ -24,7 +24,7 @@ pub(super) trait Adapter: Send + Sync {
     fn needs_payload(&self) -> bool;
 
     /// Obtains the credential and rate limit capacity for one attempt, before it is admitted.
-    fn try_access(&self, _namespace: &Namespace) -> Result<Access, Hold> {
+    fn try_access(&self, _tenant: &TenantName) -> Result<Access, Hold> {
         Ok(Access::default())
     }
 
@@ -39,8 +39,8 @@ pub(super) trait Adapter: Send + Sync {
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport>;
 
-    /// Returns the local configuration problem, such as a missing secret, that prevents all attempts for the namespace.
-    fn config_error(&self, _namespace: &Namespace) -> Option<String> {
+    /// Returns the local configuration problem, such as a missing secret, that prevents all attempts for the tenant.
+    fn config_error(&self, _tenant: &TenantName) -> Option<String> {
         None
     }
 }
@@ -64,16 +64,16 @@ impl HttpDestination {
         // A missing binding makes the message dead, so that decision must not rest on a stale copy.
         if !access.is_bound()
             && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
-            && !Box::pin(self.tenants.confirm_unbound(&message.namespace, &self.destination.name)).await
+            && !Box::pin(self.tenants.confirm_unbound(&message.tenant, &self.destination.name)).await
         {
-            return AttemptResult::aborted("this host had not loaded the namespace's binding yet").into();
+            return AttemptResult::aborted("this host had not loaded the tenant's binding yet").into();
         }
         let Some(name) = &self.destination.secret else {
-            return self.http.call(&self.destination, &message.namespace, access, &[], payload, send_deadline).await;
+            return self.http.call(&self.destination, &message.tenant, access, &[], payload, send_deadline).await;
         };
-        match signing_secrets(&self.destination, &message.namespace, name, &self.secrets) {
+        match signing_secrets(&self.destination, &message.tenant, name, &self.secrets) {
             Ok(secrets) => {
-                self.http.call(&self.destination, &message.namespace, access, &secrets, payload, send_deadline).await
+                self.http.call(&self.destination, &message.tenant, access, &secrets, payload, send_deadline).await
             }
             // Never fall back to sending unsigned.
             Err(error) => AttemptResult::misconfigured(error.to_string()).into(),
@@ -86,8 +86,8 @@ impl Adapter for HttpDestination {
         true
     }
 
-    fn try_access(&self, namespace: &Namespace) -> Result<Access, Hold> {
-        self.tenants.try_access(namespace, &self.destination, Traffic::Messages)
+    fn try_access(&self, tenant: &TenantName) -> Result<Access, Hold> {
+        self.tenants.try_access(tenant, &self.destination, Traffic::Messages)
     }
 
     fn attempt<'a>(
@@ -106,28 +106,28 @@ impl Adapter for HttpDestination {
         .boxed()
     }
 
-    fn config_error(&self, namespace: &Namespace) -> Option<String> {
-        let secret_error = || check_secret(&self.destination, namespace, &self.secrets).err();
-        self.tenants.problem(namespace, &self.destination).or_else(secret_error)
+    fn config_error(&self, tenant: &TenantName) -> Option<String> {
+        let secret_error = || check_secret(&self.destination, tenant, &self.secrets).err();
+        self.tenants.problem(tenant, &self.destination).or_else(secret_error)
     }
 }
 
 /// A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
 fn signing_secrets(
     destination: &Destination,
-    namespace: &Namespace,
+    tenant: &TenantName,
     name: &SecretName,
     secrets: &Secrets,
 ) -> Result<Arc<[Secret]>, SecretError> {
-    if destination.name.is_owned() { secrets.get_stored(namespace, name) } else { secrets.get(namespace, name) }
+    if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
 }
 
-/// Checks that `namespace` has a valid signing secret for `destination`, if the destination requires one.
-pub fn check_secret(destination: &Destination, namespace: &Namespace, secrets: &Secrets) -> Result<(), String> {
+/// Checks that `tenant` has a valid signing secret for `destination`, if the destination requires one.
+pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
     let Some(name) = &destination.secret else { return Ok(()) };
-    let secrets = signing_secrets(destination, namespace, name, secrets).map_err(|error| error.to_string())?;
+    let secrets = signing_secrets(destination, tenant, name, secrets).map_err(|error| error.to_string())?;
     let signature = sign(&secrets, "", 0, b"");
-    signature.map(drop).map_err(|error| format!("secret `{name}` for namespace `{namespace}`: {error}"))
+    signature.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
 }
 
 /// Result of a [`NativeCall`].

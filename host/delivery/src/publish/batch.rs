@@ -16,7 +16,7 @@
 //!
 //! Ownership: the store fences the admission. The lease is checked again after loading payloads and immediately before
 //! writing the request (see `send_deadline`). An attempt stopped by these checks was definitely not sent. That is
-//! recorded if this node still owns the shard; otherwise the next owner recovers the message.
+//! recorded if this host still owns the shard; otherwise the next owner recovers the message.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Engine {
     /// Claims that lack a credential or exceed a rate limit return to their lanes.
     fn refresh_routes(&self, claims: Vec<Claim>) -> Vec<Claim> {
         let refresh = |mut claim: Claim| match self.routes.get(&claim.message.destination) {
-            Some(route) => match route.adapter.try_access(&claim.message.namespace) {
+            Some(route) => match route.adapter.try_access(&claim.message.tenant) {
                 Ok(access) => {
                     (claim.route, claim.access) = (route, access);
                     Some(claim)
@@ -301,22 +301,22 @@ impl Engine {
         if let Some(error) = &record.error
             && self.failure_log.should_log(started_at + elapsed)
         {
-            let ClaimedMessage { id, namespace, destination, .. } = message;
-            tracing::warn!(%namespace, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
+            let ClaimedMessage { id, tenant, destination, .. } = message;
+            tracing::warn!(%tenant, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);
         self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at, span }).await;
     }
 
-    /// Pauses the namespace's lanes to a destination that returned 410, until an operator resumes them.
+    /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.
     ///
     /// The gate is written to the store, where shards pick it up like any operator change.
     async fn pause(&self, lease: ShardLease, message: &ClaimedMessage) {
-        let (namespace, destination) = (&message.namespace, &message.destination);
-        tracing::error!(%namespace, %destination, "destination returned 410 Gone; pausing its lanes");
+        let (tenant, destination) = (&message.tenant, &message.destination);
+        tracing::error!(%tenant, %destination, "destination returned 410 Gone; pausing its lanes");
         let change = GateChange {
             destination: destination.clone(),
-            namespace: Some(namespace.clone()),
+            tenant: Some(tenant.clone()),
             gate: Gate::Paused,
             reason: Some(GONE_REASON.to_owned()),
             origin: GateOrigin::Destination,

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::message::UncertainPolicy;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{Channels, ConnectError, Dialer, Pool, PoolLimits, find_cause, root_cause};
 use forebay_platform::secrets::Secret;
@@ -87,7 +87,7 @@ impl HttpAdapter {
     pub(super) async fn call(
         &self,
         destination: &Destination,
-        namespace: &Namespace,
+        tenant: &TenantName,
         access: &Access,
         secrets: &[Secret],
         payload: Payload,
@@ -97,7 +97,7 @@ impl HttpAdapter {
         let (url, is_first_attempt) = (access.base_url(destination), payload.failed_attempts == 0);
         let (step, reports_uncertain) = (payload.step.clone(), payload.reports_uncertain());
         let mut request =
-            match request::build(url, &destination.idempotency_header, namespace, payload, secrets, self.env.now()) {
+            match request::build(url, &destination.idempotency_header, tenant, payload, secrets, self.env.now()) {
                 Ok(request) => request,
                 Err(error) => return AttemptResult::from_build_error(&error).into(),
             };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_core::lanes::AttemptHealth;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::AfterAttempt;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 /// A message claimed by a shard. The claim holds permits but is not durable.
@@ -17,8 +17,8 @@ pub struct ClaimedMessage {
     pub generation: u32,
     /// Distinguishes claims of the same generation. Echoed in the settlement.
     pub seq: u64,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Target destination.
     pub destination: DestinationName,
     /// Size of body and headers, in bytes.
@@ -41,7 +41,7 @@ pub enum ClaimResult {
     /// Not admitted: the claim was recalled, timed out, or has an unknown destination. The message is unchanged, and no
     /// store failure is implied.
     Recalled,
-    /// Not admitted: the namespace must wait this long for a credential or a rate limit. The message is unchanged.
+    /// Not admitted: the tenant must wait this long for a credential or a rate limit. The message is unchanged.
     Held(Duration),
     /// Admitted, and the outcome is durable.
     Outcome {

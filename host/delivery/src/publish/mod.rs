@@ -46,7 +46,7 @@ use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
 use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{self, Dialer, Guard, PoolLimits, Proxy};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -276,9 +276,9 @@ impl Publisher {
         self.engine.admission_queue.recall(lease, |_, claimed_at| now.saturating_sub(claimed_at) > CLAIM_WAIT_MAX);
     }
 
-    /// Returns the local configuration problem that prevents `namespace` from sending to `destination`, if any.
-    pub fn config_error(&self, namespace: &Namespace, destination: &DestinationName) -> Option<String> {
-        self.engine.routes.get(destination)?.adapter.config_error(namespace)
+    /// Returns the local configuration problem that prevents `tenant` from sending to `destination`, if any.
+    pub fn config_error(&self, tenant: &TenantName, destination: &DestinationName) -> Option<String> {
+        self.engine.routes.get(destination)?.adapter.config_error(tenant)
     }
 
     /// Returns the current resource usage.

@@ -39,7 +39,7 @@ pub(super) struct FinishedAttempt {
 /// Batching writer for outcomes.
 pub(super) struct OutcomeRecorder {
     store: Store,
-    /// One queue for each shard that this node has ever owned.
+    /// One queue for each shard that this host has ever owned.
     queues: Mutex<HashMap<ShardId, Arc<Queue>>>,
 }
 

@@ -10,7 +10,7 @@ use metrics::Gauge;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The in-flight permits of a node. Clones share the pool.
+/// The in-flight permits of a host. Clones share the pool.
 #[derive(Clone)]
 pub struct PermitPool(Arc<Shared>);
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::join;
 use forebay_platform::secrets::Secret;
@@ -18,7 +18,7 @@ use http_body_util::Full;
 
 use super::sign::{InvalidSecret, sign};
 
-const NAMESPACE: HeaderName = HeaderName::from_static("forebay-namespace");
+const TENANT: HeaderName = HeaderName::from_static("forebay-tenant");
 const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
 const WEBHOOK_TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
 const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
@@ -40,7 +40,7 @@ pub(super) enum BuildRequestError {
 pub(super) fn build(
     url: &Uri,
     idempotency_header: &HeaderName,
-    namespace: &Namespace,
+    tenant: &TenantName,
     payload: Payload,
     secrets: &[Secret],
     now: Timestamp,
@@ -51,7 +51,7 @@ pub(super) fn build(
     let seconds = now.as_millis().div_euclid(1_000);
     let mut headers = HeaderMap::with_capacity(payload.headers.len() + 7);
     headers.insert(USER_AGENT, USER_AGENT_VALUE);
-    headers.insert(NAMESPACE, HeaderValue::from_str(namespace.as_str()).expect("namespaces are printable ASCII"));
+    headers.insert(TENANT, HeaderValue::from_str(tenant.as_str()).expect("tenants are printable ASCII"));
     if !payload.content_type.is_empty() {
         let content_type = HeaderValue::try_from(payload.content_type);
         headers.insert(

@@ -19,7 +19,7 @@ impl AttemptSpan {
     pub(super) fn start(message: &ClaimedMessage, payload: Option<&mut Payload>, admission: Duration) -> Self {
         let parent = payload.as_ref().and_then(|payload| payload.trace);
         let mut attempt = Span::child("publish", SpanKind::Consumer, parent, admission);
-        attempt.set("forebay.namespace", &message.namespace);
+        attempt.set("forebay.tenant", &message.tenant);
         attempt.set("forebay.destination", &message.destination);
         attempt.set("forebay.message.id", message.id);
         attempt.stage("admit", admission);

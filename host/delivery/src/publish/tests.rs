@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use forebay_core::lanes::AttemptHealth;
 use forebay_core::model::destination::LaneLimits;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::ids::NodeId;
 use forebay_core::model::message::{AfterAttempt, MessageState, NewMessage, TooLate, UncertainPolicy};
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkRequest, SinkResponse};
-use forebay_store::testing::{self, CommitFault, LEASE, START, namespace};
+use forebay_store::testing::{self, CommitFault, LEASE, START, tenant};
 use forebay_store::{CancelOutcome, MessageDetail, OutcomeRecord, ShardId};
 use forebay_tenants::Tenants;
 use parking_lot::Mutex;
@@ -79,14 +79,14 @@ impl Fixture {
     async fn with_destinations(destinations: Vec<Destination>, options: PublishOptions) -> Self {
         let shared = testing::Fixture::starting_at(START).await;
         let store = shared.store.clone();
-        let lease = store.acquire_shard(ShardId(0), shared.node_id(), LEASE, START).await.unwrap().unwrap();
+        let lease = store.acquire_shard(ShardId(0), shared.host_id(), LEASE, START).await.unwrap().unwrap();
         let secrets = shared.directory.path().join("secrets");
         std::fs::create_dir(&secrets).unwrap();
         let secrets = Secrets::open(&secrets, shared.env.clone()).unwrap();
         let destinations: Destinations = destinations.into_iter().collect();
         let tenants = Tenants::new(
             store.clone(),
-            Namespaces::default(),
+            TenantDirectory::default(),
             secrets.clone(),
             Client::allowing(&[]).into(),
             shared.env.clone(),
@@ -126,8 +126,8 @@ impl Fixture {
         let permits = self.publisher.shard_permits(self.lease.shard, 1);
         let acquire = |message: ClaimedMessage| {
             let flow = permits.register(&forebay_core::lanes::FlowSpec {
-                namespace: message.namespace.clone(),
-                namespace_weight: 1,
+                tenant: message.tenant.clone(),
+                tenant_weight: 1,
                 destination: message.destination.clone(),
                 destination_weight: 1,
                 destination_max: usize::MAX,
@@ -165,7 +165,7 @@ fn to_claim(message: &NewMessage) -> ClaimedMessage {
         id: message.id,
         generation: 1,
         seq: 1,
-        namespace: namespace(),
+        tenant: tenant(),
         destination: message.destination.clone(),
         bytes: 2,
         expire_at: message.expire_at,
@@ -231,7 +231,7 @@ async fn fenced_owner_cannot_send_or_record() {
     let mut in_flight = fixture.start_publish(vec![batch[0].clone()]);
     sink.next().await;
 
-    let successor = NodeId::new(START, [2; 10]);
+    let successor = HostId::new(START, [2; 10]);
     let later = START + LEASE;
     fixture.store.acquire_shard(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
     let mut fenced = fixture.start_publish(vec![batch[1].clone()]);
@@ -371,7 +371,7 @@ async fn run_with_faults(seed: u64) {
         let victim = batch[rng.random_range(0..BATCH)].id;
         fixture.store.cancel(victim, START).await.unwrap();
         if number == takeover {
-            let successor = NodeId::new(START, [2; 10]);
+            let successor = HostId::new(START, [2; 10]);
             let later = START + LEASE;
             fixture.store.acquire_shard(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   running ──(panic)──> cleanup ──(backoff)──> running
-//!      │                    └─(too many panics)─> withdrawn, or down until the node restarts
+//!      │                    └─(too many panics)─> withdrawn, or down until the host restarts
 //!      └─(stop)─> done
 //! ```
 //!

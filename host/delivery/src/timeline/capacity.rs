@@ -1,4 +1,4 @@
-//! Monitors node-wide resources: disk space, file descriptors, outbound connections and unstored service evidence.
+//! Monitors host-wide resources: disk space, file descriptors, outbound connections and unstored service evidence.
 //!
 //! The resulting pressure levels limit how much shards may claim. Each shard adds two levels of its own, for its index
 //! write backlog and its unresolved attempts.
@@ -53,7 +53,7 @@ impl Default for ResourceFloors {
     }
 }
 
-/// Samples node-wide resource usage.
+/// Samples host-wide resource usage.
 #[derive(Clone)]
 pub(super) struct ResourceMonitor {
     pub dir: PathBuf,

@@ -105,7 +105,7 @@ impl From<AfterAttempt> for Disposition {
 /// Shard-level effects of a batch of settlements.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SettlementSummary {
-    /// Another node owns the shard.
+    /// Another host owns the shard.
     pub fenced: bool,
     /// The store failed to admit a message.
     pub admission_failed: bool,
@@ -510,7 +510,7 @@ fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry) -> ClaimedMessage {
         id: entry.id,
         generation: entry.generation,
         seq: entry.seq,
-        namespace: name.namespace.clone(),
+        tenant: name.tenant.clone(),
         destination: name.destination.clone(),
         bytes: entry.bytes,
         expire_at: entry.expire_at,

@@ -4,8 +4,8 @@
 //! extrapolation is a jump. A jump gates the clock until the new time has been stable for [`STABILIZATION`], so briefly
 //! setting the clock forward does not publish anything early.
 //!
-//! Nodes that share a database sample the database clock, so that they agree on the time. The query's round trip is the
-//! sample's uncertainty. A standalone node samples the system clock.
+//! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
+//! sample's uncertainty. A standalone host samples the system clock.
 //!
 //! After a backward jump, the extrapolation is ahead of the clock until the next sample. Every read therefore checks
 //! the system clock for one. The database clock is too costly for that, and is checked by Publish Admission instead.

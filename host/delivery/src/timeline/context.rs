@@ -1,4 +1,4 @@
-//! Dependencies and watch channels shared by all shards on a node.
+//! Dependencies and watch channels shared by all shards on a host.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use forebay_core::lanes::{ResourcePressure, WorkPlan};
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_store::{ShardId, Store};
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ use super::database::MemoryBudget;
 use super::evidence::ServiceEvidence;
 use super::feed;
 use super::gates::{self, Gates};
-use super::placement::{NodeHeartbeat, Placement};
+use super::placement::{HostHeartbeat, Placement};
 use super::watchers::spawn_watcher;
 use crate::publish::Publisher;
 
@@ -43,9 +43,9 @@ pub struct TimelineOptions {
     pub floors: ResourceFloors,
     /// Restart policy for panicked shard actors.
     pub restart_policy: RetryPolicy,
-    /// Source of the weight and state of each namespace.
-    pub namespaces: Namespaces,
-    /// Scheduling weight per shard within each namespace, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
+    /// Source of the weight and state of each tenant.
+    pub tenants: TenantDirectory,
+    /// Scheduling weight per shard within each tenant, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
     pub shard_weights: BTreeMap<ShardId, u32>,
     /// Clock uncertainty above which publishing is suspended.
     pub clock_uncertainty_max: Duration,
@@ -56,7 +56,7 @@ pub struct TimelineOptions {
 /// Immutable dependencies shared by all shards.
 pub(super) struct ShardContext {
     pub options: TimelineOptions,
-    pub node_id: NodeId,
+    pub host_id: HostId,
     pub store: Store,
     pub publisher: Publisher,
     pub env: Env,
@@ -68,7 +68,7 @@ pub(super) struct ShardContext {
     pub placement: Placement,
     /// Per-shard work class budgets.
     pub work: WorkPlan,
-    /// Cancelled on node shutdown.
+    /// Cancelled on host shutdown.
     pub stop: CancellationToken,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Subscriptions {
     pub destinations: watch::Receiver<Arc<Destinations>>,
     /// `None` until the gates are first loaded.
     pub gates: watch::Receiver<Option<Arc<Gates>>>,
-    /// Node-wide resource pressure.
+    /// Host-wide resource pressure.
     pub pressure: watch::Receiver<ResourcePressure>,
     /// Open while the feeds are being polled.
     pub feed_poller: watch::Receiver<()>,
@@ -112,7 +112,7 @@ impl Subscriptions {
 }
 
 /// Creates a heartbeat-driven placement if the store is shared, and a standalone one otherwise.
-pub(super) fn placement(heartbeat: NodeHeartbeat, stop: &CancellationToken) -> Placement {
+pub(super) fn placement(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Placement {
     if heartbeat.store.is_shared() {
         Placement::shared(heartbeat, stop.clone())
     } else {
@@ -138,13 +138,13 @@ pub(super) fn poll_feeds(
 /// Spawns the gate watcher.
 pub(super) fn watch_gates(
     store: &Store,
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     stop: &CancellationToken,
 ) -> watch::Receiver<Option<Arc<Gates>>> {
     let (gates, receiver) = watch::channel(None);
     let (store, task_stop) = (store.clone(), stop.clone());
     spawn_watcher("lane gates", gates, stop.clone(), move |gates| {
-        gates::watch_gates(store.clone(), namespaces.clone(), gates, task_stop.clone())
+        gates::watch_gates(store.clone(), tenants.clone(), gates, task_stop.clone())
     });
     receiver
 }

@@ -45,7 +45,7 @@ impl ServiceEvidence {
             ended_at: now,
             claims: claims.len() as u64,
             gap_max_ms: longest.service_gap().as_millis() as u64,
-            namespace: longest.message.namespace.clone(),
+            tenant: longest.message.tenant.clone(),
             destination: longest.message.destination.clone(),
         });
     }
@@ -90,13 +90,13 @@ impl ServiceEvidence {
 
 #[cfg(test)]
 mod tests {
-    use forebay_store::testing::{CommitFault, Fixture, START, namespace};
+    use forebay_store::testing::{CommitFault, Fixture, START, tenant};
 
     use super::*;
 
     fn turn(shard: u16, at: Timestamp, gap_max_ms: u64, destination: &str) -> ServiceWindow {
-        let (shard, namespace, destination) = (ShardId(shard), namespace(), destination.parse().unwrap());
-        ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, namespace, destination }
+        let (shard, tenant, destination) = (ShardId(shard), tenant(), destination.parse().unwrap());
+        ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, tenant, destination }
     }
 
     // WRK-3, DRR-5

@@ -1,4 +1,4 @@
-//! Test failpoints that panic before or after an index write, to simulate a node crash or an actor panic.
+//! Test failpoints that panic before or after an index write, to simulate a host crash or an actor panic.
 
 use std::collections::BTreeMap;
 use std::panic::panic_any;
@@ -13,7 +13,7 @@ pub(super) enum WritePhase {
     After,
 }
 
-/// Panic payload that simulates a node crash. The actor exits without cleanup or restart.
+/// Panic payload that simulates a host crash. The actor exits without cleanup or restart.
 pub(super) struct Crash;
 
 #[derive(Debug, Clone, Copy)]

@@ -152,7 +152,7 @@ pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Rece
 /// Returns the in-memory size of a row.
 fn row_bytes(row: &MessageEntry) -> usize {
     let key = row.ordering_key.as_ref().map_or(0, String::len);
-    size_of::<MessageEntry>() + row.namespace.as_str().len() + row.destination.as_str().len() + key
+    size_of::<MessageEntry>() + row.tenant.as_str().len() + row.destination.as_str().len() + key
 }
 
 /// Returns the number of leading rows that fit in `bytes_max`. The first row always fits.
@@ -181,7 +181,7 @@ mod tests {
             seq: 1,
             event_id: None,
             work_item_id: None,
-            namespace: "acme".parse().unwrap(),
+            tenant: "acme".parse().unwrap(),
             destination: "sink".parse().unwrap(),
             state: MessageState::Scheduled,
             generation: 1,

@@ -189,7 +189,7 @@ impl Index {
                 return Err(IndexError::Corrupt { family: ColumnFamily::Meta });
             }
             if is_vacant {
-                let endpoint = (name.namespace.clone(), name.destination.clone());
+                let endpoint = (name.tenant.clone(), name.destination.clone());
                 index.lanes.vacant.entry(endpoint).or_default().push(number);
             } else {
                 index.lanes.numbers.insert(name.clone(), number);
@@ -408,7 +408,7 @@ impl Index {
     /// Returns the number of lanes visited and the lane to resume from, which wraps to 0.
     ///
     /// Without recycling, the first ordering keys would keep their dedicated lanes forever and all later keys would
-    /// share the overflow lanes. A number is reused only within its namespace and destination, so the new key has the
+    /// share the overflow lanes. A number is reused only within its tenant and destination, so the new key has the
     /// same limits, weight, gate and circuit.
     pub(super) fn vacate(
         &mut self,

@@ -24,13 +24,13 @@ const RETRY_FRACTION: f64 = 1.0 / 20.0;
 /// Ownership state of a shard.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum LeaseState {
-    /// This node owns the shard.
+    /// This host owns the shard.
     Held(HeldLease),
-    /// Another node may own the shard.
+    /// Another host may own the shard.
     Lost,
 }
 
-/// A lease held by this node.
+/// A lease held by this host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HeldLease {
     pub lease: ShardLease,
@@ -46,9 +46,9 @@ pub(super) struct LeaseManager {
 }
 
 impl LeaseManager {
-    /// Waits until the shard is assigned to this node and its lease is acquired. Returns `None` on shutdown.
+    /// Waits until the shard is assigned to this host and its lease is acquired. Returns `None` on shutdown.
     ///
-    /// While waiting, records in `status` whether another node owns the shard.
+    /// While waiting, records in `status` whether another host owns the shard.
     pub(super) async fn acquire(mut self, shard: ShardId, status: &ShardStatus) -> Option<HeldLease> {
         let ctx = &*self.ctx;
         let mut placement = ctx.placement.clone();
@@ -62,7 +62,7 @@ impl LeaseManager {
                 }
             }
             let requested_at = ctx.env.clock.monotonic();
-            match ctx.store.acquire_shard(shard, ctx.node_id, ctx.options.lease, ctx.env.now()).await {
+            match ctx.store.acquire_shard(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
                 Ok(Some(lease)) => {
                     status.set_remote(false);
                     return Some(self.with_deadline(lease, requested_at));

@@ -85,7 +85,7 @@ pub fn describe() {
     describe_counter!(CHECKPOINT_UPLOADED, Unit::Bytes, "Bytes uploaded for checkpoints");
     describe_counter!(CHECKPOINTS_REJECTED, "Checkpoints rejected during restore, by reason");
     describe_counter!(QUARANTINED, "Corrupt indexes moved to quarantine");
-    describe_counter!(WITHDRAWALS, "Times that this node withdrew from a shard it could not run");
+    describe_counter!(WITHDRAWALS, "Times that this host withdrew from a shard it could not run");
     describe_counter!(OVERRUNS, "Turns that exceeded their time or work budget, by work class");
     describe_gauge!(PRESSURE, "Backpressure level per resource: 0 normal, 1 tight, 2 exhausted");
     describe_gauge!(LEVEL0_FILES, "Level 0 files in the index (maximum over column families)");
@@ -99,7 +99,7 @@ pub fn describe() {
 /// Cached metric handles of one shard.
 pub(super) struct ShardMetrics {
     shard: String,
-    /// Namespace and destination labels exported by the last update.
+    /// Tenant and destination labels exported by the last update.
     exported_labels: Mutex<BTreeSet<(String, String)>>,
     applied_lag: Gauge,
     lateness: Histogram,
@@ -247,7 +247,7 @@ impl ShardMetrics {
         self.set_state_counts(&totals);
     }
 
-    /// Resets all gauges when this node stops owning the shard.
+    /// Resets all gauges when this host stops owning the shard.
     pub(super) fn reset(&self) {
         self.applied_lag.set(0.0);
         self.set_clock_gated(false);
@@ -260,16 +260,16 @@ impl ShardMetrics {
     /// Sets the per-endpoint gauges, zeroing those of endpoints that are no longer present.
     fn set_endpoints(&self, endpoints: &BTreeMap<(&str, &str), MessageCounts>) {
         let mut exported_labels = self.exported_labels.lock();
-        exported_labels.retain(|(namespace, destination)| {
-            let is_present = endpoints.contains_key(&(namespace.as_str(), destination.as_str()));
+        exported_labels.retain(|(tenant, destination)| {
+            let is_present = endpoints.contains_key(&(tenant.as_str(), destination.as_str()));
             if !is_present {
-                self.set_endpoint(namespace, destination, MessageCounts::default());
+                self.set_endpoint(tenant, destination, MessageCounts::default());
             }
             is_present
         });
-        for ((namespace, destination), counts) in endpoints {
-            self.set_endpoint(namespace, destination, *counts);
-            exported_labels.insert(((*namespace).to_owned(), (*destination).to_owned()));
+        for ((tenant, destination), counts) in endpoints {
+            self.set_endpoint(tenant, destination, *counts);
+            exported_labels.insert(((*tenant).to_owned(), (*destination).to_owned()));
         }
     }
 
@@ -292,12 +292,9 @@ impl ShardMetrics {
         self.unresolved.set(unresolved as f64);
     }
 
-    fn set_endpoint(&self, namespace: &str, destination: &str, counts: MessageCounts) {
-        let labels = [
-            ("shard", self.shard.clone()),
-            ("namespace", namespace.to_owned()),
-            ("destination", destination.to_owned()),
-        ];
+    fn set_endpoint(&self, tenant: &str, destination: &str, counts: MessageCounts) {
+        let labels =
+            [("shard", self.shard.clone()), ("tenant", tenant.to_owned()), ("destination", destination.to_owned())];
         gauge!(PENDING, &labels).set(counts.pending as f64);
         gauge!(IN_FLIGHT, &labels).set(f64::from(counts.in_flight));
         gauge!(PENDING_BYTES, &labels).set(counts.pending_bytes as f64);

@@ -61,7 +61,7 @@ pub use checkpoint::{CheckpointLocation, CheckpointOptions, S3Location};
 pub use context::TimelineOptions;
 use forebay_core::lanes::{BlockReason, WorkPlan};
 use forebay_core::model::destination::{Destinations, delivery_policy};
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::DestinationName;
 use forebay_platform::env::{self, Env};
@@ -76,7 +76,7 @@ use self::checkpoint::Checkpoints;
 use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
-use self::placement::NodeHeartbeat;
+use self::placement::HostHeartbeat;
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
@@ -88,7 +88,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a checkpoint request. The checkpoint itself continues in the background.
 const CHECKPOINT_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A cloneable handle to this node's shard actors.
+/// A cloneable handle to this host's shard actors.
 #[derive(Clone)]
 pub struct Timeline {
     shards: Arc<[ShardHandle]>,
@@ -111,7 +111,7 @@ pub enum CheckpointOutcome {
     InProgress,
     /// The checkpoint failed with the given error message.
     Failed(String),
-    /// This node does not own the shard.
+    /// This host does not own the shard.
     NotOwner,
 }
 
@@ -132,7 +132,7 @@ impl Timeline {
     /// a thread cannot be spawned.
     pub async fn start(
         options: TimelineOptions,
-        node_id: NodeId,
+        host_id: HostId,
         destinations: watch::Receiver<Arc<Destinations>>,
         store: Store,
         publisher: Publisher,
@@ -152,18 +152,18 @@ impl Timeline {
         env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
         let subscriptions = Subscriptions {
             destinations: destinations.clone(),
-            gates: context::watch_gates(&store, options.namespaces.clone(), &stop),
+            gates: context::watch_gates(&store, options.tenants.clone(), &stop),
             pressure: context::watch_resources(&options, &publisher, &memory, &evidence, &stop),
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
         let heartbeat =
-            NodeHeartbeat { store: store.clone(), env: env.clone(), node_id, ttl: options.lease, wake: wake_rx };
+            HostHeartbeat { store: store.clone(), env: env.clone(), host_id, ttl: options.lease, wake: wake_rx };
         let ctx = Arc::new(ShardContext {
             time: context::time_source(&store, &env, &stop),
             placement: context::placement(heartbeat, &stop),
             options: options.clone(),
-            node_id,
+            host_id,
             store,
             publisher,
             env,
@@ -188,12 +188,12 @@ impl Timeline {
         self.wake.send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Returns `true` if every shard has caught up with its feed and is publishing from this node.
+    /// Returns `true` if every shard has caught up with its feed and is publishing from this host.
     pub fn is_active(&self) -> bool {
         self.shards.iter().all(|shard| shard.status.is_active())
     }
 
-    /// Returns `true` if every shard is active on this node or owned by another node.
+    /// Returns `true` if every shard is active on this host or owned by another host.
     pub fn all_shards_owned(&self) -> bool {
         self.shards.iter().all(|shard| shard.status.is_owned())
     }
@@ -215,7 +215,7 @@ impl Timeline {
         faults.filter(|fault| fault.recovery != FaultRecovery::Restarted).collect()
     }
 
-    /// Returns `true` if this node can deliver to `destination`.
+    /// Returns `true` if this host can deliver to `destination`.
     pub fn can_deliver_to(&self, destination: &DestinationName) -> bool {
         delivery_policy(&self.destinations.borrow(), destination).is_some()
     }
@@ -230,7 +230,7 @@ impl Timeline {
 
     /// Returns the reason why a queued message would be blocked if it were due.
     ///
-    /// Returns `None` if this node does not own the shard or the request times out.
+    /// Returns `None` if this host does not own the shard or the request times out.
     pub async fn block_reason(&self, shard: ShardId, message: MessageEntry) -> Option<BlockReason> {
         let shard = self.shards.get(usize::from(shard.0))?;
         shard.request(|reply| ShardRequest::BlockReason(Box::new(message), reply)).await

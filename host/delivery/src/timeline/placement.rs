@@ -1,17 +1,17 @@
-//! Determines which shards are assigned to this node.
+//! Determines which shards are assigned to this host.
 //!
-//! Nodes that share a database write periodic heartbeats, and each computes the same assignment from the set of live
-//! nodes. A node releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
+//! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
+//! hosts. A host releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
 //! Ownership is enforced by leases, so a stale assignment only causes delay.
 //!
-//! A node that cannot open a shard records a withdrawal, which every node takes into account.
+//! A host that cannot open a shard records a withdrawal, which every host takes into account.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::lanes;
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Membership, ShardId, Store};
 use tokio::sync::{Notify, watch};
@@ -24,37 +24,37 @@ const HEARTBEAT_FRACTION: f64 = 1.0 / 4.0;
 /// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
 
-/// A cloneable view of the shards assigned to this node.
+/// A cloneable view of the shards assigned to this host.
 #[derive(Clone)]
 pub(super) struct Placement {
     shards: watch::Receiver<AssignedShards>,
-    /// Triggers an immediate recomputation. `None` on a standalone node.
+    /// Triggers an immediate recomputation. `None` on a standalone host.
     refresh: Option<Arc<Notify>>,
 }
 
 /// `None` until the first assignment is computed.
 type AssignedShards = Option<BTreeSet<ShardId>>;
 
-/// Task that writes this node's heartbeats and recomputes the assignment.
+/// Task that writes this host's heartbeats and recomputes the assignment.
 #[derive(Clone)]
-pub(super) struct NodeHeartbeat {
+pub(super) struct HostHeartbeat {
     pub store: Store,
     pub env: Env,
-    pub node_id: NodeId,
+    pub host_id: HostId,
     pub ttl: Duration,
     /// Notified when the clock may have advanced.
     pub wake: watch::Receiver<u64>,
 }
 
 impl Placement {
-    /// Creates a fixed placement that assigns every shard to this node.
+    /// Creates a fixed placement that assigns every shard to this host.
     pub(super) fn standalone(store: &Store) -> Self {
         let all = (0..store.shard_count()).map(ShardId).collect();
         Self { shards: watch::channel(Some(all)).1, refresh: None }
     }
 
     /// Creates a placement that `heartbeat` keeps up to date until `stop` is cancelled.
-    pub(super) fn shared(heartbeat: NodeHeartbeat, stop: CancellationToken) -> Self {
+    pub(super) fn shared(heartbeat: HostHeartbeat, stop: CancellationToken) -> Self {
         let (assignment_tx, assignment_rx) = watch::channel(None);
         let refresh = Arc::new(Notify::new());
         let (task_refresh, task_stop) = (Arc::clone(&refresh), stop.clone());
@@ -64,7 +64,7 @@ impl Placement {
         Self { shards: assignment_rx, refresh: Some(refresh) }
     }
 
-    /// Returns `true` if other nodes can own shards.
+    /// Returns `true` if other hosts can own shards.
     pub(super) fn is_shared(&self) -> bool {
         self.refresh.is_some()
     }
@@ -76,7 +76,7 @@ impl Placement {
         }
     }
 
-    /// Returns `true` if the shard is assigned to this node.
+    /// Returns `true` if the shard is assigned to this host.
     pub(super) fn is_local(&self, shard: ShardId) -> bool {
         self.shards.borrow().as_ref().is_some_and(|shards| shards.contains(&shard))
     }
@@ -86,7 +86,7 @@ impl Placement {
         self.shards.borrow().is_some()
     }
 
-    /// Waits until the shard is no longer assigned to this node.
+    /// Waits until the shard is no longer assigned to this host.
     pub(super) async fn reassigned(mut self, shard: ShardId) {
         let is_remote = |shards: &AssignedShards| shards.as_ref().is_none_or(|shards| !shards.contains(&shard));
         if self.shards.wait_for(is_remote).await.is_err() {
@@ -103,7 +103,7 @@ impl Placement {
     }
 }
 
-impl NodeHeartbeat {
+impl HostHeartbeat {
     async fn run(
         mut self,
         assignment_tx: watch::Sender<AssignedShards>,
@@ -114,13 +114,13 @@ impl NodeHeartbeat {
         while !stop.is_cancelled() {
             let now = self.env.clock.monotonic();
             if now >= next_heartbeat {
-                let fraction = match self.store.heartbeat(self.node_id, self.ttl, self.env.now()).await {
-                    Ok(nodes) => {
-                        self.update_assignment(&nodes, &assignment_tx);
+                let fraction = match self.store.heartbeat(self.host_id, self.ttl, self.env.now()).await {
+                    Ok(hosts) => {
+                        self.update_assignment(&hosts, &assignment_tx);
                         HEARTBEAT_FRACTION
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "failed to write node heartbeat");
+                        tracing::warn!(%error, "failed to write host heartbeat");
                         RETRY_FRACTION
                     }
                 };
@@ -134,21 +134,21 @@ impl NodeHeartbeat {
                 () = stop.cancelled() => {}
             }
         }
-        if let Err(error) = self.store.leave(self.node_id, self.env.now()).await {
-            tracing::warn!(%error, "failed to deregister node; its heartbeat will expire");
+        if let Err(error) = self.store.leave(self.host_id, self.env.now()).await {
+            tracing::warn!(%error, "failed to deregister host; its heartbeat will expire");
         }
     }
 
     fn update_assignment(&self, nodes: &Membership, assignment_tx: &watch::Sender<AssignedShards>) {
-        let Membership { live, withdrawn } = nodes;
-        let has_withdrawn = |shard, node_id: &NodeId| withdrawn.contains(&(ShardId(shard), *node_id));
+        let Membership { live, withdrawn } = hosts;
+        let has_withdrawn = |shard, host_id: &HostId| withdrawn.contains(&(ShardId(shard), *host_id));
         let owners = lanes::assign_shards(self.store.shard_count(), live, has_withdrawn);
-        let local = (0..).map(ShardId).zip(owners).filter(|(_, node_id)| *node_id == Some(self.node_id));
+        let local = (0..).map(ShardId).zip(owners).filter(|(_, host_id)| *host_id == Some(self.host_id));
         let local: BTreeSet<ShardId> = local.map(|(shard, _)| shard).collect();
         assignment_tx.send_if_modified(|current| {
             let changed = current.as_ref() != Some(&local);
             if changed {
-                tracing::info!(node = %self.node_id, shards = local.len(), nodes = live.len(), "shard assignment changed");
+                tracing::info!(host = %self.host_id, shards = local.len(), hosts = live.len(), "shard assignment changed");
                 *current = Some(local);
             }
             changed

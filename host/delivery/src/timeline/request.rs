@@ -28,7 +28,7 @@ pub(super) enum ShardRequest {
 /// Reply channel of a checkpoint request.
 pub(super) type CheckpointReply = oneshot::Sender<Result<CheckpointRow, String>>;
 
-/// Request channel of a shard, or `None` if the shard has no session on this node.
+/// Request channel of a shard, or `None` if the shard has no session on this host.
 pub(super) type RequestSender = Option<mpsc::Sender<ShardRequest>>;
 
 /// Snapshot of a shard's state.

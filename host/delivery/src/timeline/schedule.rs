@@ -3,7 +3,7 @@
 //! A lane is activated when a forward scan of the ready set reaches it, or when it changes and its ready time has
 //! already passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
 //!
-//! All lanes of one namespace and destination share an *endpoint*. A blocked endpoint is parked as a whole, and its
+//! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is parked as a whole, and its
 //! lanes keep their round robin positions. An endpoint is parked while it waits for an in-flight permit, or is
 //! *suspended* by its circuit or by a backoff that the destination requested.
 
@@ -21,8 +21,8 @@ use forebay_core::lanes::{
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
-use forebay_core::model::names::{DestinationName, Namespace};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 
 use self::endpoints::{Endpoints, Key};
@@ -92,8 +92,8 @@ pub(super) struct Schedule {
     pub reconciliation: ReconcileProgress,
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
-    namespaces: Namespaces,
-    /// Revision of `namespaces` up to which changes have been queued.
+    tenants: TenantDirectory,
+    /// Revision of `tenants` up to which changes have been queued.
     revision: u64,
     /// Maximum active claims per destination.
     destination_max: usize,
@@ -103,15 +103,15 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Creates an empty schedule that allows up to `destination_max` outstanding claims per destination.
-    pub(super) fn new(namespaces: Namespaces, destination_max: usize) -> Self {
+    pub(super) fn new(tenants: TenantDirectory, destination_max: usize) -> Self {
         let start = (Timestamp::from_millis(i64::MIN), LaneNumber(0));
         Self {
             lanes: IndexVec::new(),
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
-            revision: namespaces.revision(),
-            namespaces,
+            revision: tenants.revision(),
+            tenants,
             destination_max,
             cursor: start,
         }
@@ -320,7 +320,7 @@ impl Schedule {
     }
 
     /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
-    pub(super) fn take_pending_recalls(&mut self) -> Vec<(Namespace, DestinationName)> {
+    pub(super) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
         self.endpoints.take_pending_recalls()
     }
 
@@ -345,14 +345,14 @@ impl Schedule {
         destinations: &Destinations,
     ) -> Option<LaneNumber> {
         let mode = destinations.ordering_of(&row.destination);
-        let (namespace, destination) = (row.namespace.clone(), row.destination.clone());
+        let (tenant, destination) = (row.tenant.clone(), row.destination.clone());
         let ordering = mode.domain(row.ordering_key.as_deref());
         if !belongs_in_queue(row.state, ordering.is_ordered()) {
             return None;
         }
         batch.set_ordering(&row.destination, mode);
         let is_busy = |number: LaneNumber| self.lanes.get(number).is_some_and(|state| state.lane.is_busy());
-        let number = batch.get_or_create_lane(&LaneName { namespace, destination, ordering }, is_busy);
+        let number = batch.get_or_create_lane(&LaneName { tenant, destination, ordering }, is_busy);
         self.register(number, &batch.lane(number).name, destinations);
         Some(number)
     }
@@ -372,7 +372,7 @@ impl Schedule {
     /// Returns `true` for a lane of a runtime tenant or an owned destination. Their number is not bounded by the
     /// configuration, so they get no metric labels, and exist only while they are in use.
     pub(super) fn is_transient(&self, name: &LaneName) -> bool {
-        name.destination.is_owned() || !self.namespaces.is_configured(&name.namespace)
+        name.destination.is_owned() || !self.tenants.is_configured(&name.tenant)
     }
 
     /// Releases a lane if it is unused and nothing about it is worth remembering. It must have no expiring entries.
@@ -385,7 +385,7 @@ impl Schedule {
         now: Timestamp,
     ) {
         let (state, lane) = (&self.lanes[number], batch.lane(number));
-        let is_deleted = self.is_transient(&lane.name) && !self.namespaces.serves(&lane.name.namespace);
+        let is_deleted = self.is_transient(&lane.name) && !self.tenants.serves(&lane.name.tenant);
         if is_deleted {
             // The lane will never be served, so nothing else would remove its stale entries.
             self.reconciliation.request_next(number);
@@ -421,11 +421,11 @@ impl Schedule {
             tracing::warn!(destination = %name.destination, "messages are queued for an unknown destination");
         }
         let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
-        lane.set_gate(effective_gate(&self.gates, &self.namespaces, name));
-        let namespace_weight = self.namespaces.weight(&name.namespace);
+        lane.set_gate(effective_gate(&self.gates, &self.tenants, name));
+        let tenant_weight = self.tenants.weight(&name.tenant);
         let spec = FlowSpec {
-            namespace: name.namespace.clone(),
-            namespace_weight,
+            tenant: name.tenant.clone(),
+            tenant_weight,
             destination: name.destination.clone(),
             destination_weight: weight,
             destination_max: self.destination_max,
@@ -503,8 +503,8 @@ impl Schedule {
 }
 
 /// Returns a lane's gate, which is at least paused while its tenant is not active.
-fn effective_gate(gates: &Gates, namespaces: &Namespaces, name: &LaneName) -> Gate {
-    gates.for_lane(name).max(if namespaces.is_held(&name.namespace) { Gate::Paused } else { Gate::Open })
+fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
+    gates.for_lane(name).max(if tenants.is_held(&name.tenant) { Gate::Paused } else { Gate::Open })
 }
 
 /// Placeholder weight for an unknown destination, whose lanes are never served.
@@ -598,7 +598,7 @@ impl Schedule {
             for &number in &lanes[from..end] {
                 let (lane, gate) = (
                     &mut self.lanes[number].lane,
-                    effective_gate(&self.gates, &self.namespaces, &batch.lane(number).name),
+                    effective_gate(&self.gates, &self.tenants, &batch.lane(number).name),
                 );
                 is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
                 lane.set_gate(gate);
@@ -632,7 +632,7 @@ impl Schedule {
             }
         });
         let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
-        self.endpoints.set_weights(endpoint, &self.namespaces, weight);
+        self.endpoints.set_weights(endpoint, &self.tenants, weight);
     }
 
     /// Replaces the gate snapshot, and adds the endpoints whose gates or tenants have changed to `changes`.
@@ -640,8 +640,8 @@ impl Schedule {
         if !Arc::ptr_eq(&gates, &self.gates) {
             changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
         }
-        match self.namespaces.catch_up(&mut self.revision) {
-            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_namespace(name))),
+        match self.tenants.catch_up(&mut self.revision) {
+            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),
             None => changes.extend(self.endpoints.all()),
         }
         self.gates = gates;

@@ -36,7 +36,7 @@ pub(super) use checkpointer::Checkpointer;
 pub(super) use config::LiveConfig;
 pub(super) use end::SessionEnd;
 use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::ShardLease;
@@ -95,7 +95,7 @@ pub(super) struct SessionDeps<'s> {
     pub metrics: &'s ShardMetrics,
 }
 
-/// Coordinates a shard's components while this node owns it.
+/// Coordinates a shard's components while this host owns it.
 pub(super) struct Session<'s> {
     ctx: &'s ShardContext,
     status: &'s ShardStatus,
@@ -247,7 +247,7 @@ impl<'s> Session<'s> {
         let monotonic = self.clock.monotonic();
         let time = self.clock.read();
         let is_lease_valid = self.clock.monotonic() < held.deadline;
-        self.backpressure.update(self.config.node_pressure(), &self.queues, self.ctx.options.claimed_max, monotonic)?;
+        self.backpressure.update(self.config.host_pressure(), &self.queues, self.ctx.options.claimed_max, monotonic)?;
         self.status.set_active(self.catch_up.is_done() && time.is_ok() && is_lease_valid);
         // Claim only after loading the gates and the entire feed: a later feed row may hold a message that is ordered
         // before those already applied.
@@ -392,8 +392,8 @@ impl<'s> Session<'s> {
     fn recall_blocked(&mut self) {
         let endpoints = self.queues.schedule_mut().take_pending_recalls();
         if !endpoints.is_empty() {
-            let belongs_to = |message: &ClaimedMessage, (namespace, destination): &(Namespace, DestinationName)| {
-                message.destination == *destination && message.namespace == *namespace
+            let belongs_to = |message: &ClaimedMessage, (tenant, destination): &(TenantName, DestinationName)| {
+                message.destination == *destination && message.tenant == *tenant
             };
             self.ctx
                 .publisher

@@ -6,8 +6,8 @@
 //!       └─────────────┴────────────┘ (store error, lease lost, index error)
 //! ```
 //!
-//! A corrupt index is quarantined. After repeated index errors, a node that shares its store withdraws from the shard
-//! so that another node can take it.
+//! A corrupt index is quarantined. After repeated index errors, a host that shares its store withdraws from the shard
+//! so that another host can take it.
 //!
 //! Each shard runs on its own thread. RocksDB calls normally take microseconds but can block on a flush or compaction,
 //! and such a stall must not delay other shards or intake. Store I/O and timers are still driven by the main tokio
@@ -46,9 +46,9 @@ const CHECKPOINT_ATTEMPTS_MAX: usize = 3;
 /// Bounds of the restart backoff. A session that outlasts the maximum resets the failure state.
 const RESTART_BACKOFF: Duration = Duration::from_millis(100);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// Number of index errors, since the last reset, after which this node withdraws.
+/// Number of index errors, since the last reset, after which this host withdraws.
 const INDEX_ERRORS_MAX: u32 = 5;
-/// Time for which a withdrawal excludes this node from the shard's placement.
+/// Time for which a withdrawal excludes this host from the shard's placement.
 const WITHDRAWAL_TTL: Duration = Duration::from_secs(600);
 
 /// Per-shard state that persists across sessions.
@@ -185,18 +185,18 @@ impl Shard {
     ///
     /// Returns `false` if the withdrawal could not be recorded.
     pub(super) async fn withdraw(&self, lease: Option<ShardLease>, reason: &str) -> bool {
-        let ShardContext { node_id, store, env, placement, stop, .. } = &*self.ctx;
-        if let Err(error) = store.withdraw(self.id, *node_id, WITHDRAWAL_TTL, reason.to_owned(), env.now()).await {
+        let ShardContext { host_id, store, env, placement, stop, .. } = &*self.ctx;
+        if let Err(error) = store.withdraw(self.id, *host_id, WITHDRAWAL_TTL, reason.to_owned(), env.now()).await {
             tracing::warn!(shard = self.id.0, %error, "failed to record shard withdrawal");
             return false;
         }
         self.metrics.record_withdrawal();
-        tracing::error!(shard = self.id.0, reason, "cannot run shard on this node; withdrawing");
+        tracing::error!(shard = self.id.0, reason, "cannot run shard on this host; withdrawing");
         if let Some(lease) = lease {
             self.release(lease).await;
         }
         placement.refresh();
-        // If every node has withdrawn, the shard stays assigned here. Retry after a timeout.
+        // If every host has withdrawn, the shard stays assigned here. Retry after a timeout.
         tokio::select! {
             () = placement.clone().reassigned(self.id) => {}
             () = env::sleep(RESTART_BACKOFF_MAX) => {}

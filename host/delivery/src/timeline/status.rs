@@ -12,10 +12,10 @@ use forebay_store::ShardId;
 
 use super::request::RequestSender;
 
-/// Time that a shard may take to move between nodes or to recover before it counts as stalled.
+/// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Details of the latest panic of a shard actor on this node.
+/// Details of the latest panic of a shard actor on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardFault {
     /// Affected shard.
@@ -35,9 +35,9 @@ pub enum FaultRecovery {
     RestartAt(Timestamp),
     /// The actor has restarted.
     Restarted,
-    /// This node withdrew so that another node can own the shard.
+    /// This host withdrew so that another host can own the shard.
     Withdrawn,
-    /// The shard is down until this node restarts.
+    /// The shard is down until this host restarts.
     Down,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct ShardStatus {
 }
 
 impl ShardStatus {
-    /// Returns `true` if the shard has caught up with its feed and is publishing from this node.
+    /// Returns `true` if the shard has caught up with its feed and is publishing from this host.
     pub(super) fn is_active(&self) -> bool {
         self.active.load(Ordering::Acquire)
     }
@@ -62,7 +62,7 @@ impl ShardStatus {
         self.set(&self.active, is_active);
     }
 
-    /// Returns `true` if another node owns the shard.
+    /// Returns `true` if another host owns the shard.
     pub(super) fn is_remote(&self) -> bool {
         self.remote.load(Ordering::Acquire)
     }
@@ -78,7 +78,7 @@ impl ShardStatus {
         flag.store(value, Ordering::Release);
     }
 
-    /// Returns `true` if the shard is active on this node or owned by another node.
+    /// Returns `true` if the shard is active on this host or owned by another host.
     pub(super) fn is_owned(&self) -> bool {
         self.is_active() || self.is_remote()
     }

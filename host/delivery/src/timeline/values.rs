@@ -5,7 +5,7 @@ use std::str::FromStr;
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
 
@@ -194,7 +194,7 @@ pub(super) fn encode_vacant_lane(name: &LaneName) -> Vec<u8> {
 /// Encodes a LANE value.
 pub(super) fn encode_lane(name: &LaneName, pending: Backlog) -> Vec<u8> {
     let mut value = [pending.messages, pending.bytes].map(u64::to_be_bytes).concat();
-    for component in [name.namespace.as_str(), name.destination.as_str()] {
+    for component in [name.tenant.as_str(), name.destination.as_str()] {
         value.push(u8::try_from(component.len()).expect("names are at most 63 bytes"));
         value.extend_from_slice(component.as_bytes());
     }
@@ -216,7 +216,7 @@ pub(super) fn encode_lane(name: &LaneName, pending: Backlog) -> Vec<u8> {
 pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let mut fields = FieldReader::new(value);
     let pending = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
-    let namespace = Namespace::from_str(fields.string()?).ok()?;
+    let tenant = TenantName::from_str(fields.string()?).ok()?;
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;
     let ordering = match kind {
@@ -236,7 +236,7 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
         KEY => OrderingDomain::Key(String::from_utf8(fields.rest().to_vec()).ok()?),
         _ => return None,
     };
-    Some(StoredLane { name: LaneName { namespace, destination, ordering }, pending, is_vacant: kind == VACANT })
+    Some(StoredLane { name: LaneName { tenant, destination, ordering }, pending, is_vacant: kind == VACANT })
 }
 
 /// Encodes an ORDER value.

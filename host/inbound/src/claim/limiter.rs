@@ -24,9 +24,9 @@ const CLAIM_BACKOFF: RetryPolicy =
 pub struct Pressure {
     /// Free slots of the claiming shape.
     pub free_slots: u32,
-    /// Rows of the pack in flight on this node.
+    /// Rows of the pack in flight on this host.
     pub local_rows: u32,
-    /// Rows of the pack in flight on all nodes if the budget is shared, otherwise on this node.
+    /// Rows of the pack in flight on all hosts if the budget is shared, otherwise on this host.
     pub processing_rows: u32,
     /// Number of `processing_rows` with an expired lease, or `None` if not counted.
     pub stale_rows: Option<u32>,
@@ -103,7 +103,7 @@ pub enum StaleOnlyReason {
     Degraded,
     /// The read pool is exhausted. Every fresh row would add a read to load its Event.
     Pool,
-    /// The shared budget is exhausted, partly by other nodes. A dead node's rows count until they are reclaimed.
+    /// The shared budget is exhausted, partly by other hosts. A dead host's rows count until they are reclaimed.
     BudgetShared,
 }
 
@@ -112,9 +112,9 @@ pub enum StaleOnlyReason {
 pub enum Denial {
     /// No slot is free.
     NoSlot,
-    /// This node alone has exhausted the drain budget.
+    /// This host alone has exhausted the drain budget.
     BudgetExhausted,
-    /// The shared budget is exhausted, partly by other nodes, and no lease has expired.
+    /// The shared budget is exhausted, partly by other hosts, and no lease has expired.
     BudgetShared,
     /// At least as many guest calls are waiting for an instance as rows could be claimed.
     Guests,
@@ -148,7 +148,7 @@ pub fn admit(pressure: &Pressure) -> Admission {
     }
 }
 
-/// Applies the resource limits, given a healthy store and capacity for `local_budget` more rows on this node.
+/// Applies the resource limits, given a healthy store and capacity for `local_budget` more rows on this host.
 fn admit_by_resources(pressure: &Pressure, local_budget: u32) -> Admission {
     let HostPressure { probe, pool, memory, disk } = pressure.host;
     if memory == PressureLevel::Exhausted {
@@ -157,7 +157,7 @@ fn admit_by_resources(pressure: &Pressure, local_budget: u32) -> Admission {
     if disk == PressureLevel::Exhausted {
         return Admission::Deny(Denial::Disk);
     }
-    // A claimed row that waits for an instance makes no progress and is unavailable to other nodes.
+    // A claimed row that waits for an instance makes no progress and is unavailable to other hosts.
     let rows_max = pressure.free_slots.min(CLAIM_ROWS_MAX).saturating_sub(pressure.calls_waiting);
     if rows_max == 0 {
         return Admission::Deny(Denial::Guests);

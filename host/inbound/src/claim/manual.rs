@@ -17,7 +17,7 @@ pub(super) struct ManualClaim {
 /// Result of a manual claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ManualClaimResult {
-    /// The work item was claimed and dispatched on this node.
+    /// The work item was claimed and dispatched on this host.
     Claimed,
     /// The work item was not eligible, for example because it is leased, blocked or delayed.
     NotClaimable,

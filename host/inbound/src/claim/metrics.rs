@@ -16,7 +16,7 @@ pub(super) fn describe() {
     describe_counter!("forebay_claim_failures_total", "Claim requests that failed or timed out");
     describe_counter!("forebay_claim_decisions_total", "Claim limiter decisions, by shape, decision and reason");
     describe_histogram!("forebay_claim_seconds", Unit::Seconds, "Claim request duration");
-    describe_gauge!("forebay_processing_rows", "Work items in flight on this node, by pack");
+    describe_gauge!("forebay_processing_rows", "Work items in flight on this host, by pack");
 }
 
 /// Cached metric handles for one pack.

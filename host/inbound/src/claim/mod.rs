@@ -1,11 +1,11 @@
 //! Claim scheduling. One scheduler per pack decides when to poll the queue and how many rows to claim.
 //!
 //! Invariants:
-//! - [`CentralClaimScheduler`] is the only caller of `Store::claim` for its pack on this node, and has at most one
+//! - [`CentralClaimScheduler`] is the only caller of `Store::claim` for its pack on this host, and has at most one
 //!   claim outstanding. Adding executors never adds queue scans.
 //! - Every claim follows a limiter grant and a slot reservation, so every claimed row has a slot to run in.
 //! - A claim reserves slots of one shape only. Capacity that is reserved but unused, however briefly, is unavailable to
-//!   other shapes and, through the shared budget, to other nodes.
+//!   other shapes and, through the shared budget, to other hosts.
 //! - Queue contents never create, stop or rebuild a scheduler. An idle scheduler sleeps until it is woken.
 
 mod empty;
@@ -43,12 +43,12 @@ pub fn describe() {
 pub struct ClaimOptions {
     /// Maximum interval between queue polls when there are no notifications.
     pub poll: Duration,
-    /// Maximum in-flight rows per pack across all nodes (`inbound.max_processing_rows`).
+    /// Maximum in-flight rows per pack across all hosts (`inbound.max_processing_rows`).
     ///
-    /// A row is in flight while it executes and until its outcome is recorded. If `None`, each node is limited only by
+    /// A row is in flight while it executes and until its outcome is recorded. If `None`, each host is limited only by
     /// the capacity of its executors.
     ///
-    /// The limit is exact. To enforce it, the claims of all nodes for the pack run one at a time.
+    /// The limit is exact. To enforce it, the claims of all hosts for the pack run one at a time.
     pub max_processing_rows: Option<NonZeroU32>,
     /// Timeout for one claim. Rows leased by a timed-out claim are recovered by lease expiry at the latest.
     pub timeout: Duration,

@@ -45,10 +45,10 @@ use crate::execute::{ClaimTimes, Executors, RUN_ITEMS_MAX, SERVED_WORK_TYPES};
 /// Claims are sequential and take a few milliseconds regardless of size, so batch size determines throughput.
 const BATCH_LINGER: Duration = Duration::from_millis(1);
 
-/// Poll interval while other nodes hold the shared budget or the ready rows. They send no notifications.
+/// Poll interval while other hosts hold the shared budget or the ready rows. They send no notifications.
 const SHARED_BUDGET_POLL: Duration = Duration::from_millis(50);
 
-/// The sole claimer of a pack's work items on this node.
+/// The sole claimer of a pack's work items on this host.
 pub struct CentralClaimScheduler {
     options: ClaimOptions,
     store: Store,
@@ -62,7 +62,7 @@ pub struct CentralClaimScheduler {
     /// Claims that may or may not have committed.
     unconfirmed: UnconfirmedClaims,
     empty: EmptyClasses,
-    /// Whether a class was marked empty although other nodes held some of its rows.
+    /// Whether a class was marked empty although other hosts held some of its rows.
     outrun: bool,
     metrics: ClaimMetrics,
 }
@@ -97,7 +97,7 @@ pub enum Tick {
         /// Number of rows claimed.
         rows: u32,
     },
-    /// The batch was short because other nodes held rows or the shared budget. They may not claim all of those rows.
+    /// The batch was short because other hosts held rows or the shared budget. They may not claim all of those rows.
     Outrun {
         /// Number of rows claimed.
         rows: u32,
@@ -455,7 +455,7 @@ impl CentralClaimScheduler {
         self.wait_for_lower_pressure().await;
     }
 
-    /// Waits briefly for capacity used by other nodes or other packs' guests, which can only be polled.
+    /// Waits briefly for capacity used by other hosts or other packs' guests, which can only be polled.
     async fn wait_for_shared_capacity(&self) {
         tokio::select! {
             () = self.executors.slot_released() => {}

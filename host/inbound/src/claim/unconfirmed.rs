@@ -19,7 +19,7 @@ pub(super) struct UnconfirmedClaims(VecDeque<UnconfirmedClaim>);
 
 struct UnconfirmedClaim {
     request: ClaimRequest,
-    /// Lease expiry on the monotonic clock. Any node can reclaim the rows after that.
+    /// Lease expiry on the monotonic clock. Any host can reclaim the rows after that.
     expires_at: Duration,
 }
 

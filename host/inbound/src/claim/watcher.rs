@@ -8,24 +8,24 @@ use forebay_store::{QueueMark, Store, StoreError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval at which an idle scheduler reads the queue counters to detect changes by other nodes.
+/// Interval at which an idle scheduler reads the queue counters to detect changes by other hosts.
 const SHARED_QUEUE_POLL: Duration = Duration::from_secs(1);
 
-/// Time without a local commit after which the store is asked for timers and other nodes' changes. A busy host never
+/// Time without a local commit after which the store is asked for timers and other hosts' changes. A busy host never
 /// needs those queries.
 const IDLE_AFTER: Duration = Duration::from_millis(10);
 
 /// Added to timers so that the delay or lease has definitely expired when they fire.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 
-/// Watches one pack's queue for local commits, other nodes' changes, and expiring delays and leases.
+/// Watches one pack's queue for local commits, other hosts' changes, and expiring delays and leases.
 pub(super) struct QueueWatcher {
     pack: PackName,
     store: Store,
     env: Env,
     poll: Duration,
     work_rx: watch::Receiver<u64>,
-    /// Queue counters observed before the last poll. Used only if the store is shared with other nodes.
+    /// Queue counters observed before the last poll. Used only if the store is shared with other hosts.
     mark: Option<QueueMark>,
 }
 
@@ -50,7 +50,7 @@ impl QueueWatcher {
 
     /// Waits for an enqueue, a reconcile, the next delay or lease expiry, or the poll interval.
     ///
-    /// Rows that were already claimable at `polled_at` do not arm the timer. This node has claimed all it can, so they
+    /// Rows that were already claimable at `polled_at` do not arm the timer. This host has claimed all it can, so they
     /// belong to generations or work types that it does not serve.
     pub(super) async fn wait_for_work(&mut self, polled_at: Timestamp, handle: &SchedulerHandle) {
         if self.work_rx.has_changed().unwrap_or(false) {
@@ -68,7 +68,7 @@ impl QueueWatcher {
         }
     }
 
-    /// Waits for a timer or for a change by another node. Returns the latest mark.
+    /// Waits for a timer or for a change by another host. Returns the latest mark.
     async fn wait_while_idle(&self, polled_at: Timestamp) -> Option<QueueMark> {
         env::sleep(IDLE_AFTER).await;
         let timer = async {

@@ -1,4 +1,4 @@
-//! Catalog of the generations loaded on this node.
+//! Catalog of the generations loaded on this host.
 //!
 //! The map is copy-on-write: readers take a snapshot and never wait for a generation to load.
 

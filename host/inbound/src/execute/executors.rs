@@ -17,8 +17,8 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
-use forebay_store::{Disposition, NamespaceShares, SuccessorLease};
-use forebay_tenants::Mirror;
+use forebay_store::{Disposition, SuccessorLease, TenantShares};
+use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -61,8 +61,8 @@ pub struct ExecutorDeps {
     pub env: Env,
     /// Transport for batch reads.
     pub transport: Arc<dyn ReadTransport>,
-    /// Source of per-namespace settings, if there are any.
-    pub resources: Option<Arc<Mirror>>,
+    /// Source of per-tenant settings, if there are any.
+    pub resources: Option<Arc<ResourceCache>>,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
 }
@@ -77,7 +77,7 @@ struct Shared {
     deps: Arc<ExecutorDeps>,
     slots: Slots,
     /// Indexed by shape.
-    shares: [NamespaceShares; Shape::COUNT],
+    shares: [TenantShares; Shape::COUNT],
     body_budget: BodyBudget,
     leases: LeaseTable,
     inputs: InputLoader,
@@ -120,10 +120,10 @@ impl Executors {
         metrics.progress.record_progress(deps.env.clock.monotonic());
         let (draining, release) = (CancellationToken::new(), CancellationToken::new());
         let (slots, body_budget) = (Slots::new(slots), BodyBudget::new(deps.options.bodies_bytes_max as u64));
-        let namespaces = deps.options.namespaces.clone();
-        let shares = Shape::ALL.map(|_| NamespaceShares::new(&namespaces));
+        let tenants = deps.options.tenants.clone();
+        let shares = Shape::ALL.map(|_| TenantShares::new(&tenants));
         let batch_reader =
-            Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), namespaces, deps.env.clone()));
+            Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), tenants, deps.env.clone()));
         let leases = LeaseTable::default();
         let inputs = InputLoader::new(&deps);
         let deps = Arc::new(deps);
@@ -184,8 +184,8 @@ impl Executors {
         self.shared.slots.free_for(layout, shape)
     }
 
-    /// Returns the state that divides the slots of `shape` between namespaces.
-    pub fn shares(&self, shape: Shape) -> NamespaceShares {
+    /// Returns the state that divides the slots of `shape` between tenants.
+    pub fn shares(&self, shape: Shape) -> TenantShares {
         self.shared.shares[shape.index()].clone()
     }
 
@@ -465,7 +465,7 @@ impl Shared {
         self.runs.end(&mut row.run);
         let finish_start = self.monotonic();
         if let Some(shape) = row.slot.shape() {
-            self.shares[shape.index()].charge(&row.item.namespace, finish_start.saturating_sub(row.claim.completed));
+            self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
         }
         let recorded = match self.should_hand_off(&row, &disposition, policy.coalescing) {
             true => Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await,

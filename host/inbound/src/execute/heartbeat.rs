@@ -40,7 +40,7 @@ pub enum WorkRenewalResult {
     Completed {
         /// Number of leases extended.
         renewed: usize,
-        /// Number of leases that this node no longer owns.
+        /// Number of leases that this host no longer owns.
         lost: usize,
     },
     /// The renewal failed or timed out.

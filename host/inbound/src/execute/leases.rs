@@ -1,7 +1,7 @@
-//! Tracks this node's work item leases and their local expiry times.
+//! Tracks this host's work item leases and their local expiry times.
 //!
-//! A lease is measured on the monotonic clock from *before* the request that granted it was sent. The node therefore
-//! always stops working on a row before the store would let another node reclaim it.
+//! A lease is measured on the monotonic clock from *before* the request that granted it was sent. The host therefore
+//! always stops working on a row before the store would let another host reclaim it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ struct Lease {
 impl LeaseTable {
     /// Registers the lease of a claimed row, valid locally until `expires_at`.
     ///
-    /// If the row is already registered, this node has reclaimed it from itself and the earlier execution is cancelled.
+    /// If the row is already registered, this host has reclaimed it from itself and the earlier execution is cancelled.
     pub(super) fn register(&self, item: &ClaimedWorkItem, expires_at: Duration) -> LeaseGuard {
         let lost = CancellationToken::new();
         let lease = Lease { token: item.lease, epoch: item.epoch, expires_at, lost: lost.clone() };

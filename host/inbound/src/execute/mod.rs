@@ -50,7 +50,7 @@ pub use executors::{ExecutorDeps, Executors};
 pub use flow::{Flow, NoopFlow};
 use forebay_core::lanes::Profile;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
@@ -68,7 +68,7 @@ pub fn describe() {
     metrics::describe();
 }
 
-/// The work types that executors handle. Other types are left to nodes that support them.
+/// The work types that executors handle. Other types are left to hosts that support them.
 pub const SERVED_WORK_TYPES: [WorkType; 2] = [WorkType::ConnectorEvent, WorkType::WorkflowActionApply];
 
 /// The default number of slots per pack, and the highest known to be safe.
@@ -84,8 +84,8 @@ pub struct ExecuteOptions {
     pub slots: u32,
     /// Division of the slots among queue classes (`inbound.queue_profile`).
     pub profile: Profile,
-    /// Source of the weights by which namespaces share the slots and reader calls.
-    pub namespaces: Namespaces,
+    /// Source of the weights by which tenants share the slots and reader calls.
+    pub tenants: TenantDirectory,
     /// Per-pack memory budget for bodies, in bytes (`inbound.bodies_max_mib`). A larger body runs alone.
     pub bodies_bytes_max: usize,
     /// Upper limit on any manifest's deadline (`flow.deadline_ms`).
@@ -103,7 +103,7 @@ impl Default for ExecuteOptions {
         Self {
             slots: SLOTS_SAFE_MAX,
             profile: Profile::default(),
-            namespaces: Namespaces::default(),
+            tenants: TenantDirectory::default(),
             bodies_bytes_max: 64 * 1_024 * 1_024,
             deadline_max: Duration::from_secs(10),
             lease: Duration::from_secs(30),

@@ -224,7 +224,7 @@ fn due_after(due: Due) -> Option<Duration> {
     }
 }
 
-/// Returns the due time according to this node's clock.
+/// Returns the due time according to this host's clock.
 fn due_at(due: Due, now: Timestamp) -> Timestamp {
     match due {
         Due::Now => now,
@@ -248,12 +248,12 @@ mod tests {
         Event {
             id: EventId::from_bytes([id; 16]),
             receipt_id: forebay_core::model::ids::ReceiptId::from_bytes([9; 16]),
-            namespace: "acme".parse().unwrap(),
+            tenant: "acme".parse().unwrap(),
             pack: "github".parse().unwrap(),
             generation: GenerationNumber(3),
             route: "github".parse().unwrap(),
             source_key: None,
-            delivery_key: "d".to_owned(),
+            dedup_key: "d".to_owned(),
             event_type: None,
             payload_digest: [0; 32],
             content_type: String::new(),

@@ -69,12 +69,12 @@ impl FlowRunner {
         };
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
-        if let (Disposition::Done { messages, .. }, Some(mirror)) = (&mut disposition, &self.deps.resources)
+        if let (Disposition::Done { messages, .. }, Some(resources)) = (&mut disposition, &self.deps.resources)
             && messages.iter().any(|message| message.destination.message_type().is_some())
         {
             // A host that is behind would silently skip a new subscriber.
-            match Box::pin(mirror.sync()).await {
-                Ok(()) => outcome::fan_out(messages, |message_type| mirror.subscribers(&event.namespace, message_type)),
+            match Box::pin(resources.sync()).await {
+                Ok(()) => outcome::fan_out(messages, |message_type| resources.subscribers(&event.tenant, message_type)),
                 Err(_) => disposition = Disposition::Release,
             }
         }
@@ -187,9 +187,9 @@ impl FlowRunner {
     }
 
     fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {
-        let Some(mirror) = &self.deps.resources else { return Ok(None) };
-        mirror
-            .settings(&event.namespace, &event.pack)
+        let Some(resources) = &self.deps.resources else { return Ok(None) };
+        resources
+            .settings(&event.tenant, &event.pack)
             .map_err(|error| Failure::new(FailureClass::Host, error.to_string()))
     }
 
@@ -209,7 +209,7 @@ impl FlowRunner {
         let request = EventReads {
             flow: Arc::clone(flow),
             generation: item.generation,
-            namespace: event.namespace.clone(),
+            tenant: event.tenant.clone(),
             received_at: event.received_at,
             settings: self.settings(event)?,
             reads,

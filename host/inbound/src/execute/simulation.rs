@@ -1,4 +1,4 @@
-//! Runs one namespace's flows to their end without a store, a network or a real clock, for pack fixtures.
+//! Runs one tenant's flows to their end without a store, a network or a real clock, for pack fixtures.
 //!
 //! The executor's own code decides what each execution commits. This module stands in only for the store, by applying
 //! those commits in memory. Flows run one after another, and a failed flow is not retried.
@@ -117,7 +117,7 @@ impl Simulation {
                 (Err(failure), _) => Some(Err(failure)),
                 (Ok(reads), Some(recorded)) => Some(replay_reads(&reads, recorded)),
                 (Ok(reads), None) => {
-                    requests.push((event.namespace.clone(), event.received_at, reads));
+                    requests.push((event.tenant.clone(), event.received_at, reads));
                     None
                 }
             });
@@ -210,7 +210,7 @@ fn work_item(Trigger { event, timer, attempt, .. }: &Trigger) -> ClaimedWorkItem
         id: WorkItemId::from_bytes(*timer.as_ref().map_or(event.id.as_bytes(), |timer| timer.id.as_bytes())),
         event_id: event.id,
         work_type: if timer.is_some() { WorkType::WorkflowActionApply } else { WorkType::ConnectorEvent },
-        namespace: event.namespace.clone(),
+        tenant: event.tenant.clone(),
         generation: event.generation,
         lease: LeaseToken::from_bytes([0; 16]),
         epoch: 1,

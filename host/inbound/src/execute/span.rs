@@ -10,7 +10,7 @@ use super::metrics::StageTimes;
 /// Continues the Event's trace, once the input is loaded.
 pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: &StageTimes) -> Span {
     let mut span = Span::child("execute", SpanKind::Consumer, event.trace, times.claim + times.load);
-    span.set("forebay.namespace", &event.namespace);
+    span.set("forebay.tenant", &event.tenant);
     span.set("forebay.pack", &event.pack);
     span.set("forebay.event.id", event.id);
     span.set("forebay.work_item.id", item.id);

@@ -18,7 +18,7 @@ use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
-use forebay_store::{ClaimRequest, Delivery, EnqueueOutcome, NewEvent, Store, WorkItemDetail};
+use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook, WorkItemDetail};
 use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -76,7 +76,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
             path: ROUTE.parse().unwrap(),
             verification: Verification::Plain,
             event_list: None,
-            delivery_key: None,
+            dedup_key: None,
             reused_key: ReusedKey::NewEvent,
             event_type: None,
             header_aliases: Vec::new(),
@@ -119,12 +119,12 @@ impl Harness {
         Self::from_fixture(Fixture::with_system_clock().await)
     }
 
-    /// Creates a harness on a database server that other nodes can share.
+    /// Creates a harness on a database server that other hosts can share.
     pub async fn on_server() -> Self {
         Self::from_fixture(Fixture::on_server().await)
     }
 
-    /// Creates another node on the same database, with no generations loaded.
+    /// Creates another host on the same database, with no generations loaded.
     pub async fn peer(&self) -> Self {
         Self::from_fixture(self.fixture.peer(7).await)
     }
@@ -203,12 +203,12 @@ impl Harness {
     pub async fn enqueue_coalescing<const N: usize>(&self, source_key: &str, bodies: [&str; N]) -> [WorkItemId; N] {
         let events = bodies.map(|body| {
             let event = self.fixture.event("", Some(source_key), body);
-            NewEvent { delivery_key: event.id.to_string(), ..event }
+            NewEvent { dedup_key: event.id.to_string(), ..event }
         });
         let ids = events.each_ref().map(|event| event.work_item_id);
-        let delivery = self.fixture.delivery(events.to_vec());
+        let webhook = self.fixture.webhook(events.to_vec());
         let coalescing = Coalescing::LatestBySource;
-        self.store.enqueue(Delivery { generation: self.generation, coalescing, ..delivery }).await.unwrap();
+        self.store.enqueue(Webhook { generation: self.generation, coalescing, ..webhook }).await.unwrap();
         ids
     }
 
@@ -216,7 +216,7 @@ impl Harness {
     pub async fn enqueue_with_class(&self, queue_class: QueueClass, count: usize) -> Vec<WorkItemId> {
         let event = || {
             let event = self.fixture.event("", None, "event");
-            NewEvent { delivery_key: event.id.to_string(), queue_class, ..event }
+            NewEvent { dedup_key: event.id.to_string(), queue_class, ..event }
         };
         let events: Vec<NewEvent> = std::iter::repeat_with(event).take(count).collect();
         let ids = events.iter().map(|event| event.work_item_id).collect();
@@ -224,25 +224,25 @@ impl Harness {
         ids
     }
 
-    /// Enqueues `count` unordered events for `namespace`.
-    pub async fn enqueue_for(&self, namespace: &str, count: usize) {
-        self.fixture.enqueue_for(namespace, QueueClass::Default, count).await;
+    /// Enqueues `count` unordered events for `tenant`.
+    pub async fn enqueue_for(&self, tenant: &str, count: usize) {
+        self.fixture.enqueue_for(tenant, QueueClass::Default, count).await;
     }
 
     async fn enqueue_events<const N: usize>(&self, events: [(Option<String>, &str); N]) -> [WorkItemId; N] {
         let events = events.map(|(source_key, body)| {
             let event = self.fixture.event("", source_key.as_deref(), body);
-            NewEvent { delivery_key: event.id.to_string(), ..event }
+            NewEvent { dedup_key: event.id.to_string(), ..event }
         });
         let ids = events.each_ref().map(|event| event.work_item_id);
         self.store_events(events.to_vec()).await;
         ids
     }
 
-    /// Stores events under the current generation and asserts that the delivery is not a duplicate.
+    /// Stores events under the current generation and asserts that the webhook is not a duplicate.
     async fn store_events(&self, events: Vec<NewEvent>) {
-        let delivery = Delivery { generation: self.generation, ..self.fixture.delivery(events) };
-        let result = self.store.enqueue(delivery).await.unwrap();
+        let webhook = Webhook { generation: self.generation, ..self.fixture.webhook(events) };
+        let result = self.store.enqueue(webhook).await.unwrap();
         assert!(matches!(result, EnqueueOutcome::Stored { .. }), "{result:?}");
     }
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A budget permit is acquired after verification and held until the store responds, even if the client disconnects.
 //! - Once a body is verified, its enqueue runs to completion regardless of disconnects and deadlines. The client may
-//!   get a `503` for a stored delivery. Its retry is then deduplicated if the route has a delivery key.
+//!   get a `503` for a stored webhook. Its retry is then deduplicated if the route has a dedup key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_platform::trace::{self, Span, SpanKind};
-use forebay_store::{Delivery, EnqueueOutcome, Store, StoreError};
+use forebay_store::{EnqueueOutcome, Store, StoreError, Webhook};
 use http::header::EXPECT;
 use http::request::Parts;
 use http::{Method, Request, Response, Uri};
@@ -66,7 +66,7 @@ pub(super) struct Intake {
 
 /// Result of admitting a request.
 enum Outcome {
-    /// The delivery is durable.
+    /// The webhook is durable.
     Accepted(Accepted, Arc<RouteEntry>),
     /// The request was a provider's URL verification handshake.
     Handshake(HandshakeReply),
@@ -192,16 +192,15 @@ impl Intake {
         };
         match validate(submission, upload).await? {
             ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
-            ValidatedRequest::Delivery(delivery) => {
+            ValidatedRequest::Webhook(webhook) => {
                 slot.authenticate();
-                let mut span = self.start_span(parts, &delivery, started, received);
+                let mut span = self.start_span(parts, &webhook, started, received);
                 let permit = self
                     .budget
-                    .admit(&entry.namespace, body_bytes)
+                    .admit(&entry.tenant, body_bytes)
                     .inspect_err(|rejection| span.fail(rejection.reason()))?;
                 let _stage = span.begin("store", SpanKind::Internal);
-                let result =
-                    self.enqueue(Delivery { trace: span.context(), ..delivery }, entry, permit, deadline).await;
+                let result = self.enqueue(Webhook { trace: span.context(), ..webhook }, entry, permit, deadline).await;
                 conclude_span(&mut span, &result);
                 result
             }
@@ -209,12 +208,12 @@ impl Intake {
     }
 
     /// Opens the span of a verified request. Other requests get none, so that strangers cannot flood the collector.
-    fn start_span(&self, parts: &Parts, delivery: &Delivery, started: Duration, received: Duration) -> Span {
+    fn start_span(&self, parts: &Parts, webhook: &Webhook, started: Duration, received: Duration) -> Span {
         let (parent, verified) = (trace::extract(&parts.headers), self.monotonic());
         let mut span = Span::entry("intake", SpanKind::Server, parent, verified.saturating_sub(started));
-        span.set("forebay.namespace", &delivery.namespace);
-        span.set("forebay.pack", &delivery.pack);
-        span.set("forebay.route", &delivery.route);
+        span.set("forebay.tenant", &webhook.tenant);
+        span.set("forebay.pack", &webhook.pack);
+        span.set("forebay.route", &webhook.route);
         span.stage("receive", received.saturating_sub(started));
         span.stage("verify", verified.saturating_sub(received));
         span
@@ -229,7 +228,7 @@ impl Intake {
         deadline: Instant,
     ) -> Result<(Bytes, Upload), Rejection> {
         let eviction = CancellationToken::new();
-        let mut upload = self.uploads.begin(entry.namespace.clone(), eviction.clone());
+        let mut upload = self.uploads.begin(entry.tenant.clone(), eviction.clone());
         let read = timeout_at(deadline, body::collect(body, self.options.body_bytes_max, &mut upload));
         let bytes = tokio::select! {
             // Prefer a completed body over a simultaneous shutdown.
@@ -242,18 +241,18 @@ impl Intake {
         Ok((bytes, upload))
     }
 
-    /// Stores a delivery in a separate task, so that dropping the request cannot cancel the write.
+    /// Stores a webhook in a separate task, so that dropping the request cannot cancel the write.
     async fn enqueue(
         &self,
-        delivery: Delivery,
+        webhook: Webhook,
         entry: Arc<RouteEntry>,
         permit: RequestPermit,
         deadline: Instant,
     ) -> Result<Outcome, Rejection> {
-        let receipt_id = delivery.receipt_id;
+        let receipt_id = webhook.receipt_id;
         let (store, unfinished) = (self.store.clone(), self.unfinished.token());
         let task = env::spawn("intake enqueue", async move {
-            let result = store.enqueue(delivery).await;
+            let result = store.enqueue(webhook).await;
             drop((permit, unfinished));
             result
         });
@@ -285,9 +284,9 @@ impl Intake {
 
     fn lookup_secrets(&self, entry: &RouteEntry, name: Option<&SecretName>) -> Result<Arc<[Secret]>, Rejection> {
         let Some(name) = name else { return Ok(Arc::default()) };
-        self.secrets.get(&entry.namespace, name).map_err(|error| {
+        self.secrets.get(&entry.tenant, name).map_err(|error| {
             if self.secret_log.should_log(self.monotonic()) {
-                tracing::warn!(%error, "rejecting deliveries: failed to read the route's secret");
+                tracing::warn!(%error, "rejecting webhooks: failed to read the route's secret");
             }
             Rejection::SecretInvalid
         })
@@ -305,7 +304,7 @@ impl Intake {
                 let route = entry.route.path.as_str();
                 tracing::warn!(
                     route,
-                    "rejecting deliveries: the route's signature covers the URL; set `intake.public_url`"
+                    "rejecting webhooks: the route's signature covers the URL; set `intake.public_url`"
                 );
             }
             return Err(Rejection::PublicUrlUnset);
@@ -326,7 +325,7 @@ impl Intake {
             StoreError::Unknown(_) => Rejection::StoreUnknown,
         };
         if self.store_log.should_log(self.monotonic()) {
-            tracing::warn!(%error, "rejecting deliveries: store write failed");
+            tracing::warn!(%error, "rejecting webhooks: store write failed");
         }
         rejection
     }

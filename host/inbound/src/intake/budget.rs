@@ -2,29 +2,29 @@
 //!
 //! Invariants:
 //! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong the hold (ADM-8).
-//! - If there are several namespaces, each must leave part of the budget free for the others (ADM-8).
+//! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
 //! - Acquiring never waits. A request that does not fit is rejected immediately.
 //! - A permit is released on drop, and lives as long as the body it accounts for.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use forebay_core::model::names::Namespace;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
 use metrics::Gauge;
 use parking_lot::Mutex;
 
 use super::IntakeOptions;
 use super::response::Rejection;
 
-/// A namespace may hold this multiple of what remains free. One busy namespace thus gets 3/4 of the budget, two get 3/7
+/// A tenant may hold this multiple of what remains free. One busy tenant thus gets 3/4 of the budget, two get 3/7
 /// each, and so on. A fixed share would instead let a few of them take everything.
 const HELD_PER_FREE_MAX: usize = 3;
 
 /// Limits shared by all admitted requests.
 pub(super) struct Budget {
     limit: Usage,
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     state: Mutex<State>,
     in_flight: Gauge,
     bytes_in_flight: Gauge,
@@ -33,7 +33,7 @@ pub(super) struct Budget {
 #[derive(Default)]
 struct State {
     total: Usage,
-    by_namespace: HashMap<Namespace, Usage>,
+    by_tenant: HashMap<TenantName, Usage>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -45,32 +45,26 @@ struct Usage {
 impl Budget {
     pub(super) fn new(options: &IntakeOptions, in_flight: Gauge, bytes_in_flight: Gauge) -> Arc<Self> {
         let limit = Usage { requests: options.requests_max, bytes: options.bytes_max };
-        Arc::new(Self {
-            limit,
-            namespaces: options.namespaces.clone(),
-            state: Mutex::default(),
-            in_flight,
-            bytes_in_flight,
-        })
+        Arc::new(Self { limit, tenants: options.tenants.clone(), state: Mutex::default(), in_flight, bytes_in_flight })
     }
 
-    /// Acquires a permit for a request with a body of `bytes`. A namespace's first request only needs to fit.
-    pub(super) fn admit(self: &Arc<Self>, namespace: &Namespace, bytes: usize) -> Result<RequestPermit, Rejection> {
-        let State { total, by_namespace } = &mut *self.state.lock();
+    /// Acquires a permit for a request with a body of `bytes`. A tenant's first request only needs to fit.
+    pub(super) fn admit(self: &Arc<Self>, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
+        let State { total, by_tenant } = &mut *self.state.lock();
         let free_requests = self.limit.requests.checked_sub(total.requests + 1).ok_or(Rejection::RequestsFull)?;
         let free_bytes = self.limit.bytes.checked_sub(total.bytes + bytes).ok_or(Rejection::BytesFull)?;
-        let held = by_namespace.entry(namespace.clone()).or_default();
+        let held = by_tenant.entry(tenant.clone()).or_default();
         let exceeds_share =
             held.requests >= free_requests * HELD_PER_FREE_MAX || held.bytes + bytes > free_bytes * HELD_PER_FREE_MAX;
-        if held.requests > 0 && exceeds_share && self.namespaces.count() > 1 {
-            return Err(Rejection::NamespaceFull);
+        if held.requests > 0 && exceeds_share && self.tenants.count() > 1 {
+            return Err(Rejection::TenantFull);
         }
         for usage in [held, &mut *total] {
             usage.requests += 1;
             usage.bytes += bytes;
         }
         self.update_gauges(*total);
-        Ok(RequestPermit { budget: self.clone(), namespace: namespace.clone(), bytes })
+        Ok(RequestPermit { budget: self.clone(), tenant: tenant.clone(), bytes })
     }
 
     fn update_gauges(&self, total: Usage) {
@@ -82,7 +76,7 @@ impl Budget {
 /// One request's share of the budget. Released on drop.
 pub(super) struct RequestPermit {
     budget: Arc<Budget>,
-    namespace: Namespace,
+    tenant: TenantName,
     bytes: usize,
 }
 
@@ -90,11 +84,11 @@ impl RequestPermit {
     /// Raises the permit to `bytes`, by the same rules as [`Budget::admit`].
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Rejection> {
         let Some(added @ 1..) = bytes.checked_sub(self.bytes) else { return Ok(()) };
-        let State { total, by_namespace } = &mut *self.budget.state.lock();
+        let State { total, by_tenant } = &mut *self.budget.state.lock();
         let free = self.budget.limit.bytes.checked_sub(total.bytes + added).ok_or(Rejection::BytesFull)?;
-        let held = by_namespace.entry(self.namespace.clone()).or_default();
-        if self.budget.namespaces.count() > 1 && held.requests > 1 && held.bytes + added > free * HELD_PER_FREE_MAX {
-            return Err(Rejection::NamespaceFull);
+        let held = by_tenant.entry(self.tenant.clone()).or_default();
+        if self.budget.tenants.count() > 1 && held.requests > 1 && held.bytes + added > free * HELD_PER_FREE_MAX {
+            return Err(Rejection::TenantFull);
         }
         held.bytes += added;
         total.bytes += added;
@@ -106,13 +100,13 @@ impl RequestPermit {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let State { total, by_namespace } = &mut *self.budget.state.lock();
-        for usage in by_namespace.get_mut(&self.namespace).into_iter().chain([&mut *total]) {
+        let State { total, by_tenant } = &mut *self.budget.state.lock();
+        for usage in by_tenant.get_mut(&self.tenant).into_iter().chain([&mut *total]) {
             usage.requests -= 1;
             usage.bytes -= self.bytes;
         }
-        if by_namespace.get(&self.namespace).is_some_and(|usage| usage.requests == 0) {
-            by_namespace.remove(&self.namespace);
+        if by_tenant.get(&self.tenant).is_some_and(|usage| usage.requests == 0) {
+            by_tenant.remove(&self.tenant);
         }
         self.budget.update_gauges(*total);
     }
@@ -121,36 +115,36 @@ impl Drop for RequestPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intake::tests::fixture::{namespaces, options};
+    use crate::intake::tests::fixture::{options, tenants};
 
     fn budget(count: usize) -> Arc<Budget> {
         let options = IntakeOptions {
             requests_max: 256,
             bytes_max: 25_600,
-            namespaces: namespaces(&["a", "b", "c", "d"][..count]),
+            tenants: tenants(&["a", "b", "c", "d"][..count]),
             ..options()
         };
         Budget::new(&options, Gauge::noop(), Gauge::noop())
     }
 
-    /// Acquires as many permits as the namespace can get.
-    fn fill(budget: &Arc<Budget>, namespace: &str, bytes: usize) -> Vec<RequestPermit> {
-        std::iter::from_fn(|| budget.admit(&namespace.parse().unwrap(), bytes).ok()).collect()
+    /// Acquires as many permits as the tenant can get.
+    fn fill(budget: &Arc<Budget>, tenant: &str, bytes: usize) -> Vec<RequestPermit> {
+        std::iter::from_fn(|| budget.admit(&tenant.parse().unwrap(), bytes).ok()).collect()
     }
 
     // ADM-1
     #[test]
-    fn sole_namespace_can_use_the_whole_budget() {
+    fn sole_tenant_can_use_the_whole_budget() {
         let budget = budget(1);
         assert_eq!([1, 400, 25_600, 25_601].map(|bytes| fill(&budget, "a", bytes).len()), [256, 64, 1, 0]);
     }
 
     // ADM-8
     #[test]
-    fn busy_namespaces_leave_room_for_others() {
+    fn busy_tenants_leave_room_for_others() {
         let budget = budget(4);
         for (bytes, expected) in [(1, [192, 48, 12, 3]), (400, [48, 12, 3, 1])] {
-            let permits = ["a", "b", "c", "d"].map(|namespace| fill(&budget, namespace, bytes));
+            let permits = ["a", "b", "c", "d"].map(|tenant| fill(&budget, tenant, bytes));
             assert_eq!(permits.map(|permits| permits.len()), expected);
         }
     }

@@ -1,10 +1,10 @@
-//! URL verification handshakes that providers perform before sending deliveries. Performs no I/O and stores nothing.
+//! URL verification handshakes that providers perform before sending webhooks. Performs no I/O and stores nothing.
 //!
 //! Invariants:
 //! - A route responds only to the handshake that it declares.
 //! - Responses are never rendered as HTML.
 //! - A signed handshake gets a response only if its signature is valid.
-//! - The host is not a signing oracle: a token signed for an unauthenticated caller is never a valid delivery body.
+//! - The host is not a signing oracle: a token signed for an unauthenticated caller is never a valid webhook body.
 
 use std::borrow::Cow;
 
@@ -83,7 +83,7 @@ pub(super) fn reply(request: Challenge, secrets: &[Secret]) -> Result<HandshakeR
     }
 }
 
-/// Responds to a handshake in a verified body, or returns `None` if the body is an ordinary delivery.
+/// Responds to a handshake in a verified body, or returns `None` if the body is an ordinary webhook.
 ///
 /// `secret` yields the secret that verified the request.
 pub(super) fn reply_to_body<'s>(
@@ -110,15 +110,15 @@ pub(super) fn reply_to_body<'s>(
             Ok(Some(HandshakeReply::Json(json!({ "plainToken": token, "encryptedToken": encrypted }).to_string())))
         }
         (Handshake::Discord, Some("0"), None) => Ok(Some(HandshakeReply::Empty)),
-        // Type 1 is a ping only for interactions. For webhook events it is a delivery.
+        // Type 1 is a ping only for interactions. For webhook events it is a webhook.
         (Handshake::Discord, Some("1"), Some(_)) => Ok(Some(HandshakeReply::Json(json!({ "type": 1 }).to_string()))),
         (_, _, _) => Ok(None),
     }
 }
 
-/// Returns whether `body` is acceptable as a delivery on a route with this handshake.
+/// Returns whether `body` is acceptable as a webhook on a route with this handshake.
 ///
-/// The X handshake signs any token with the delivery secret, so a token must never pass as a delivery.
+/// The X handshake signs any token with the webhook secret, so a token must never pass as a webhook.
 pub(super) fn may_deliver(handshake: &Handshake, body: &[u8]) -> bool {
     // A scheme that signs more than the body would accept any part of a token, or a token inside a form.
     *handshake != Handshake::X || !(body.is_empty() || is_token(body) || body.starts_with(b"payload="))

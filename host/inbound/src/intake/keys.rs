@@ -1,7 +1,7 @@
-//! Extracts an event's delivery key, source key, type and queue class according to its route's rules.
+//! Extracts an event's dedup key, source key, type and queue class according to its route's rules.
 //!
 //! The request is already authenticated, so extraction never fails (ADM-7):
-//! - A missing delivery key or source key is an [`Anomaly`].
+//! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
 //! - If the body is a form whose only field is `payload`, pointers refer to that field's JSON.
 //! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash. So is a key that ends in a space, because MySQL and
@@ -25,7 +25,7 @@ use super::pointer::{self, NotJson};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Keys {
     /// `None` if the key is missing, or the route declares none.
-    pub(super) delivery: Option<String>,
+    pub(super) webhook: Option<String>,
     /// `None` if the key is missing, or the route uses neither source lanes nor projections.
     pub(super) source: Option<String>,
     pub(super) event_type: Option<String>,
@@ -47,7 +47,7 @@ pub(super) enum Extent {
 /// Extracts the keys of one event. The body is parsed only if a rule needs it, and usually only once.
 pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: Extent) -> Keys {
     let source_rule = match (route.ordering, route.coalescing) {
-        (Ordering::Source | Ordering::Delivery, _) | (Ordering::None, Coalescing::SourceProjection) => {
+        (Ordering::Source | Ordering::Route, _) | (Ordering::None, Coalescing::SourceProjection) => {
             route.source_key.as_ref()
         }
         (Ordering::None, Coalescing::None | Coalescing::LatestBySource) => None,
@@ -56,23 +56,23 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
         QueueClassRule::Fixed(_) => None,
         QueueClassRule::ByValue { location, .. } => Some(location),
     };
-    let (delivery_rule, type_rule) = (route.delivery_key.as_ref(), route.event_type.as_ref());
-    let pointers = [delivery_rule, source_rule, type_rule, class_rule].map(|rule| rule.and_then(leading_pointer));
+    let (webhook_rule, type_rule) = (route.dedup_key.as_ref(), route.event_type.as_ref());
+    let pointers = [webhook_rule, source_rule, type_rule, class_rule].map(|rule| rule.and_then(leading_pointer));
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
     let fields = Fields { headers, body, json, pointers, values: pointer::find(json, pointers) };
 
-    let delivery = delivery_rule.and_then(|rule| fields.delivery_key(rule, extent)).and_then(normalize);
+    let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
-    let lacks_delivery = delivery_rule.is_some() && delivery.is_none();
+    let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
     let lacks_source = source_rule.is_some() && source.is_none();
     let anomalies = [
-        lacks_delivery.then_some(Anomaly::DeliveryKeyMissing),
+        lacks_webhook.then_some(Anomaly::DedupKeyMissing),
         lacks_source.then_some(Anomaly::SourceKeyMissing),
-        ((lacks_delivery || lacks_source) && fields.values.is_err()).then_some(Anomaly::BodyNotJson),
+        ((lacks_webhook || lacks_source) && fields.values.is_err()).then_some(Anomaly::BodyNotJson),
     ];
     Keys {
-        delivery,
+        webhook,
         source,
         event_type: type_rule.and_then(|rule| fields.value(rule)).and_then(truncate_type),
         queue_class: queue_class(&route.queue_class, class_rule.and_then(|rule| fields.value(rule))),
@@ -92,9 +92,9 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    fn delivery_key(&self, rule: &KeyRule, extent: Extent) -> Option<String> {
+    fn dedup_key(&self, rule: &KeyRule, extent: Extent) -> Option<String> {
         match (rule, extent) {
-            (KeyRule::First(rules), _) => rules.iter().find_map(|rule| self.delivery_key(rule, extent)),
+            (KeyRule::First(rules), _) => rules.iter().find_map(|rule| self.dedup_key(rule, extent)),
             // All elements of a batch share its headers.
             (KeyRule::Header(_), Extent::Element(position)) => Some(format!("{}#{position}", self.value(rule)?)),
             (KeyRule::Header(_) | KeyRule::Body, _) | (_, Extent::Request | Extent::Element(_)) => self.value(rule),

@@ -46,7 +46,7 @@ mod verify;
 use std::time::Duration;
 
 use admit::Intake;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::listener::Listener;
 use forebay_platform::secrets::Secrets;
@@ -73,8 +73,8 @@ pub struct IntakeOptions {
     pub requests_max: usize,
     /// Maximum total size of their bodies, in bytes.
     pub bytes_max: usize,
-    /// The namespaces that share these limits.
-    pub namespaces: Namespaces,
+    /// The tenants that share these limits.
+    pub tenants: TenantDirectory,
     /// Maximum size of one body, in bytes.
     pub body_bytes_max: usize,
     /// Time limit from the end of the request headers to the response. Reading the headers has a separate timeout.
@@ -85,7 +85,7 @@ pub struct IntakeOptions {
 
 /// The components that intake uses.
 pub struct IntakeDeps {
-    /// Stores deliveries.
+    /// Stores webhooks.
     pub store: Store,
     /// The active routes.
     pub routes: RouteTable,

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::{Namespace, RouteName};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use http::StatusCode;
 use http::request::Parts;
@@ -41,7 +41,7 @@ pub struct RejectionLog {
 }
 
 /// A route, its tenant's ID and a reason. All unknown paths share `None`, so that a scanner cannot create groups.
-type GroupKey = (Option<(Namespace, RouteName)>, Option<u64>, &'static str);
+type GroupKey = (Option<(TenantName, RouteName)>, Option<u64>, &'static str);
 
 /// A rejected request, with a count of those that followed it for the same route and reason.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ pub struct RejectedRequest {
     /// Number of requests, including this one.
     pub count: u64,
     /// The route that the request was meant for, if any.
-    pub route: Option<(Namespace, RouteName)>,
+    pub route: Option<(TenantName, RouteName)>,
     /// The response status.
     pub status: StatusCode,
     /// The `reason` label of the response metric.
@@ -66,10 +66,10 @@ pub struct RejectedRequest {
 
 impl RejectionLog {
     /// Returns up to `limit` matching entries, most recent first.
-    pub fn list(&self, namespace: Option<&Namespace>, route: Option<&RouteName>, limit: usize) -> Vec<RejectedRequest> {
+    pub fn list(&self, tenant: Option<&TenantName>, route: Option<&RouteName>, limit: usize) -> Vec<RejectedRequest> {
         let matches = |entry: &&RejectedRequest| match &entry.route {
-            Some(own) => namespace.is_none_or(|name| *name == own.0) && route.is_none_or(|name| *name == own.1),
-            None => namespace.is_none() && route.is_none(),
+            Some(own) => tenant.is_none_or(|name| *name == own.0) && route.is_none_or(|name| *name == own.1),
+            None => tenant.is_none() && route.is_none(),
         };
         let groups = self.groups.lock();
         let mut entries: Vec<_> = groups.values().flatten().filter(matches).collect();
@@ -78,16 +78,16 @@ impl RejectionLog {
     }
 
     /// Drops the entries of erased tenants, even if their names are in use again (TEN-6).
-    pub fn forget_erased(&self, namespaces: &Namespaces) {
-        let current_id = |(namespace, _): &(Namespace, RouteName)| Some(namespaces.get(namespace)?.id);
+    pub fn forget_erased(&self, tenants: &TenantDirectory) {
+        let current_id = |(tenant, _): &(TenantName, RouteName)| Some(tenants.get(tenant)?.id);
         self.groups.lock().retain(|(route, id, _), _| route.as_ref().and_then(current_id) == *id);
     }
 
     pub(super) fn record(&self, rejection: Rejection, request: &Parts, routes: &RouteTable, now: Timestamp) {
         let entry = intended_route(routes, request.uri.path());
-        let route = entry.as_ref().map(|entry| (entry.namespace.clone(), entry.route.path.clone()));
-        let tenant = route.as_ref().and_then(|(namespace, _)| routes.tenant_id(namespace));
-        let key = (route.clone(), tenant, rejection.reason());
+        let route = entry.as_ref().map(|entry| (entry.tenant.clone(), entry.route.path.clone()));
+        let tenant_id = route.as_ref().and_then(|(tenant, _)| routes.tenant_id(tenant));
+        let key = (route.clone(), tenant_id, rejection.reason());
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
             let stalest = groups.iter().min_by_key(|(_, group)| group.front().map(|entry| entry.last_at));
@@ -123,6 +123,6 @@ impl RejectionLog {
 /// Finds the route that `path` was meant for, ignoring case, extra slashes and a wrong prefix.
 fn intended_route(routes: &RouteTable, path: &str) -> Option<Arc<RouteEntry>> {
     let mut segments = path.rsplit('/').filter(|segment| !segment.is_empty());
-    let (route, namespace) = (segments.next()?, segments.next()?);
-    routes.find(&format!("/in/{namespace}/{route}").to_ascii_lowercase())
+    let (route, tenant) = (segments.next()?, segments.next()?);
+    routes.find(&format!("/in/{tenant}/{route}").to_ascii_lowercase())
 }

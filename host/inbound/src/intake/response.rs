@@ -75,7 +75,7 @@ rejections! {
         /// The handshake's verify token is wrong.
         HandshakeDenied "handshake_denied"
     }
-    NOT_FOUND "no_route" "No route matches this path. Expected /in/{namespace}/{route}." {
+    NOT_FOUND "no_route" "No route matches this path. Expected /in/{tenant}/{route}." {
         /// No route matches the path.
         NoRoute "no_route"
     }
@@ -101,8 +101,8 @@ rejections! {
         RequestsFull "requests_full"
         /// The limit on in-flight bytes is reached.
         BytesFull "bytes_full"
-        /// The namespace has used its share of the admission budget.
-        NamespaceFull "namespace_full"
+        /// The tenant has used its share of the admission budget.
+        TenantFull "tenant_full"
         /// The incomplete body was evicted to free memory for newer ones.
         UploadsFull "uploads_full"
         /// The connection was evicted to make room for a newer one.
@@ -121,7 +121,7 @@ rejections! {
         PublicUrlUnset "public_url_unset"
     }
     SERVICE_UNAVAILABLE "unknown"
-    "The request may or may not have been stored. Retry it; without a delivery key it may be stored twice." {
+    "The request may or may not have been stored. Retry it; without a dedup key it may be stored twice." {
         /// The commit is unconfirmed.
         StoreUnknown "store_unknown"
         /// The deadline passed before the commit completed.
@@ -129,7 +129,7 @@ rejections! {
     }
 }
 
-/// A durable delivery, stored by this request or an earlier one.
+/// A durable webhook, stored by this request or an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accepted {
     pub(super) receipt_id: ReceiptId,
@@ -137,7 +137,7 @@ pub(super) struct Accepted {
     pub(super) dedup: DedupStatus,
 }
 
-/// Whether a delivery is new or a duplicate.
+/// Whether a webhook is new or a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DedupStatus {
     /// Stored by this request.
@@ -146,7 +146,7 @@ pub(super) enum DedupStatus {
     Duplicate,
 }
 
-/// Builds the response to a durable delivery, in the format that its route declares (ADM-3, ADM-5).
+/// Builds the response to a durable webhook, in the format that its route declares (ADM-3, ADM-5).
 pub(super) fn accepted(accepted: &Accepted, ack: &AckResponse) -> Response<Full<Bytes>> {
     match ack {
         AckResponse::Receipt => json(StatusCode::ACCEPTED, receipt(accepted)),
@@ -226,7 +226,7 @@ pub(super) fn rejected(rejection: Rejection, entropy: &dyn Entropy) -> Response<
         | Rejection::TooLarge
         | Rejection::RequestsFull
         | Rejection::BytesFull
-        | Rejection::NamespaceFull
+        | Rejection::TenantFull
         | Rejection::UploadsFull
         | Rejection::StoreBusy
         | Rejection::StoreUnavailable

@@ -2,16 +2,16 @@
 //!
 //! Invariants:
 //! - The table is replaced atomically. A request uses the same entry from lookup to response.
-//! - A route path belongs to one pack across all namespaces.
+//! - A route path belongs to one pack across all tenants.
 //! - Paths match exactly, with no decoding, trimming, slash merging or redirects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use forebay_core::model::handshake::Handshake;
-use forebay_core::model::names::{Namespace, PackName, SecretName};
+use forebay_core::model::names::{PackName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::verification::Verification;
 use forebay_platform::secrets::Secrets;
 use parking_lot::RwLock;
@@ -27,10 +27,10 @@ pub struct RouteTable {
     entries: Arc<RwLock<RouteMap>>,
 }
 
-/// Routes and namespaces are looked up separately, so that the table does not grow with the number of tenants.
+/// Routes and tenants are looked up separately, so that the table does not grow with the number of tenants.
 #[derive(Default)]
 struct RouteMap {
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     by_path: HashMap<String, PackRoute>,
 }
 
@@ -42,28 +42,23 @@ struct PackRoute {
 }
 
 impl RouteMap {
-    fn entry(&self, namespace: Namespace, path: &str) -> Option<RouteEntry> {
+    fn entry(&self, tenant: TenantName, path: &str) -> Option<RouteEntry> {
         let PackRoute { pack, generation, route, is_forward } = self.by_path.get(path)?;
-        let tenant = self.namespaces.get(&namespace)?;
+        let settings = self.tenants.get(&tenant)?;
         // A tenant chooses its own verification secret, so a forward would let it send anything to the operator's
         // destinations, under the operator's signature. That needs an explicit grant (FWD-3).
-        let needs_grant = *is_forward && !self.namespaces.is_configured(&namespace);
-        let is_served = tenant.uses(pack) && (!needs_grant || tenant.packs.is_some());
-        is_served.then(|| RouteEntry {
-            namespace,
-            pack: pack.clone(),
-            generation: *generation,
-            route: Arc::clone(route),
-        })
+        let needs_grant = *is_forward && !self.tenants.is_configured(&tenant);
+        let is_served = settings.uses(pack) && (!needs_grant || settings.packs.is_some());
+        is_served.then(|| RouteEntry { tenant, pack: pack.clone(), generation: *generation, route: Arc::clone(route) })
     }
 
-    /// Returns the routes of one namespace, in no particular order.
-    fn entries(&self, namespace: &Namespace) -> impl Iterator<Item = RouteEntry> {
-        self.by_path.keys().filter_map(|path| self.entry(namespace.clone(), path))
+    /// Returns the routes of one tenant, in no particular order.
+    fn entries(&self, tenant: &TenantName) -> impl Iterator<Item = RouteEntry> {
+        self.by_path.keys().filter_map(|path| self.entry(tenant.clone(), path))
     }
 }
 
-/// The generation of a pack that admits new deliveries.
+/// The generation of a pack that admits new webhooks.
 #[derive(Clone)]
 pub struct ActiveGeneration {
     /// The pack's name.
@@ -74,14 +69,14 @@ pub struct ActiveGeneration {
     pub manifest: Arc<Manifest>,
 }
 
-/// An active route in one namespace.
+/// An active route in one tenant.
 #[derive(Debug)]
 pub struct RouteEntry {
-    /// The namespace that receives the events.
-    pub namespace: Namespace,
+    /// The tenant that receives the events.
+    pub tenant: TenantName,
     /// The pack that declares the route.
     pub pack: PackName,
-    /// The generation that admits deliveries.
+    /// The generation that admits webhooks.
     pub generation: GenerationNumber,
     /// The declaration.
     pub route: Arc<Route>,
@@ -90,8 +85,8 @@ pub struct RouteEntry {
 /// A reference to a secret that an active route needs.
 #[derive(Debug, Clone)]
 pub struct RouteSecret {
-    /// The namespace in which the secret is looked up.
-    pub namespace: Namespace,
+    /// The tenant in which the secret is looked up.
+    pub tenant: TenantName,
     /// The pack that declares the route.
     pub pack: PackName,
     /// The route's path.
@@ -105,7 +100,7 @@ impl RouteSecret {
     /// Returns the route's verification secret and handshake token, if it has them.
     pub fn for_route(entry: &RouteEntry) -> impl Iterator<Item = Self> {
         let secret_ref = |name: &SecretName, verification: Option<&Verification>| Self {
-            namespace: entry.namespace.clone(),
+            tenant: entry.tenant.clone(),
             pack: entry.pack.clone(),
             route: entry.route.path.to_string(),
             name: name.clone(),
@@ -128,11 +123,11 @@ impl RouteSecret {
         if public_url.is_none() && self.verification.as_ref().is_some_and(Verification::signs_uri) {
             return Err("the signature covers the webhook URL: set `intake.public_url`".to_owned());
         }
-        let (namespace, name) = (&self.namespace, &self.name);
-        let values = secrets.get(namespace, name).map_err(|error| error.to_string())?;
+        let (tenant, name) = (&self.tenant, &self.name);
+        let values = secrets.get(tenant, name).map_err(|error| error.to_string())?;
         let Some(verification) = &self.verification else { return Ok(()) };
         verify::check_secrets(verification, &values).map_err(|expected| {
-            format!("secret `{name}` for namespace `{namespace}` is not a valid key: expected {expected}")
+            format!("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")
         })
     }
 }
@@ -155,12 +150,12 @@ impl RouteTable {
         Self { entries: Arc::default() }
     }
 
-    /// Replaces the table with the routes of `active` in each of `namespaces` that uses their pack.
+    /// Replaces the table with the routes of `active` in each of `tenants` that uses their pack.
     ///
     /// # Errors
     ///
     /// [`RouteConflict`] if two packs declare the same path. The table is then unchanged.
-    pub fn replace(&self, namespaces: &Namespaces, active: &[ActiveGeneration]) -> Result<(), RouteConflict> {
+    pub fn replace(&self, tenants: &TenantDirectory, active: &[ActiveGeneration]) -> Result<(), RouteConflict> {
         let mut by_path = HashMap::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for route in &manifest.routes {
@@ -179,42 +174,42 @@ impl RouteTable {
                 }
             }
         }
-        *self.entries.write() = RouteMap { namespaces: namespaces.clone(), by_path };
+        *self.entries.write() = RouteMap { tenants: tenants.clone(), by_path };
         Ok(())
     }
 
-    pub(super) fn tenant_id(&self, namespace: &Namespace) -> Option<u64> {
-        Some(self.entries.read().namespaces.get(namespace)?.id)
+    pub(super) fn tenant_id(&self, tenant: &TenantName) -> Option<u64> {
+        Some(self.entries.read().tenants.get(tenant)?.id)
     }
 
-    /// Returns the secrets that the routes of the configured namespaces need, sorted by pack, route and namespace.
+    /// Returns the secrets that the routes of the configured tenants need, sorted by pack, route and tenant.
     pub fn secrets(&self) -> Vec<RouteSecret> {
         let (map, mut secrets) = (self.entries.read(), Vec::new());
-        for namespace in map.namespaces.configured() {
-            map.entries(&namespace).for_each(|entry| secrets.extend(RouteSecret::for_route(&entry)));
+        for tenant in map.tenants.configured() {
+            map.entries(&tenant).for_each(|entry| secrets.extend(RouteSecret::for_route(&entry)));
         }
-        secrets.sort_by(|a, b| (&a.pack, &a.route, &a.namespace).cmp(&(&b.pack, &b.route, &b.namespace)));
+        secrets.sort_by(|a, b| (&a.pack, &a.route, &a.tenant).cmp(&(&b.pack, &b.route, &b.tenant)));
         secrets
     }
 
-    /// Returns the routes of one namespace, sorted by path.
-    pub fn list(&self, namespace: &Namespace) -> Vec<RouteEntry> {
-        let mut entries: Vec<RouteEntry> = self.entries.read().entries(namespace).collect();
+    /// Returns the routes of one tenant, sorted by path.
+    pub fn list(&self, tenant: &TenantName) -> Vec<RouteEntry> {
+        let mut entries: Vec<RouteEntry> = self.entries.read().entries(tenant).collect();
         entries.sort_by(|a, b| a.route.path.cmp(&b.route.path));
         entries
     }
 
     /// Looks up the route for a request path.
     pub(super) fn find(&self, path: &str) -> Option<Arc<RouteEntry>> {
-        let (namespace, path) = path.strip_prefix(PREFIX)?.split_once('/')?;
-        self.entries.read().entry(namespace.parse().ok()?, path).map(Arc::new)
+        let (tenant, path) = path.strip_prefix(PREFIX)?.split_once('/')?;
+        self.entries.read().entry(tenant.parse().ok()?, path).map(Arc::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intake::tests::fixture::{manifest, namespaces, plain_route};
+    use crate::intake::tests::fixture::{manifest, plain_route, tenants};
 
     fn active(pack: &str, number: u32, paths: &[&str]) -> ActiveGeneration {
         let routes = paths.iter().map(|path| plain_route(path)).collect();
@@ -226,12 +221,12 @@ mod tests {
     }
 
     #[test]
-    fn route_is_served_in_every_namespace() {
+    fn route_is_served_in_every_tenant() {
         let table = RouteTable::empty();
-        table.replace(&namespaces(&["acme", "beta"]), &[active("github", 7, &["github", "ping"])]).unwrap();
-        for namespace in ["acme", "beta"] {
-            let entry = table.find(&format!("/in/{namespace}/ping")).unwrap();
-            assert_eq!((entry.namespace.as_str(), entry.generation.0), (namespace, 7));
+        table.replace(&tenants(&["acme", "beta"]), &[active("github", 7, &["github", "ping"])]).unwrap();
+        for tenant in ["acme", "beta"] {
+            let entry = table.find(&format!("/in/{tenant}/ping")).unwrap();
+            assert_eq!((entry.tenant.as_str(), entry.generation.0), (tenant, 7));
         }
         assert!(table.find("/in/other/ping").is_none());
     }
@@ -240,7 +235,7 @@ mod tests {
     #[test]
     fn paths_match_exactly() {
         let table = RouteTable::empty();
-        table.replace(&namespaces(&["acme"]), &[active("github", 1, &["github"])]).unwrap();
+        table.replace(&tenants(&["acme"]), &[active("github", 1, &["github"])]).unwrap();
         assert!(table.find("/in/acme/github").is_some());
         for path in [
             "",
@@ -269,8 +264,8 @@ mod tests {
     fn replace_removes_old_routes_in_all_clones() {
         let table = RouteTable::empty();
         let clone = table.clone();
-        table.replace(&namespaces(&["acme"]), &[active("github", 1, &["old", "kept"])]).unwrap();
-        table.replace(&namespaces(&["acme"]), &[active("github", 2, &["kept", "new"])]).unwrap();
+        table.replace(&tenants(&["acme"]), &[active("github", 1, &["old", "kept"])]).unwrap();
+        table.replace(&tenants(&["acme"]), &[active("github", 2, &["kept", "new"])]).unwrap();
         assert!(clone.find("/in/acme/old").is_none());
         assert_eq!(clone.find("/in/acme/kept").unwrap().generation, GenerationNumber(2));
         assert!(clone.find("/in/acme/new").is_some());
@@ -279,9 +274,9 @@ mod tests {
     #[test]
     fn conflict_names_both_packs_and_keeps_table() {
         let table = RouteTable::empty();
-        table.replace(&namespaces(&["acme"]), &[active("github", 1, &["hooks"])]).unwrap();
+        table.replace(&tenants(&["acme"]), &[active("github", 1, &["hooks"])]).unwrap();
         let conflict = table
-            .replace(&namespaces(&[]), &[active("github", 1, &["hooks"]), active("stripe", 1, &["other", "hooks"])])
+            .replace(&tenants(&[]), &[active("github", 1, &["hooks"]), active("stripe", 1, &["other", "hooks"])])
             .unwrap_err();
         let expected =
             "packs `github` and `stripe` both declare the route `hooks`: rename one, or serve only one of them";

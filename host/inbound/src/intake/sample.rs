@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::Secret;
@@ -18,8 +18,8 @@ use super::verify::{SignedRequest, verify};
 /// A sample request and its target route.
 #[derive(Debug)]
 pub struct Sample<'s> {
-    /// The target namespace.
-    pub namespace: Namespace,
+    /// The target tenant.
+    pub tenant: TenantName,
     /// The pack that declares the route.
     pub pack: PackName,
     /// The generation that would admit it.
@@ -50,7 +50,7 @@ impl Sample<'_> {
     pub fn events(self) -> (Vec<Event>, Anomalies) {
         let submission = Submission {
             entry: Arc::new(RouteEntry {
-                namespace: self.namespace,
+                tenant: self.tenant,
                 pack: self.pack,
                 generation: self.generation,
                 route: Arc::new(self.route.clone()),
@@ -62,25 +62,25 @@ impl Sample<'_> {
             now: self.received_at,
             entropy: [self.entropy; 3],
         };
-        let delivery = submission.into_delivery();
+        let webhook = submission.into_webhook();
         let to_event = |new_event: &forebay_store::NewEvent| Event {
             id: new_event.id,
-            receipt_id: delivery.receipt_id,
-            namespace: delivery.namespace.clone(),
-            pack: delivery.pack.clone(),
-            generation: delivery.generation,
-            route: delivery.route.clone(),
+            receipt_id: webhook.receipt_id,
+            tenant: webhook.tenant.clone(),
+            pack: webhook.pack.clone(),
+            generation: webhook.generation,
+            route: webhook.route.clone(),
             source_key: new_event.source_key.clone(),
-            delivery_key: new_event.delivery_key.clone(),
+            dedup_key: new_event.dedup_key.clone(),
             event_type: new_event.event_type.clone(),
             payload_digest: new_event.payload_digest,
-            content_type: delivery.content_type.clone(),
-            headers: delivery.headers.clone(),
+            content_type: webhook.content_type.clone(),
+            headers: webhook.headers.clone(),
             body: new_event.body.clone(),
-            received_at: delivery.received_at,
+            received_at: webhook.received_at,
             trace: None,
         };
-        let anomalies = delivery.events.iter().flat_map(|event| event.anomalies.iter()).collect();
-        (delivery.events.iter().map(to_event).collect(), anomalies)
+        let anomalies = webhook.events.iter().flat_map(|event| event.anomalies.iter()).collect();
+        (webhook.events.iter().map(to_event).collect(), anomalies)
     }
 }

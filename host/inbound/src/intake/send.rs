@@ -3,14 +3,14 @@
 //! Invariants:
 //! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
 //!   not displace webhooks.
-//! - The sender is authenticated before its body arrives, so the upload already counts against its namespace.
+//! - The sender is authenticated before its body arrives, so the upload already counts against its tenant.
 //! - A permit is held until the store responds, even if the client disconnects.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::message::MESSAGE_BYTES_MAX;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 use forebay_store::{SendOutcome, SendRequest, Store, StoreError};
 use hyper::body::Body;
@@ -49,9 +49,9 @@ pub enum SendRejection {
     /// The host's budget is exhausted.
     #[error("too many sends are in progress: retry after the delay in Retry-After")]
     Busy,
-    /// The namespace has used its share of the budget.
-    #[error("the namespace has too many sends in progress: retry after the delay in Retry-After")]
-    NamespaceBusy,
+    /// The tenant has used its share of the budget.
+    #[error("the tenant has too many sends in progress: retry after the delay in Retry-After")]
+    TenantBusy,
     /// The body, or all copies of its messages together, exceed this many bytes.
     #[error("the request, or all copies of its messages, exceed {0} bytes: send fewer or smaller messages")]
     TooLarge(usize),
@@ -71,26 +71,25 @@ impl SendAdmission {
     }
 
     /// Acquires a permit without waiting, and reads the body under it.
-    pub async fn receive<B>(&self, namespace: &Namespace, mut body: B) -> Result<(Vec<u8>, SendPermit), SendRejection>
+    pub async fn receive<B>(&self, tenant: &TenantName, mut body: B) -> Result<(Vec<u8>, SendPermit), SendRejection>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
     {
         let deadline = env::deadline(self.options.deadline);
-        let result =
-            timeout_at(deadline, self.read(namespace, &mut body)).await.map_err(|_| SendRejection::Incomplete)?;
+        let result = timeout_at(deadline, self.read(tenant, &mut body)).await.map_err(|_| SendRejection::Incomplete)?;
         if result.is_err() {
             drop(env::spawn("send discard", body::discard(body)));
         }
         result.map(|(bytes, permit)| (bytes, SendPermit { permit, deadline }))
     }
 
-    async fn read<B>(&self, namespace: &Namespace, body: &mut B) -> Result<(Vec<u8>, RequestPermit), SendRejection>
+    async fn read<B>(&self, tenant: &TenantName, body: &mut B) -> Result<(Vec<u8>, RequestPermit), SendRejection>
     where
         B: Body<Data = Bytes> + Unpin,
     {
         let limit = self.options.body_bytes_max.min(MESSAGE_BYTES_MAX as usize);
         let declared = within(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX), limit)?;
-        let mut permit = self.budget.admit(namespace, declared).map_err(overload)?;
+        let mut permit = self.budget.admit(tenant, declared).map_err(overload)?;
         let mut bytes = Vec::with_capacity(declared);
         while let Some(data) = body::next_chunk(body).await.map_err(|_| SendRejection::Incomplete)? {
             permit.grow_to(within(bytes.len() + data.len(), limit)?).map_err(overload)?;
@@ -122,5 +121,5 @@ fn within(bytes: usize, limit: usize) -> Result<usize, SendRejection> {
 }
 
 fn overload(rejection: Rejection) -> SendRejection {
-    if rejection == Rejection::NamespaceFull { SendRejection::NamespaceBusy } else { SendRejection::Busy }
+    if rejection == Rejection::TenantFull { SendRejection::TenantBusy } else { SendRejection::Busy }
 }

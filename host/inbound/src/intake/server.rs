@@ -77,7 +77,7 @@ pub(super) async fn run(listener: Listener, intake: Arc<Intake>, limits: ServerL
     let shutdown = async {
         stop.cancelled().await;
         if !intake.drain(limits.body_grace).await {
-            tracing::warn!("intake drain timed out with deliveries still being written");
+            tracing::warn!("intake drain timed out with webhooks still being written");
         }
         closing.cancel();
     };

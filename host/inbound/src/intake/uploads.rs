@@ -2,13 +2,13 @@
 //!
 //! Anyone can start an upload, so holding this memory must not deny it to others. When it runs out, the oldest
 //! incomplete upload is evicted. To displace an upload, other clients must therefore fill the pool within the time that
-//! it takes. While one namespace holds more than half of the pool, its uploads go first.
+//! it takes. While one tenant holds more than half of the pool, its uploads go first.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use metrics::Gauge;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -27,12 +27,12 @@ struct Pool {
     /// Keyed by upload id, oldest first.
     reservations: BTreeMap<u64, Reservation>,
     bytes: usize,
-    bytes_by_namespace: HashMap<Namespace, usize>,
+    bytes_by_tenant: HashMap<TenantName, usize>,
     last_id: u64,
 }
 
 struct Reservation {
-    namespace: Namespace,
+    tenant: TenantName,
     bytes: usize,
     /// `None` once the body is complete. Verification cannot be interrupted, so eviction would free nothing.
     eviction: Option<CancellationToken>,
@@ -43,7 +43,7 @@ impl Pool {
     fn release(&mut self, id: u64) -> Option<CancellationToken> {
         let reservation = self.reservations.remove(&id)?;
         self.bytes -= reservation.bytes;
-        if let Entry::Occupied(mut held) = self.bytes_by_namespace.entry(reservation.namespace) {
+        if let Entry::Occupied(mut held) = self.bytes_by_tenant.entry(reservation.tenant) {
             *held.get_mut() -= reservation.bytes;
             if *held.get() == 0 {
                 held.remove();
@@ -52,10 +52,10 @@ impl Pool {
         reservation.eviction
     }
 
-    /// Returns the oldest incomplete upload, optionally within one namespace.
-    fn oldest(&self, within: Option<&Namespace>) -> Option<u64> {
+    /// Returns the oldest incomplete upload, optionally within one tenant.
+    fn oldest(&self, within: Option<&TenantName>) -> Option<u64> {
         let is_candidate = |reservation: &Reservation| {
-            reservation.eviction.is_some() && within.is_none_or(|namespace| *namespace == reservation.namespace)
+            reservation.eviction.is_some() && within.is_none_or(|tenant| *tenant == reservation.tenant)
         };
         self.reservations.iter().find(|(_, reservation)| is_candidate(reservation)).map(|(id, _)| *id)
     }
@@ -67,15 +67,15 @@ impl Uploads {
     }
 
     /// Starts an upload that holds no memory. Its owner must drop the body when `eviction` is cancelled.
-    pub(super) fn begin(self: &Arc<Self>, namespace: Namespace, eviction: CancellationToken) -> Upload {
-        Upload { uploads: self.clone(), namespace, eviction, id: None }
+    pub(super) fn begin(self: &Arc<Self>, tenant: TenantName, eviction: CancellationToken) -> Upload {
+        Upload { uploads: self.clone(), tenant, eviction, id: None }
     }
 }
 
 /// One body's share of the pool. Released on drop.
 pub(super) struct Upload {
     uploads: Arc<Uploads>,
-    namespace: Namespace,
+    tenant: TenantName,
     eviction: CancellationToken,
     /// Assigned by the first reservation.
     id: Option<u64>,
@@ -84,11 +84,11 @@ pub(super) struct Upload {
 impl Upload {
     /// Reserves `bytes` more, evicting older uploads as needed. Fails if this upload is itself evicted.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Rejection> {
-        let Self { uploads, namespace, eviction, id } = self;
+        let Self { uploads, tenant, eviction, id } = self;
         let pool = &mut *uploads.pool.lock();
         let id = *id.get_or_insert_with(|| {
             pool.last_id += 1;
-            let reservation = Reservation { namespace: namespace.clone(), bytes: 0, eviction: Some(eviction.clone()) };
+            let reservation = Reservation { tenant: tenant.clone(), bytes: 0, eviction: Some(eviction.clone()) };
             pool.reservations.insert(pool.last_id, reservation);
             pool.last_id
         });
@@ -96,15 +96,15 @@ impl Upload {
             return Err(Rejection::UploadsFull);
         }
         while pool.bytes + bytes > uploads.bytes_max {
-            let dominant = pool.bytes_by_namespace.iter().find(|(_, held)| **held > uploads.bytes_max / 2);
-            let oldest = dominant.and_then(|(namespace, _)| pool.oldest(Some(namespace)));
+            let dominant = pool.bytes_by_tenant.iter().find(|(_, held)| **held > uploads.bytes_max / 2);
+            let oldest = dominant.and_then(|(tenant, _)| pool.oldest(Some(tenant)));
             let oldest = oldest.or_else(|| pool.oldest(None)).filter(|oldest| *oldest != id);
             if let Some(eviction) = pool.release(oldest.ok_or(Rejection::UploadsFull)?) {
                 eviction.cancel();
             }
         }
         pool.reservations.entry(id).and_modify(|reservation| reservation.bytes += bytes);
-        *pool.bytes_by_namespace.entry(namespace.clone()).or_default() += bytes;
+        *pool.bytes_by_tenant.entry(tenant.clone()).or_default() += bytes;
         pool.bytes += bytes;
         uploads.gauge.set(pool.bytes as f64);
         Ok(())
@@ -133,8 +133,8 @@ impl Drop for Upload {
 mod tests {
     use super::*;
 
-    fn upload(uploads: &Arc<Uploads>, namespace: &str, bytes: usize) -> Upload {
-        let mut upload = uploads.begin(namespace.parse().unwrap(), CancellationToken::new());
+    fn upload(uploads: &Arc<Uploads>, tenant: &str, bytes: usize) -> Upload {
+        let mut upload = uploads.begin(tenant.parse().unwrap(), CancellationToken::new());
         upload.grow(bytes).unwrap();
         upload
     }
@@ -155,7 +155,7 @@ mod tests {
 
     // ADM-8
     #[test]
-    fn burst_evicts_only_its_own_namespace() {
+    fn burst_evicts_only_its_own_tenant() {
         let uploads = Uploads::new(100, Gauge::noop());
         let mut quiet = upload(&uploads, "quiet", 10);
         let _burst: Vec<_> = (0..50).map(|_| upload(&uploads, "noisy", 10)).collect();

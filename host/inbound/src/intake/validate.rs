@@ -1,4 +1,4 @@
-//! Verifies a fully received request and converts it into a delivery.
+//! Verifies a fully received request and converts it into a webhook.
 //!
 //! This module uses no I/O, clock or random source, so large bodies can be validated on the blocking pool.
 
@@ -11,7 +11,7 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::pack::Route;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::Secret;
-use forebay_store::{Delivery, NewEvent};
+use forebay_store::{NewEvent, Webhook};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, Method};
 use sha2::{Digest, Sha256};
@@ -41,14 +41,14 @@ pub(super) struct Submission {
 
 /// A verified request.
 pub(super) enum ValidatedRequest {
-    /// A delivery to be stored.
-    Delivery(Delivery),
+    /// A webhook to be stored.
+    Webhook(Webhook),
     /// A handshake, with the response to send.
     Handshake(HandshakeReply),
 }
 
 impl Submission {
-    /// Verifies the signature and classifies the request as a delivery or a handshake.
+    /// Verifies the signature and classifies the request as a webhook or a handshake.
     pub(super) fn validate(self) -> Result<ValidatedRequest, Rejection> {
         let signed =
             SignedRequest { method: Method::POST.as_str(), uri: &self.uri, headers: &self.headers, body: &self.body };
@@ -77,11 +77,11 @@ impl Submission {
                 return Err(Rejection::SignatureMismatch);
             }
         }
-        Ok(ValidatedRequest::Delivery(self.into_delivery()))
+        Ok(ValidatedRequest::Webhook(self.into_webhook()))
     }
 
     /// Splits the body into events and derives their keys. Does not verify the signature.
-    pub(super) fn into_delivery(self) -> Delivery {
+    pub(super) fn into_webhook(self) -> Webhook {
         let Self { entry, uri: _, headers, body, secrets: _, now, entropy } = self;
         let route = &entry.route;
         let receipt_id = ReceiptId::new(now, entropy[0]);
@@ -103,7 +103,7 @@ impl Submission {
             events.push(NewEvent {
                 id: EventId::new(now, event),
                 work_item_id: WorkItemId::new(now, work_item),
-                delivery_key: keys.delivery.unwrap_or_else(|| unique_key(route, receipt_id, position)),
+                dedup_key: keys.webhook.unwrap_or_else(|| unique_key(route, receipt_id, position)),
                 source_key: keys.source,
                 queue_class: keys.queue_class,
                 event_type: keys.event_type,
@@ -119,9 +119,9 @@ impl Submission {
                 body,
             });
         }
-        Delivery {
+        Webhook {
             receipt_id,
-            namespace: entry.namespace.clone(),
+            tenant: entry.tenant.clone(),
             pack: entry.pack.clone(),
             generation: entry.generation,
             route: route.path.clone(),

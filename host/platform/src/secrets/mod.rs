@@ -1,11 +1,11 @@
 //! Operator-provided secrets, read from one directory through a capability handle.
 //!
-//! `DIR/{namespace}/{name}` holds a namespace's own secret, and `DIR/{name}` is the shared fallback. A file contains
+//! `DIR/{tenant}/{name}` holds a tenant's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
-//! A namespace's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence.
+//! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence.
 //!
-//! Credentials for a pack's readers are in `DIR/{namespace}/{pack}.pack/{name}` or `DIR/{pack}.pack/{name}`. A manifest
+//! Credentials for a pack's readers are in `DIR/{tenant}/{pack}.pack/{name}` or `DIR/{pack}.pack/{name}`. A manifest
 //! chooses both the secret and the host that receives it, so a pack can access only its own directory.
 //!
 //! Invariants:
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cap_std::fs::{Dir, MetadataExt, OpenOptions, OpenOptionsExt};
-use forebay_core::model::names::{Namespace, PackName, SecretName};
+use forebay_core::model::names::{PackName, SecretName, TenantName};
 use parking_lot::Mutex;
 
 use crate::env::Env;
@@ -70,23 +70,23 @@ impl std::fmt::Debug for Secret {
 /// Failure to load a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// Neither a namespace file nor a shared file exists.
+    /// Neither a tenant file nor a shared file exists.
     #[error(
-        "missing secret `{name}` for namespace `{namespace}`: write it to {namespace}/{file} or {file} in the secrets directory"
+        "missing secret `{name}` for tenant `{tenant}`: write it to {tenant}/{file} or {file} in the secrets directory"
     )]
     Missing {
-        /// Namespace that needs the secret.
-        namespace: Namespace,
+        /// Tenant that needs the secret.
+        tenant: TenantName,
         /// Name of the secret.
         name: SecretName,
         /// Relative path of the shared file.
         file: String,
     },
     /// The secret must be in the database, but is not.
-    #[error("missing secret `{name}`: run `forebay secret set {name} --namespace {namespace}`")]
+    #[error("missing secret `{name}`: run `forebay secret set {name} --tenant {tenant}`")]
     NotStored {
-        /// Namespace that needs the secret.
-        namespace: Namespace,
+        /// Tenant that needs the secret.
+        tenant: TenantName,
         /// Name of the secret.
         name: SecretName,
     },
@@ -109,18 +109,18 @@ pub struct Secrets {
 
 /// Looks up a secret in the database's in-memory copy. Returns `None` if it is not stored there.
 pub type StoredSecrets =
-    Arc<dyn Fn(&Namespace, &SecretName) -> Option<Result<Arc<[Secret]>, SecretError>> + Send + Sync>;
+    Arc<dyn Fn(&TenantName, &SecretName) -> Option<Result<Arc<[Secret]>, SecretError>> + Send + Sync>;
 
 struct Shared {
     directory: Dir,
     env: Env,
-    /// Keys come from namespaces, routes, readers and destinations, never from request data.
+    /// Keys come from tenants, routes, readers and destinations, never from request data.
     files: Mutex<HashMap<CacheKey, CachedFile>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CacheKey {
-    namespace: Namespace,
+    tenant: TenantName,
     /// Set for the credentials of a pack's readers.
     pack: Option<PackName>,
     name: SecretName,
@@ -180,28 +180,28 @@ impl Secrets {
     }
 
     /// Like [`Secrets::get`], but never reads a file. For names that a tenant has chosen.
-    pub fn get_stored(&self, namespace: &Namespace, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
-        let stored = self.stored.as_ref().and_then(|stored| stored(namespace, name));
-        stored.unwrap_or_else(|| Err(SecretError::NotStored { namespace: namespace.clone(), name: name.clone() }))
+    pub fn get_stored(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
+        stored.unwrap_or_else(|| Err(SecretError::NotStored { tenant: tenant.clone(), name: name.clone() }))
     }
 
     /// Returns the values of a secret, newest first. The list is never empty.
     ///
     /// Reads a small local file at most once per [`RECHECK_AFTER`] and otherwise uses the cache, so it may be called
     /// from async code.
-    pub fn get(&self, namespace: &Namespace, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
-        let stored = self.stored.as_ref().and_then(|stored| stored(namespace, name));
-        stored.unwrap_or_else(|| self.lookup(CacheKey { namespace: namespace.clone(), pack: None, name: name.clone() }))
+    pub fn get(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
+        stored.unwrap_or_else(|| self.lookup(CacheKey { tenant: tenant.clone(), pack: None, name: name.clone() }))
     }
 
     /// Like [`Secrets::get`], but for the credentials of a pack's readers.
     pub fn get_for_pack(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         pack: &PackName,
         name: &SecretName,
     ) -> Result<Arc<[Secret]>, SecretError> {
-        self.lookup(CacheKey { namespace: namespace.clone(), pack: Some(pack.clone()), name: name.clone() })
+        self.lookup(CacheKey { tenant: tenant.clone(), pack: Some(pack.clone()), name: name.clone() })
     }
 
     /// Reads [`ENCRYPTION_KEY_FILE`], without caching. Returns `None` if it does not exist.
@@ -231,8 +231,8 @@ impl Secrets {
         let warned = cached.is_some_and(|file| file.readable_by_others);
         let file = self.shared.read(&key, now);
         if file.readable_by_others && !warned {
-            let CacheKey { namespace, name, .. } = &key;
-            tracing::warn!(%namespace, %name, "secret file is world-readable; set its mode to 0600");
+            let CacheKey { tenant, name, .. } = &key;
+            tracing::warn!(%tenant, %name, "secret file is world-readable; set its mode to 0600");
         }
         let result = file.result.clone();
         if files.len() == files.capacity() {
@@ -245,12 +245,12 @@ impl Secrets {
 
 impl Shared {
     fn read(&self, key: &CacheKey, now: Duration) -> CachedFile {
-        let CacheKey { namespace, name, .. } = key;
+        let CacheKey { tenant, name, .. } = key;
         let shared_path = key.shared_path();
-        let result = self.read_file(&format!("{namespace}/{shared_path}")).and_then(|file| match file {
+        let result = self.read_file(&format!("{tenant}/{shared_path}")).and_then(|file| match file {
             Some(file) => Ok(file),
             None => self.read_file(&shared_path)?.ok_or_else(|| SecretError::Missing {
-                namespace: namespace.clone(),
+                tenant: tenant.clone(),
                 name: name.clone(),
                 file: shared_path,
             }),
@@ -291,7 +291,7 @@ impl Shared {
 }
 
 /// Returns `true` if the path does not exist. `NotADirectory` occurs when a shared secret has the same name as a
-/// namespace.
+/// tenant.
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

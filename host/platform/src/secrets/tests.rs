@@ -29,19 +29,19 @@ impl Fixture {
         fs::write(path, content).unwrap();
     }
 
-    fn get(&self, namespace: &str, name: &str) -> Result<Vec<Vec<u8>>, SecretError> {
-        let secrets = self.secrets.get(&namespace.parse().unwrap(), &name.parse().unwrap())?;
+    fn get(&self, tenant: &str, name: &str) -> Result<Vec<Vec<u8>>, SecretError> {
+        let secrets = self.secrets.get(&tenant.parse().unwrap(), &name.parse().unwrap())?;
         Ok(secrets.iter().map(|secret| secret.expose().to_vec()).collect())
     }
 
-    fn get_for_pack(&self, namespace: &str, pack: &str, name: &str) -> Result<Vec<Vec<u8>>, SecretError> {
-        let (namespace, pack, name) = (namespace.parse().unwrap(), pack.parse().unwrap(), name.parse().unwrap());
-        let secrets = self.secrets.get_for_pack(&namespace, &pack, &name)?;
+    fn get_for_pack(&self, tenant: &str, pack: &str, name: &str) -> Result<Vec<Vec<u8>>, SecretError> {
+        let (tenant, pack, name) = (tenant.parse().unwrap(), pack.parse().unwrap(), name.parse().unwrap());
+        let secrets = self.secrets.get_for_pack(&tenant, &pack, &name)?;
         Ok(secrets.iter().map(|secret| secret.expose().to_vec()).collect())
     }
 
-    fn reason(&self, namespace: &str, name: &str) -> String {
-        self.get(namespace, name).unwrap_err().to_string()
+    fn reason(&self, tenant: &str, name: &str) -> String {
+        self.get(tenant, name).unwrap_err().to_string()
     }
 }
 
@@ -53,19 +53,19 @@ fn pack_reads_only_its_own_directory() {
     fixture.write("acme/token", "signs too\n");
     fixture.write("crm.pack/token", "shared\n");
     fixture.write("acme/crm.pack/token", "own\n");
-    fixture.write("crm/token", "namespace named like the pack\n");
+    fixture.write("crm/token", "tenant named like the pack\n");
     assert_eq!(fixture.get_for_pack("acme", "crm", "token").unwrap(), [b"own".to_vec()]);
     assert_eq!(fixture.get_for_pack("other", "crm", "token").unwrap(), [b"shared".to_vec()]);
     assert_eq!(
         fixture.get_for_pack("acme", "thief", "token").unwrap_err().to_string(),
-        "missing secret `token` for namespace `acme`: write it to acme/thief.pack/token or thief.pack/token in the \
+        "missing secret `token` for tenant `acme`: write it to acme/thief.pack/token or thief.pack/token in the \
          secrets directory"
     );
     assert_eq!(fixture.get("acme", "token").unwrap(), [b"signs too".to_vec()]);
 }
 
 #[test]
-fn namespace_secret_overrides_shared_secret() {
+fn tenant_secret_overrides_shared_secret() {
     let fixture = Fixture::new();
     fixture.write("github", "shared\n");
     fixture.write("acme/github", "own\n");
@@ -82,7 +82,7 @@ fn parses_one_secret_per_line() {
 }
 
 #[test]
-fn shared_secret_may_be_named_like_namespace() {
+fn shared_secret_may_be_named_like_tenant() {
     let fixture = Fixture::new();
     fixture.write("acme", "shared");
     assert_eq!(fixture.get("acme", "acme").unwrap(), [b"shared".to_vec()]);
@@ -127,7 +127,7 @@ fn invalid_files_report_name_and_reason() {
         ("dir", "secret `dir`: is not a regular file"),
         (
             "absent",
-            "missing secret `absent` for namespace `acme`: write it to acme/absent or absent in the secrets directory",
+            "missing secret `absent` for tenant `acme`: write it to acme/absent or absent in the secrets directory",
         ),
     ] {
         assert_eq!(fixture.reason("acme", name), expected);

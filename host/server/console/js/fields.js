@@ -7,7 +7,7 @@
 // - `advanced`: whether it starts collapsed.
 
 import { h } from "./dom.js";
-import { ownNamespace } from "./session.js";
+import { ownTenant } from "./session.js";
 
 /** A field for the name of a new resource. */
 export const NAME_FIELD = {
@@ -19,9 +19,9 @@ export const NAME_FIELD = {
 };
 
 /** Returns a field that selects a tenant. It is fixed if the token is limited to one. */
-export function namespaceField(value, hint) {
-  const field = { name: "namespace", label: "Tenant" };
-  return ownNamespace() ? { ...field, value: ownNamespace(), readonly: true } : { ...field, value, hint };
+export function tenantField(value, hint) {
+  const field = { name: "tenant", label: "Tenant" };
+  return ownTenant() ? { ...field, value: ownTenant(), readonly: true } : { ...field, value, hint };
 }
 
 /** Renders the fields of a form. */

@@ -157,7 +157,7 @@ function footer() {
           "div",
           { class: "caller" },
           caller.name,
-          hint(`${caller.roles.join(", ")} · ${caller.namespace ?? "all tenants"}`),
+          hint(`${caller.roles.join(", ")} · ${caller.tenant ?? "all tenants"}`),
         )
       : null,
     h("button", { type: "button", class: "small", onclick: cycleTheme }, label()),

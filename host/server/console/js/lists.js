@@ -3,14 +3,14 @@
 import { withQuery } from "./api.js";
 import { button } from "./components.js";
 import { h } from "./dom.js";
-import { ownNamespace } from "./session.js";
+import { ownTenant } from "./session.js";
 import { stateLabel } from "./states.js";
 
 const PAGE_ROWS = 50;
 /** A search request scans a bounded number of rows. This many are sent before the user has to ask for more. */
 const EMPTY_PAGES_MAX = 5;
 
-export const NAMESPACE_FILTER = { name: "namespace", label: "Tenant" };
+export const TENANT_FILTER = { name: "tenant", label: "Tenant" };
 export const TIME_FILTERS = [
   { name: "since", label: "Since (UTC)", type: "datetime-local", more: true },
   { name: "until", label: "Until (UTC)", type: "datetime-local", more: true },
@@ -42,7 +42,7 @@ export function emptyText(noun, query, page, hint) {
  * `more` are collapsed unless one of them has a value.
  */
 export function filters(path, query, allFields) {
-  const fields = allFields.filter(({ name }) => name !== "namespace" || !ownNamespace());
+  const fields = allFields.filter(({ name }) => name !== "tenant" || !ownTenant());
   if (fields.length === 0) return null;
   const submit = (event) => {
     event.preventDefault();

@@ -17,9 +17,9 @@ export function can(operation) {
   return caller.operations.includes(operation);
 }
 
-/** Returns the namespace that the token is limited to, or null. */
-export function ownNamespace() {
-  return caller.namespace;
+/** Returns the tenant that the token is limited to, or null. */
+export function ownTenant() {
+  return caller.tenant;
 }
 
 /** Returns this tab's bearer token, or null if there is none. */

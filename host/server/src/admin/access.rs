@@ -52,15 +52,15 @@ impl AccessControl {
     }
 
     async fn check_token(&self, presented: &PresentedToken) -> Result<Caller, ApiError> {
-        let mirror = tokens::mirror(&self.deps)?;
-        let token = match mirror.verify_token(presented) {
+        let resources = tokens::resources(&self.deps)?;
+        let token = match resources.verify_token(presented) {
             Some(token) => token,
             None => {
                 // Another host may have created it since the last poll. Store errors are not for anonymous clients.
                 let _permit = self.lookups.try_acquire().map_err(|_| ApiError::Busy)?;
-                let synced = tokio::time::timeout(LOOKUP_TIMEOUT, mirror.sync()).await;
+                let synced = tokio::time::timeout(LOOKUP_TIMEOUT, resources.sync()).await;
                 synced.ok().and_then(Result::ok).ok_or(ApiError::Timeout)?;
-                mirror.verify_token(presented).ok_or(ApiError::Unauthorized)?
+                resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
         let caller = token.into();
@@ -78,7 +78,7 @@ pub(super) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &Header
     if caller.name != Caller::ADMIN_TOKEN
         && let Some(presented) = bearer(headers).and_then(PresentedToken::parse)
     {
-        tokens::mirror(deps)?.verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
+        tokens::resources(deps)?.verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
     }
     check_expiry(deps, caller).map_err(denied)
 }
@@ -97,7 +97,7 @@ pub(super) async fn guard(
     }
     let traffic = if super::send::is_send(&request) { Traffic::Send } else { Traffic::Admin };
     match access.authenticate(request.headers()).await {
-        Ok(caller) if is_public || slot.try_promote(traffic, caller.namespace.as_ref()) => {
+        Ok(caller) if is_public || slot.try_promote(traffic, caller.tenant.as_ref()) => {
             request.extensions_mut().insert(caller);
         }
         Ok(_) => return Err(denied(ApiError::Busy)),

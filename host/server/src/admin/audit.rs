@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use axum::Json;
 use axum::extract::{Query, State};
 use forebay_core::model::ids::AuditId;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
 use forebay_store::{AuditEntry, AuditFilter, Store, StoreError};
 use http::StatusCode;
@@ -53,7 +53,7 @@ impl<'a> Audit<'a> {
             address: parts.extensions.get::<SocketAddr>().map(|peer| peer.ip().to_string()).unwrap_or_default(),
             operation: operation.id.to_owned(),
             path: parts.uri.path().to_owned(),
-            namespace: caller.namespace.clone(),
+            tenant: caller.tenant.clone(),
             details: String::new(),
             status: None,
         };
@@ -64,14 +64,14 @@ impl<'a> Audit<'a> {
     }
 
     /// Stores the entry of an authorized request.
-    pub(super) async fn begin(&mut self, namespace: Option<Namespace>, json: &[u8]) -> Result<(), ApiError> {
+    pub(super) async fn begin(&mut self, tenant: Option<TenantName>, json: &[u8]) -> Result<(), ApiError> {
         let fields = match serde_json::from_slice(json) {
             Ok(Value::Object(fields)) => fields,
             // Serde also reads structs from arrays, whose fields would go unrecorded.
             Ok(_) => return Err(ApiError::Invalid("the request body must be a JSON object".to_owned())),
             Err(_) => Map::new(),
         };
-        self.entry.namespace = namespace.or_else(|| fields.get("namespace")?.as_str()?.parse().ok());
+        self.entry.tenant = tenant.or_else(|| fields.get("tenant")?.as_str()?.parse().ok());
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
@@ -88,15 +88,15 @@ impl<'a> Audit<'a> {
             self.redacted()
         };
         let AuditEntry { id, actor, operation, path, status, .. } = &entry;
-        let namespace = entry.namespace.as_ref().map(Namespace::as_str);
-        tracing::info!(%id, actor, operation, path, namespace, status, "audited request");
+        let tenant = entry.tenant.as_ref().map(TenantName::as_str);
+        tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
         if let Err(error) = self.store.save_audit(entry).await {
             tracing::warn!(%error, "failed to record the status of an audited request");
         }
     }
 
     fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {
-        for (name, value) in fields.into_iter().filter(|(name, _)| name != "namespace") {
+        for (name, value) in fields.into_iter().filter(|(name, _)| name != "tenant") {
             let is_listed = self.operation.audit.unwrap_or_default().contains(&name.as_str());
             self.details.insert(quotable(&name), if is_listed || value.is_null() { value } else { OMITTED.into() });
         }
@@ -123,7 +123,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/audit", "list_audit", list)
             .summary("Lists the audit log of all hosts, newest first")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .query_param("actor", "Filter by caller.", json!({"type": "string"}))
             .query_param("operation", "Filter by operation ID.", json!({"type": "string"}))
             .query_param("since", "Return entries at or after this time.", time())
@@ -140,7 +140,7 @@ async fn list(
 ) -> Result<Json<wire::List<wire::AuditEntry>>, ApiError> {
     let (since, until) = parameters.take_time_range()?;
     let (actor, operation) = (parameters.take("actor")?, parameters.take("operation")?);
-    let filter = AuditFilter { namespace: parameters.take("namespace")?, actor, operation, since, until };
+    let filter = AuditFilter { tenant: parameters.take("tenant")?, actor, operation, since, until };
     let page = parameters.take_page()?;
     parameters.finish()?;
     Ok(Json(deps.store.list_audit(&filter, page).await?.into()))

@@ -26,7 +26,7 @@ pub(super) struct Batch<Id> {
 }
 
 impl<Id: FromStr<Err = ParseIdError> + Display + Copy> Batch<Id> {
-    /// Parses a request body, and sets aside the IDs outside the caller's namespace.
+    /// Parses a request body, and sets aside the IDs outside the caller's tenant.
     pub(super) async fn parse(
         deps: &AdminDeps,
         caller: &Caller,
@@ -39,13 +39,13 @@ impl<Id: FromStr<Err = ParseIdError> + Display + Copy> Batch<Id> {
         }
         let ids: Result<Vec<Id>, _> = ids.iter().map(|id| id.parse()).collect();
         let ids = ids.map_err(|error| ApiError::Invalid(format!("`ids`: {error}")))?;
-        if caller.namespace.is_none() {
+        if caller.tenant.is_none() {
             return Ok(Self { ids, skipped: Vec::new() });
         }
         let rows: Vec<_> = ids.iter().copied().map(row).collect();
         let mut batch = Self { ids: Vec::new(), skipped: Vec::new() };
         for (owner, id) in deps.store.owners(&rows).await?.into_iter().zip(ids) {
-            if owner == caller.namespace {
+            if owner == caller.tenant {
                 batch.ids.push(id);
             } else {
                 batch.skipped.push(skipped(id, &deps.row_not_found(row(id))));

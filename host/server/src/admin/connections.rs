@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -120,12 +120,12 @@ impl ConnectionSlot {
     }
 
     /// Promotes the connection to authenticated. Returns `false` if that limit has been reached.
-    pub(super) fn try_promote(&self, traffic: Traffic, namespace: Option<&Namespace>) -> bool {
+    pub(super) fn try_promote(&self, traffic: Traffic, tenant: Option<&TenantName>) -> bool {
         let mut state = self.state();
         match *state {
             SlotState::Authenticated { .. } => true,
             SlotState::Waiting | SlotState::Handling => {
-                match self.limiter.authenticated[traffic as usize].try_acquire(namespace) {
+                match self.limiter.authenticated[traffic as usize].try_acquire(tenant) {
                     Some(permit) => {
                         self.release_anonymous(&state);
                         *state = SlotState::Authenticated { traffic, _permit: permit };

@@ -41,7 +41,7 @@ pub(super) async fn list(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
 ) -> Result<Json<wire::Destinations>, ApiError> {
-    let owner = parameters.take("namespace")?;
+    let owner = parameters.take("tenant")?;
     parameters.finish()?;
     let (registry, _) = services(&deps)?;
     let items = registry.entries(owner.as_ref()).await?.into_iter().map(wire::DestinationStatus::from).collect();
@@ -108,7 +108,7 @@ async fn set(
         return Err(ApiError::Configured(name.to_string()));
     }
     // The secret may just have been stored through another host.
-    registry.tenants().mirror().sync().await?;
+    registry.tenants().resources().sync().await?;
     let row = find_row(&registry, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
@@ -174,7 +174,7 @@ pub(super) async fn remove(
         // Every host reads all gates, so a tenant must not be able to accumulate them.
         let (destination, origin, now) = (name.clone(), GateOrigin::Operator, deps.env.now());
         deps.store
-            .set_gate(GateChange { destination, namespace: None, gate: Gate::Open, reason: None, origin, now })
+            .set_gate(GateChange { destination, tenant: None, gate: Gate::Open, reason: None, origin, now })
             .await?;
     }
     Ok(Json(wire::DestinationRemoved { name: name.to_string(), version, pending: pending.into() }))
@@ -206,11 +206,11 @@ async fn change(
     match deps.store.change_destination(change).await? {
         ResourceOutcome::Applied(version) => {
             // The next message that this host fans out must see the change.
-            services(deps)?.0.tenants().mirror().sync().await?;
+            services(deps)?.0.tenants().resources().sync().await?;
             Ok(version)
         }
-        ResourceOutcome::NoNamespace => {
-            Err(ApiError::NotFound { resource: format!("the namespace of destination `{name}`") })
+        ResourceOutcome::NoTenant => {
+            Err(ApiError::NotFound { resource: format!("the tenant of destination `{name}`") })
         }
         ResourceOutcome::Stale(0) => Err(ApiError::VersionConflict(format!("destination `{name}` is not set"))),
         ResourceOutcome::Stale(version) => {

@@ -35,7 +35,7 @@ pub(super) async fn diagnose(
     let entry = &detail.summary.entry;
     let shard = deps.store.message_shard(id).await?;
     // Retention may just have deleted the message.
-    let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.namespace, &entry.destination));
+    let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.tenant, &entry.destination));
     let mut diagnosis = match entry.state {
         MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(&deps, shard, &detail).await?,
         state => diagnose_state(&detail, state),
@@ -47,7 +47,7 @@ pub(super) async fn diagnose(
     }
     Ok(Json(wire::MessageDiagnosis {
         message: id.to_string(),
-        lane: format!("{}/{}", entry.namespace, entry.destination),
+        lane: format!("{}/{}", entry.tenant, entry.destination),
         shard: shard.0,
         state: entry.state.as_str().to_owned(),
         reason: diagnosis.reason.map(|reason| reason.as_str().to_owned()),
@@ -63,13 +63,13 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         let advice = Some(format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
-    let namespace = &entry.namespace;
+    let tenant = &entry.tenant;
     if let Stage::Serving { destinations, .. } = &*deps.stage.borrow()
-        && destinations.tenants().mirror().namespaces().is_held(namespace)
+        && destinations.tenants().resources().tenants().is_held(tenant)
     {
         return Ok(Diagnosis {
             explanation: "The tenant is suspended or being deleted.".to_owned(),
-            advice: Some(format!("To end a suspension: forebay tenant resume {namespace}")),
+            advice: Some(format!("To end a suspension: forebay tenant resume {tenant}")),
             ..diagnose_blocked(BlockReason::LanePaused, entry)
         });
     }
@@ -99,11 +99,10 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             None => diagnosis,
         });
     }
-    // This node does not own the shard, so only the gates and ownership in the store are available.
+    // This host does not own the shard, so only the gates and ownership in the store are available.
     let gates = deps.store.gates().await?;
     let gate = gates.iter().filter(|gate| {
-        gate.destination == entry.destination
-            && gate.namespace.as_ref().is_none_or(|namespace| *namespace == entry.namespace)
+        gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
     });
     match gate.map(|gate| gate.gate).max().unwrap_or(Gate::Open) {
         Gate::Closed => return Ok(diagnose_blocked(BlockReason::LaneClosed, entry)),
@@ -140,7 +139,7 @@ fn local_problem(deps: &AdminDeps, reason: BlockReason, entry: &MessageEntry) ->
         return None;
     }
     match &*deps.stage.borrow() {
-        Stage::Serving { publisher, .. } => publisher.config_error(&entry.namespace, &entry.destination),
+        Stage::Serving { publisher, .. } => publisher.config_error(&entry.tenant, &entry.destination),
         Stage::Starting | Stage::Stopping => None,
     }
 }
@@ -183,8 +182,8 @@ fn diagnose_state(detail: &MessageDetail, state: MessageState) -> Diagnosis {
 }
 
 fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
-    let (namespace, destination) = (&entry.namespace, &entry.destination);
-    let lane = format!("{namespace}/{destination}");
+    let (tenant, destination) = (&entry.tenant, &entry.destination);
+    let lane = format!("{tenant}/{destination}");
     let show_lane = format!("See forebay lane show {lane}");
     let (explanation, advice) = match reason {
         BlockReason::LaneClosed => {
@@ -196,7 +195,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         BlockReason::OrderingHead => (
             "The lane is ordered, and an earlier message has not finished.".to_owned(),
             format!(
-                "Look for an earlier message in retry_wait or uncertain: forebay message list --namespace {namespace} \
+                "Look for an earlier message in retry_wait or uncertain: forebay message list --tenant {tenant} \
                  --destination {destination}"
             ),
         ),

@@ -58,7 +58,7 @@ async fn limit(
         scope::authorize(&endpoint.deps, &endpoint.operation, &caller, &mut parts).await.map_err(denied)?;
         return Ok(next.run(Request::from_parts(parts, body)).await);
     }
-    let _permit = endpoint.quota.try_acquire(caller.namespace.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
+    let _permit = endpoint.quota.try_acquire(caller.tenant.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
     let path = endpoint.operation.path;
     let timeout = if path.starts_with("/api/v1/packs") || path.ends_with("/verify") { PACK_TIMEOUT } else { TIMEOUT };
     tokio::time::timeout(timeout, endpoint.call(&caller, request, next)).await.map_err(|_| ApiError::Timeout)?
@@ -69,8 +69,8 @@ impl Endpoint {
         let Self { operation, deps, .. } = self;
         let (mut parts, mut body) = request.into_parts();
         let authorized = scope::authorize(deps, operation, caller, &mut parts).await.map_err(denied);
-        let (namespace, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
-            (Ok(namespace), audit) => (namespace, audit),
+        let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
+            (Ok(tenant), audit) => (tenant, audit),
             (Err(error), Some(audit)) if error.code().status_code().is_client_error() => {
                 audit.finish(error.code().status_code()).await;
                 return Err(error);
@@ -84,7 +84,7 @@ impl Endpoint {
             body = json.clone().into();
         }
         if let Some(audit) = &mut audit {
-            audit.begin(namespace, &json).await?;
+            audit.begin(tenant, &json).await?;
         }
         let response = match reauthenticate(deps, caller, &parts.headers) {
             Ok(()) => next.run(Request::from_parts(parts, body)).await,

@@ -35,7 +35,7 @@ pub(super) enum ApiError {
         "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed"
     )]
     ForbiddenOrigin,
-    /// The token lacks the role or the namespace.
+    /// The token lacks the role or the tenant.
     #[error("{0}")]
     Forbidden(String),
     /// The resource does not exist.
@@ -89,7 +89,7 @@ pub(super) enum ApiError {
         /// The condition that prevents the claim.
         reason: String,
     },
-    /// The WorkItem is claimable, but this node could not claim it. The request can be retried.
+    /// The WorkItem is claimable, but this host could not claim it. The request can be retried.
     #[error("failed to claim the work item: {0}; retry later")]
     ClaimUnavailable(String),
     /// The Event was replayed in place under the legacy protocol, so its WorkItems cannot be replayed.
@@ -131,8 +131,8 @@ pub(super) enum ApiError {
     /// The idempotency key of the message at this position stands for other content.
     #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
     IdempotencyConflict(usize),
-    /// The namespace has used its share of the backlog.
-    #[error("the namespace has too many unfinished messages: retry later, cancel some, or raise `send.backlog_max`")]
+    /// The tenant has used its share of the backlog.
+    #[error("the tenant has too many unfinished messages: retry later, cancel some, or raise `send.backlog_max`")]
     BacklogFull,
     /// A send was not admitted.
     #[error(transparent)]
@@ -178,7 +178,7 @@ impl ApiError {
             ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
             ApiError::BacklogFull => error_codes::BACKLOG_FULL,
             ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
-            ApiError::Send(SendRejection::NamespaceBusy) => error_codes::NAMESPACE_BUSY,
+            ApiError::Send(SendRejection::TenantBusy) => error_codes::TENANT_BUSY,
             ApiError::Send(SendRejection::TooLarge(_)) => error_codes::TOO_LARGE,
             ApiError::Send(SendRejection::Incomplete) => error_codes::INCOMPLETE_BODY,
             ApiError::Send(SendRejection::Store(error)) => store_code(error),

@@ -26,7 +26,7 @@ macro_rules! codes {
 codes! {
     INVALID = 400 "invalid": "The request does not match its schema. See `message` for details.";
     UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing, invalid, expired or revoked.";
-    FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a namespace. See `message`.";
+    FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a tenant. See `message`.";
     FORBIDDEN_ORIGIN = 403 "forbidden_origin":
         "No token is configured, and the request is cross-origin or not addressed to a loopback name.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
@@ -61,7 +61,7 @@ codes! {
     UNPROCESSABLE = 422 "unprocessable": "A value, or a combination of values, is not allowed. See `message`.";
     PACK_REJECTED = 422 "pack_rejected": "The pack is invalid or cannot be served. Nothing changed. See `message`.";
 
-    NAMESPACE_BUSY = 429 "namespace_busy": "The namespace has too many sends in progress. Retry after `Retry-After`.";
+    TENANT_BUSY = 429 "tenant_busy": "The tenant has too many sends in progress. Retry after `Retry-After`.";
     BACKLOG_FULL = 429 "backlog_full": "Too many messages are unfinished. Retry after `Retry-After`.";
 
     CLAIM_UNAVAILABLE = 503 "claim_unavailable": "This host could not claim the work item. Retry later.";

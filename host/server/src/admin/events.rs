@@ -22,7 +22,7 @@ pub(super) async fn list(
 ) -> Result<Json<wire::List<wire::EventSummary>>, ApiError> {
     let (since, until) = parameters.take_time_range()?;
     let filter = EventFilter {
-        namespace: parameters.take("namespace")?,
+        tenant: parameters.take("tenant")?,
         pack: parameters.take("pack")?,
         route: parameters.take("route")?,
         since,
@@ -47,7 +47,7 @@ pub(super) async fn show(
     }
 }
 
-/// Claims the Event's WorkItem on this node ahead of all others. Lane ordering, delays and leases still apply; if one
+/// Claims the Event's WorkItem on this host ahead of all others. Lane ordering, delays and leases still apply; if one
 /// of them blocks the claim, the error identifies it.
 pub(super) async fn run(
     State(deps): State<AdminDeps>,

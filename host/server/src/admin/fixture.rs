@@ -25,8 +25,8 @@ pub(super) async fn export(
         .work_items
         .iter()
         .rfind(|item| wanted.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id));
-    let mirror = destinations.tenants().mirror();
+    let resources = destinations.tenants().resources();
     let recording =
-        Recording::load(&deps.store, Some(mirror), &detail.event, item.ok_or_else(no_run)?, deps.env.now()).await?;
+        Recording::load(&deps.store, Some(resources), &detail.event, item.ok_or_else(no_run)?, deps.env.now()).await?;
     Ok(Json(recording.ok_or_else(no_run)?.into()))
 }

@@ -1,10 +1,10 @@
-//! Lists the URLs at which a namespace receives webhooks.
+//! Lists the URLs at which a tenant receives webhooks.
 
 use std::net::SocketAddr;
 
 use axum::Json;
 use axum::extract::State;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::verification::Verification;
 use forebay_inbound::intake::{RouteEntry, RouteSecret, RouteTable};
 use forebay_platform::secrets::Secrets;
@@ -31,13 +31,13 @@ pub struct IntakeRoutes {
 }
 
 impl IntakeRoutes {
-    /// Describes the routes that cannot verify requests in any configured namespace. One that works in some may be meant
+    /// Describes the routes that cannot verify requests in any configured tenant. One that works in some may be meant
     /// for those alone.
     pub(super) fn warnings(&self) -> Vec<String> {
         let warning = |route: &[RouteSecret]| {
-            let namespaces = route.chunk_by(|a, b| a.namespace == b.namespace);
+            let tenants = route.chunk_by(|a, b| a.tenant == b.tenant);
             let problems: Option<Vec<_>> =
-                namespaces.map(|secrets| secrets.iter().find_map(|secret| self.problem(secret))).collect();
+                tenants.map(|secrets| secrets.iter().find_map(|secret| self.problem(secret))).collect();
             Some(format!("route `{}` of pack `{}`: {}", route[0].route, route[0].pack, problems?[0]))
         };
         self.table.secrets().chunk_by(|a, b| a.route == b.route).filter_map(warning).collect()
@@ -57,7 +57,7 @@ impl IntakeRoutes {
         };
         wire::Route {
             name: entry.route.path.to_string(),
-            url: format!("{base}/in/{}/{}", entry.namespace, entry.route.path),
+            url: format!("{base}/in/{}/{}", entry.tenant, entry.route.path),
             pack: entry.pack.to_string(),
             generation: entry.generation.0,
             verification: verification.to_owned(),
@@ -70,9 +70,9 @@ impl IntakeRoutes {
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/routes", "list_routes", list)
-            .requires(Role::Read, Scope::Namespace)
-            .summary("Lists the URLs at which a namespace receives webhooks")
-            .required_param("namespace", "Namespace name.", name_schema())
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists the URLs at which a tenant receives webhooks")
+            .required_param("tenant", "Tenant name.", name_schema())
             .response::<wire::Routes>("The routes that are open on this host.")
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
@@ -80,10 +80,10 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 async fn list(State(deps): State<AdminDeps>, mut parameters: Parameters) -> Result<Json<wire::Routes>, ApiError> {
-    let namespace: Namespace = parameters.require("namespace")?;
+    let tenant: TenantName = parameters.require("tenant")?;
     parameters.finish()?;
-    super::tenants::Services::synced(&deps).await?.check_namespace(&namespace)?;
+    super::credentials::Services::synced(&deps).await?.check_tenant(&tenant)?;
     let Stage::Serving { intake, .. } = deps.stage.borrow().clone() else { return Err(ApiError::NotServing) };
-    let items = intake.table.list(&namespace).iter().map(|entry| intake.describe(entry)).collect();
+    let items = intake.table.list(&tenant).iter().map(|entry| intake.describe(entry)).collect();
     Ok(Json(wire::Routes { items, public_url: intake.public_url.clone() }))
 }

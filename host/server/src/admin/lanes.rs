@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_delivery::timeline::{LaneView, Timeline};
 use forebay_store::{GateChange, GateOrigin, GateRow};
 
@@ -29,7 +29,7 @@ pub(super) async fn list(
     caller: Caller,
     mut parameters: Parameters,
 ) -> Result<Json<wire::Lanes>, ApiError> {
-    let namespace: Option<Namespace> = parameters.take("namespace")?;
+    let tenant: Option<TenantName> = parameters.take("tenant")?;
     let destination: Option<DestinationName> = parameters.take("destination")?;
     let degraded_only = parameters.take("degraded")?.unwrap_or(false);
     parameters.finish()?;
@@ -39,12 +39,12 @@ pub(super) async fn list(
     };
     let local_shards: Vec<u16> = snapshots.iter().map(|(shard, _)| shard.shard.0).collect();
     let remote_shards = (0..deps.store.shard_count()).filter(|shard| !local_shards.contains(shard)).collect();
-    let matches_filter = |lane_namespace: &Namespace, lane_destination: &DestinationName| {
-        namespace.as_ref().is_none_or(|namespace| namespace == lane_namespace)
+    let matches_filter = |lane_tenant: &TenantName, lane_destination: &DestinationName| {
+        tenant.as_ref().is_none_or(|tenant| tenant == lane_tenant)
             && destination.as_ref().is_none_or(|destination| destination == lane_destination)
     };
     let lanes = snapshots.into_iter().flat_map(|(_, lanes)| lanes);
-    let lanes = lanes.filter(|lane| matches_filter(&lane.name.namespace, &lane.name.destination));
+    let lanes = lanes.filter(|lane| matches_filter(&lane.name.tenant, &lane.name.destination));
     let mut lanes: Vec<_> = lanes.filter(|lane| !degraded_only || is_degraded(lane)).collect();
     lanes.sort_by(|a, b| a.name.cmp(&b.name));
     let has_more = lanes.len() > wire::LANES_LISTED_MAX;
@@ -52,8 +52,8 @@ pub(super) async fn list(
     let items = lanes.into_iter().map(wire::Lane::from).collect();
     let gates = deps.store.gates().await?.into_iter().filter(|gate| {
         destination.as_ref().is_none_or(|destination| *destination == gate.destination)
-            && namespace.as_ref().is_none_or(|namespace| {
-                gate.destination.is_usable_by(namespace) && gate.namespace.as_ref().is_none_or(|own| own == namespace)
+            && tenant.as_ref().is_none_or(|tenant| {
+                gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
             })
     });
     let redact = |gate: GateRow| GateRow { reason: gate.reason.filter(|_| caller.manages(&gate.destination)), ..gate };
@@ -84,32 +84,32 @@ pub(super) async fn set_gate(
 ) -> Result<Json<wire::SetGate>, ApiError> {
     let mut request: wire::SetGate = parse_json(body)?;
     let destination: DestinationName = parse("destination", &request.destination)?;
-    let namespace: Option<Namespace> = request.namespace.as_deref().map(|text| parse("namespace", text)).transpose()?;
-    let namespace = caller.resolve_namespace(namespace)?;
-    request.namespace = namespace.as_ref().map(Namespace::to_string);
-    caller.resolve_namespace(destination.owner())?;
-    if let (Some(_), Some(pack)) = (&caller.namespace, destination.pack()) {
+    let tenant: Option<TenantName> = request.tenant.as_deref().map(|text| parse("tenant", text)).transpose()?;
+    let tenant = caller.resolve_tenant(tenant)?;
+    request.tenant = tenant.as_ref().map(TenantName::to_string);
+    caller.resolve_tenant(destination.owner())?;
+    if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
         // Every host reads all gates, so a tenant must not be able to invent any number of them.
         check_installed(&deps, &pack).await?;
     }
     let gate = Gate::ALL.into_iter().find(|gate| gate.as_str() == request.gate);
     let gate = gate.ok_or_else(|| ApiError::Invalid("`gate` must be one of open, paused, closed".to_owned()))?;
-    check_target(&deps, &destination, namespace.as_ref(), gate).await?;
+    check_target(&deps, &destination, tenant.as_ref(), gate).await?;
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
-    let change = GateChange { destination, namespace, gate, reason, origin: GateOrigin::Operator, now };
+    let change = GateChange { destination, tenant, gate, reason, origin: GateOrigin::Operator, now };
     deps.store.set_gate(change).await?;
     Ok(Json(request))
 }
 
-/// Rejects unknown destinations and namespaces, which are most likely typos.
+/// Rejects unknown destinations and tenants, which are most likely typos.
 ///
 /// A destination that is undefined or removed counts as known while it has pending messages. An existing gate can
 /// always be opened.
 async fn check_target(
     deps: &AdminDeps,
     destination: &DestinationName,
-    namespace: Option<&Namespace>,
+    tenant: Option<&TenantName>,
     gate: Gate,
 ) -> Result<(), ApiError> {
     let Stage::Serving { supervisor, timeline, .. } = deps.stage.borrow().clone() else { return Ok(()) };
@@ -119,13 +119,13 @@ async fn check_target(
     };
     let missing_resource = if !timeline.can_deliver_to(destination) && !has_pending().await? {
         format!("destination `{destination}`")
-    } else if let Some(namespace) = namespace.filter(|namespace| !supervisor.serves(namespace)) {
-        format!("namespace `{namespace}`")
+    } else if let Some(tenant) = tenant.filter(|tenant| !supervisor.serves(tenant)) {
+        format!("tenant `{tenant}`")
     } else {
         return Ok(());
     };
     let matches_target =
-        |row: &GateRow| row.destination == *destination && (namespace.is_none() || row.namespace.as_ref() == namespace);
+        |row: &GateRow| row.destination == *destination && (tenant.is_none() || row.tenant.as_ref() == tenant);
     if gate == Gate::Open && deps.store.gates().await?.iter().any(matches_target) {
         return Ok(());
     }

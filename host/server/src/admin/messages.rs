@@ -33,7 +33,7 @@ pub(super) async fn list(
 ) -> Result<Json<wire::List<wire::MessageSummary>>, ApiError> {
     let (since, until) = parameters.take_time_range()?;
     let filter = MessageFilter {
-        namespace: parameters.take("namespace")?,
+        tenant: parameters.take("tenant")?,
         destination: parameters.take("destination")?,
         since,
         until,

@@ -90,8 +90,8 @@ fn describe_access(operation: &Operation) -> String {
     match (operation.role, operation.scope) {
         (None, _) if operation.is_public => "Requires no token.".to_owned(),
         (None, _) => "Requires any valid token.".to_owned(),
-        (Some(role), Scope::Host) => format!("Requires the role `{role}` for all namespaces."),
-        (Some(role), _) => format!("Requires the role `{role}`. A namespace's token is confined to that namespace."),
+        (Some(role), Scope::Host) => format!("Requires the role `{role}` for all tenants."),
+        (Some(role), _) => format!("Requires the role `{role}`. A tenant's token is confined to that tenant."),
     }
 }
 

@@ -241,7 +241,7 @@ impl Operation {
         self
     }
 
-    /// Declares who may call the operation. By default, only an admin of all namespaces may.
+    /// Declares who may call the operation. By default, only an admin of all tenants may.
     pub(super) fn requires(self, role: Role, scope: Scope) -> Self {
         Self { role: Some(role), scope, ..self }
     }

@@ -12,12 +12,12 @@ pub(super) async fn list(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
 ) -> Result<Json<wire::Rejections>, ApiError> {
-    let (namespace, route) = (parameters.take("namespace")?, parameters.take("route")?);
+    let (tenant, route) = (parameters.take("tenant")?, parameters.take("route")?);
     let limit = parameters.take_limit()?;
     parameters.finish()?;
-    if let Ok(mirror) = super::tokens::mirror(&deps) {
-        deps.rejections.forget_erased(mirror.namespaces());
+    if let Ok(resources) = super::tokens::resources(&deps) {
+        deps.rejections.forget_erased(resources.tenants());
     }
-    let entries = deps.rejections.list(namespace.as_ref(), route.as_ref(), limit as usize);
+    let entries = deps.rejections.list(tenant.as_ref(), route.as_ref(), limit as usize);
     Ok(Json(wire::Rejections { items: entries.into_iter().map(Into::into).collect() }))
 }

@@ -32,7 +32,7 @@ pub(super) fn operations() -> Vec<Operation> {
         message_routes(),
         vec![super::send::operation()],
         destination_routes(),
-        super::tenants::operations(),
+        super::credentials::operations(),
         lane_routes(),
         shard_routes(),
         pack_routes(),
@@ -58,7 +58,7 @@ fn host_routes() -> Vec<Operation> {
         get("/readyz", "readiness", health::readyz)
             .public()
             .summary("Checks whether the host is ready to accept and process webhooks")
-            .description("`reasons` and `notes` require a token that may read all namespaces.")
+            .description("`reasons` and `notes` require a token that may read all tenants.")
             .response::<wire::Readiness>("The host is ready.")
             .response_with_status::<wire::Readiness>(503, "The host is not ready. See `reasons`."),
         get("/metrics", "metrics", health::metrics)
@@ -89,10 +89,10 @@ fn host_routes() -> Vec<Operation> {
             .response::<wire::History>("Traffic per interval.")
             .errors(codes::STORE_ERRORS),
         get("/api/v1/rejections", "list_rejections", rejections::list)
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists webhook requests that this host recently rejected, with their likely cause")
             .description("The log is in memory, and retains five entries per route and reason.")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .query_param("route", "Filter by route.", name_schema())
             .query_param(
                 "limit",
@@ -112,9 +112,9 @@ fn event_routes() -> Vec<Operation> {
     let event_id = || id_schema("evt");
     vec![
         search(get("/api/v1/events", "list_events", events::list))
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists events, newest first")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .query_param("pack", "Filter by pack.", name_schema())
             .query_param("route", "Filter by route.", name_schema())
             .query_param(
@@ -123,7 +123,7 @@ fn event_routes() -> Vec<Operation> {
                  replayed.",
                 state_schema(&WorkState::ALL, WorkState::as_str),
             )
-            .query_param("key", "Filter by delivery key or source key.", json!({"type": "string"}))
+            .query_param("key", "Filter by dedup key or source key.", json!({"type": "string"}))
             .query_param(
                 "failure",
                 "Filter by the class of the work item's most recent failure.",
@@ -232,7 +232,7 @@ fn work_item_routes() -> Vec<Operation> {
 fn state_routes() -> Vec<Operation> {
     let with_owner = |operation: Operation| {
         operation
-            .required_param("namespace", "Namespace name.", name_schema())
+            .required_param("tenant", "Tenant name.", name_schema())
             .required_param("pack", "Pack name.", name_schema())
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS)
@@ -242,16 +242,16 @@ fn state_routes() -> Vec<Operation> {
     };
     vec![
         with_owner(get("/api/v1/states", "list_states", state::list))
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists the sources that have state, ordered by key")
             .paginated(json!({"type": "string"}))
             .page_response::<wire::StateSummary>("A page of sources."),
         with_key(get("/api/v1/state", "show_state", state::show))
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Returns the state of a source")
             .response::<wire::StateDetail>("The state."),
         with_key(delete("/api/v1/state", "delete_state", state::delete))
-            .requires(Role::Operate, Scope::Namespace)
+            .requires(Role::Operate, Scope::Tenant)
             .audit_values(&["pack"])
             .summary("Deletes the state of a source")
             .description("A flow that has already started keeps the state that it saw, and may write it again.")
@@ -265,9 +265,9 @@ fn message_routes() -> Vec<Operation> {
     let with_id = |operation: Operation| operation.path_param("id", "Message ID.", id_schema("msg"));
     vec![
         search(get("/api/v1/messages", "list_messages", messages::list))
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists messages, newest first")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .query_param("destination", "Filter by destination.", destination_schema())
             .query_param("state", "Filter by state.", state_schema(&MessageState::ALL, MessageState::as_str))
             .query_param("event", "Filter by the event that produced the message.", id_schema("evt"))
@@ -344,7 +344,7 @@ fn message_routes() -> Vec<Operation> {
 fn destination_routes() -> Vec<Operation> {
     let name = json!({"type": "string", "pattern": "^([a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$"});
     let with_name = |operation: Operation| {
-        operation.path_param("name", "Destination name, or `NAMESPACE.NAME` for a tenant's own.", name.clone())
+        operation.path_param("name", "Destination name, or `TENANT.NAME` for a tenant's own.", name.clone())
     };
     let version = json!({"type": "integer", "minimum": 0, "maximum": u64::MAX});
     let upsert = |operation: Operation| {
@@ -369,9 +369,9 @@ fn destination_routes() -> Vec<Operation> {
     };
     vec![
         get("/api/v1/destinations", "list_destinations", destinations::list)
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists the shared destinations, or a tenant's own")
-            .query_param("namespace", "List the destinations that this namespace owns.", name_schema())
+            .query_param("tenant", "List the destinations that this tenant owns.", name_schema())
             .response::<wire::Destinations>("All destinations, sorted by name.")
             .errors(&[codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
@@ -410,9 +410,9 @@ fn destination_routes() -> Vec<Operation> {
 fn lane_routes() -> Vec<Operation> {
     vec![
         get("/api/v1/lanes", "list_lanes", lanes::list)
-            .requires(Role::Read, Scope::Namespace)
+            .requires(Role::Read, Scope::Tenant)
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .query_param("destination", "Filter by destination.", destination_schema())
             .query_param(
                 "degraded",
@@ -434,7 +434,7 @@ fn lane_routes() -> Vec<Operation> {
         mutation::<wire::SetGate>(post("/api/v1/lanes/gate", "set_gate", lanes::set_gate), "The updated gate.")
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["destination", "gate"])
-            .summary("Opens, pauses or closes a destination, for all namespaces or for one")
+            .summary("Opens, pauses or closes a destination, for all tenants or for one")
             .json_body::<wire::SetGate>()
             .errors(&[codes::TOO_LARGE]),
     ]
@@ -622,7 +622,7 @@ pub(super) fn name_schema() -> Value {
     json!(wire::syntax::Name::schema())
 }
 
-/// Returns the schema for a destination name, including the `flow:PACK` and `NAMESPACE.NAME` forms.
+/// Returns the schema for a destination name, including the `flow:PACK` and `TENANT.NAME` forms.
 fn destination_schema() -> Value {
     json!(wire::syntax::DestinationName::schema())
 }

@@ -1,12 +1,12 @@
-//! Authorization by role and namespace (ACC-2).
+//! Authorization by role and tenant (ACC-2).
 //!
 //! Each [`Operation`] declares a [`Role`] and a [`Scope`], and [`authorize`] enforces both. To a token that is limited to
-//! a namespace, the rows of other namespaces do not exist.
+//! a tenant, the rows of other tenants do not exist.
 
 use std::collections::BTreeMap;
 
 use axum::extract::{FromRequestParts, Path};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 pub(super) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
@@ -18,23 +18,23 @@ use super::error::ApiError;
 use super::operations::Operation;
 use super::parameters::{Parameters, PathId};
 
-/// How an operation is confined for a token that is limited to one namespace.
+/// How an operation is confined for a token that is limited to one tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Scope {
-    /// The operation concerns all namespaces, so the token is refused.
+    /// The operation concerns all tenants, so the token is refused.
     Host,
-    /// The `namespace` path or query parameter must be the token's, and defaults to it.
-    Namespace,
-    /// The destination `{name}` must be one of the namespace's own.
+    /// The `tenant` path or query parameter must be the token's, and defaults to it.
+    Tenant,
+    /// The destination `{name}` must be one of the tenant's own.
     Destination,
-    /// The Event `{id}` must belong to the namespace.
+    /// The Event `{id}` must belong to the tenant.
     Event,
-    /// The WorkItem `{id}` must belong to the namespace.
+    /// The WorkItem `{id}` must belong to the tenant.
     WorkItem,
-    /// The message `{id}` must belong to the namespace.
+    /// The message `{id}` must belong to the tenant.
     Message,
-    /// The handler takes the [`Caller`] into account, for example because the body names the namespace.
+    /// The handler takes the [`Caller`] into account, for example because the body names the tenant.
     Handler,
 }
 
@@ -45,8 +45,8 @@ pub(super) struct Caller {
     pub(super) name: String,
     pub(super) roles: Vec<Role>,
     pub(super) expires_at: Option<Timestamp>,
-    /// The only namespace that the caller may access, or `None` for all.
-    pub(super) namespace: Option<Namespace>,
+    /// The only tenant that the caller may access, or `None` for all.
+    pub(super) tenant: Option<TenantName>,
 }
 
 impl Caller {
@@ -57,7 +57,7 @@ impl Caller {
 
     /// Returns a caller with all permissions.
     pub(super) fn root(name: &str) -> Self {
-        Self { name: name.to_owned(), roles: vec![Role::Admin], expires_at: None, namespace: None }
+        Self { name: name.to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: None }
     }
 
     pub(super) fn has_role(&self, role: Role) -> bool {
@@ -66,7 +66,7 @@ impl Caller {
 
     /// Returns `false` for a tenant that merely uses `destination`.
     pub(super) fn manages(&self, destination: &DestinationName) -> bool {
-        self.namespace.is_none() || self.namespace == destination.owner()
+        self.tenant.is_none() || self.tenant == destination.owner()
     }
 
     /// Fails if the caller may not use an operation with these requirements, whatever its arguments.
@@ -77,19 +77,19 @@ impl Caller {
         if scope == Scope::Host { self.require_host("use operations that concern the whole host") } else { Ok(()) }
     }
 
-    /// Returns the namespace to act on, which defaults to the caller's. Fails if the caller may not access it.
-    pub(super) fn resolve_namespace(&self, requested: Option<Namespace>) -> Result<Option<Namespace>, ApiError> {
-        if requested.is_some() && requested != self.namespace {
-            self.require_host("access another namespace")?;
+    /// Returns the tenant to act on, which defaults to the caller's. Fails if the caller may not access it.
+    pub(super) fn resolve_tenant(&self, requested: Option<TenantName>) -> Result<Option<TenantName>, ApiError> {
+        if requested.is_some() && requested != self.tenant {
+            self.require_host("access another tenant")?;
         }
-        Ok(requested.or_else(|| self.namespace.clone()))
+        Ok(requested.or_else(|| self.tenant.clone()))
     }
 
-    /// Fails if the caller is limited to a namespace. `action` completes "cannot …".
+    /// Fails if the caller is limited to a tenant. `action` completes "cannot …".
     pub(super) fn require_host(&self, action: &str) -> Result<(), ApiError> {
-        match &self.namespace {
+        match &self.tenant {
             Some(own) => {
-                Err(ApiError::Forbidden(format!("this token is limited to namespace `{own}` and cannot {action}")))
+                Err(ApiError::Forbidden(format!("this token is limited to tenant `{own}` and cannot {action}")))
             }
             None => Ok(()),
         }
@@ -97,9 +97,9 @@ impl Caller {
 }
 
 impl From<Token> for Caller {
-    fn from(Token { namespace, name, roles, expires_at, .. }: Token) -> Self {
-        let name = namespace.as_ref().map_or_else(|| name.to_string(), |namespace| format!("{namespace}/{name}"));
-        Self { name, roles, expires_at, namespace }
+    fn from(Token { tenant, name, roles, expires_at, .. }: Token) -> Self {
+        let name = tenant.as_ref().map_or_else(|| name.to_string(), |tenant| format!("{tenant}/{name}"));
+        Self { name, roles, expires_at, tenant }
     }
 }
 
@@ -111,24 +111,24 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// Checks a request, and confines it to the caller's namespace. Returns the namespace that it concerns, if known.
+/// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
 pub(super) async fn authorize(
     deps: &AdminDeps,
     operation: &Operation,
     caller: &Caller,
     parts: &mut Parts,
-) -> Result<Option<Namespace>, ApiError> {
+) -> Result<Option<TenantName>, ApiError> {
     caller.check(operation.role, operation.scope)?;
-    if caller.namespace.is_none() && operation.audit.is_none() {
+    if caller.tenant.is_none() && operation.audit.is_none() {
         return Ok(None);
     }
     let row = match operation.scope {
-        Scope::Host | Scope::Namespace => return confine_parameter(operation, caller, parts).await,
-        Scope::Handler => return Ok(caller.namespace.clone()),
+        Scope::Host | Scope::Tenant => return confine_parameter(operation, caller, parts).await,
+        Scope::Handler => return Ok(caller.tenant.clone()),
         Scope::Destination => {
             let owner = PathId::<DestinationName>::from_request_parts(parts, deps).await?.0.owner();
-            if owner != caller.namespace {
-                caller.require_host("access destinations other than its own, which are named NAMESPACE.NAME")?;
+            if owner != caller.tenant {
+                caller.require_host("access destinations other than its own, which are named TENANT.NAME")?;
             }
             return Ok(owner);
         }
@@ -137,26 +137,26 @@ pub(super) async fn authorize(
         Scope::Message => RowId::Message(PathId::from_request_parts(parts, deps).await?.0),
     };
     let owner = deps.store.owners(&[row]).await?.pop().flatten();
-    if caller.namespace.is_none() || caller.namespace == owner { Ok(owner) } else { Err(deps.row_not_found(row)) }
+    if caller.tenant.is_none() || caller.tenant == owner { Ok(owner) } else { Err(deps.row_not_found(row)) }
 }
 
-/// Checks the `namespace` parameter of the path or the query. If there is none, adds the caller's to the query.
+/// Checks the `tenant` parameter of the path or the query. If there is none, adds the caller's to the query.
 async fn confine_parameter(
     operation: &Operation,
     caller: &Caller,
     parts: &mut Parts,
-) -> Result<Option<Namespace>, ApiError> {
+) -> Result<Option<TenantName>, ApiError> {
     let invalid = |error: &dyn std::error::Error| ApiError::Invalid(error.to_string());
-    let requested = if operation.path.contains("{namespace}") {
+    let requested = if operation.path.contains("{tenant}") {
         let path =
             Path::<BTreeMap<String, String>>::from_request_parts(parts, &()).await.map_err(|error| invalid(&error))?;
-        Some(path["namespace"].parse::<Namespace>().map_err(|error| invalid(&error))?)
+        Some(path["tenant"].parse::<TenantName>().map_err(|error| invalid(&error))?)
     } else {
-        Parameters::from_request_parts(parts, &()).await?.take("namespace")?
+        Parameters::from_request_parts(parts, &()).await?.take("tenant")?
     };
-    if let (None, Some(own)) = (&requested, &caller.namespace) {
-        let uri = format!("{}?namespace={own}&{}", parts.uri.path(), parts.uri.query().unwrap_or_default());
+    if let (None, Some(own)) = (&requested, &caller.tenant) {
+        let uri = format!("{}?tenant={own}&{}", parts.uri.path(), parts.uri.query().unwrap_or_default());
         parts.uri = uri.parse::<http::Uri>().map_err(|error| invalid(&error))?;
     }
-    caller.resolve_namespace(requested)
+    caller.resolve_tenant(requested)
 }

@@ -17,7 +17,7 @@ use forebay_core::model::message::limits::{
     check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_reserved_header, type_header};
-use forebay_core::model::names::{DestinationName, MessageType, Namespace};
+use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::intake::retry_after;
@@ -54,18 +54,18 @@ pub(super) fn is_send(request: &Request) -> bool {
 
 pub(super) fn operation() -> Operation {
     post(PATH, "send_messages", send)
-        .requires(Role::Send, Scope::Namespace)
+        .requires(Role::Send, Scope::Tenant)
         .unaudited()
         .summary("Sends or schedules one message, or a batch")
         .description(
             "After a `503` or a lost response, the messages may have been stored: retry with the same idempotency \
              keys. A key is remembered for as long as one of its messages is retained.",
         )
-        .query_param("namespace", "Owning namespace. Defaults to the token's, or else to `default`.", name_schema())
+        .query_param("tenant", "Owning tenant. Defaults to the token's, or else to `default`.", name_schema())
         .json_body::<wire::SendBody>()
         .response_with_status::<wire::SendResponse>(202, "The messages are durable.")
         .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
-        .errors(&[codes::NAMESPACE_BUSY, codes::BACKLOG_FULL, codes::NOT_SERVING])
+        .errors(&[codes::TENANT_BUSY, codes::BACKLOG_FULL, codes::NOT_SERVING])
         .errors(codes::STORE_ERRORS)
         .errors(codes::WRITE_ERRORS)
 }
@@ -93,8 +93,8 @@ async fn accept(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<wire::SendResponse, ApiError> {
-    let namespace: Namespace =
-        parameters.take("namespace")?.unwrap_or_else(|| "default".parse().expect("the name is valid"));
+    let tenant: TenantName =
+        parameters.take("tenant")?.unwrap_or_else(|| "default".parse().expect("the name is valid"));
     parameters.finish()?;
     // Other APIs take the key from this header. Ignoring it would turn each retry into a second message.
     if headers.contains_key("idempotency-key") {
@@ -107,15 +107,15 @@ async fn accept(
         Stage::Starting | Stage::Stopping => return Err(ApiError::NotServing),
     };
     let started = deps.env.clock.monotonic();
-    let (json, permit) = sends.receive(&namespace, body).await?;
+    let (json, permit) = sends.receive(&tenant, body).await?;
     // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
-    let mirror = registry.tenants().mirror();
-    tokio::time::timeout_at(permit.deadline(), mirror.sync()).await.map_err(|_| ApiError::Timeout)??;
+    let resources = registry.tenants().resources();
+    tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
     super::access::reauthenticate(deps, caller, headers)?;
-    if !mirror.namespaces().serves(&namespace) {
-        return Err(ApiError::NotFound { resource: format!("namespace `{namespace}`") });
+    if !resources.tenants().serves(&tenant) {
+        return Err(ApiError::NotFound { resource: format!("tenant `{tenant}`") });
     }
-    let sender = Sender { namespace, registry, now: deps.env.now(), env: deps.env.clone() };
+    let sender = Sender { tenant, registry, now: deps.env.now(), env: deps.env.clone() };
     let is_small = json.len() <= INLINE_BYTES_MAX;
     let parse = move || sender.parse(json).map(|request| (request, permit));
     let (mut request, permit) = if is_small {
@@ -133,15 +133,15 @@ async fn accept(
 /// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the
 /// operator's signature, credential and network access (ACC-3).
 fn require_bindings(deps: &AdminDeps, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
-    let Some(namespace) = &caller.namespace else { return Ok(()) };
-    let mirror = super::tokens::mirror(deps)?;
+    let Some(tenant) = &caller.tenant else { return Ok(()) };
+    let resources = super::tokens::resources(deps)?;
     for NewMessage { destination, headers, .. } in request.items.iter_mut().flat_map(|item| &mut item.messages) {
-        if destination.owner() == caller.namespace {
+        if destination.owner() == caller.tenant {
             continue;
         }
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
-        if mirror.binding(namespace, destination)?.is_none() {
-            let command = format!("forebay destination bind {destination} --namespace {namespace}");
+        if resources.binding(tenant, destination)?.is_none() {
+            let command = format!("forebay destination bind {destination} --tenant {tenant}");
             return caller.require_host(&format!("send to a shared destination until an admin runs `{command}`"));
         }
     }
@@ -151,7 +151,7 @@ fn require_bindings(deps: &AdminDeps, caller: &Caller, request: &mut SendRequest
 /// Opens the span of a request that took `elapsed` to receive, and makes it the parent of its messages.
 fn start_span(request: &mut SendRequest, headers: &HeaderMap, elapsed: Duration) -> Span {
     let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
-    span.set("forebay.namespace", &request.namespace);
+    span.set("forebay.tenant", &request.tenant);
     span.set_number("forebay.messages", request.rows());
     span.stage("receive", elapsed);
     request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
@@ -166,9 +166,9 @@ fn to_response(outcome: SendOutcome) -> Result<wire::SendResponse, ApiError> {
     }
 }
 
-/// Converts the request of one namespace into messages.
+/// Converts the request of one tenant into messages.
 struct Sender {
-    namespace: Namespace,
+    tenant: TenantName,
     registry: DestinationRegistry,
     now: Timestamp,
     env: Env,
@@ -184,20 +184,20 @@ impl Sender {
             let destinations = self.destinations(index, &message)?;
             items.push(self.item(message, destinations).map_err(|reason| invalid(index, reason))?);
         }
-        Ok(SendRequest { namespace: self.namespace, items, backlog_max: None, now: self.now })
+        Ok(SendRequest { tenant: self.tenant, items, backlog_max: None, now: self.now })
     }
 
     fn destinations(&self, index: usize, message: &wire::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
-        let mirror = self.registry.tenants().mirror();
+        let resources = self.registry.tenants().resources();
         let message_type = message.event_type.as_deref().map(str::parse::<MessageType>).transpose();
         let name = match (&message.destination, message_type.map_err(|error| invalid(index, error))?) {
             (Some(name), _) => name,
-            (None, Some(message_type)) => return Ok(mirror.subscribers(&self.namespace, &message_type)),
+            (None, Some(message_type)) => return Ok(resources.subscribers(&self.tenant, &message_type)),
             (None, None) => return Err(invalid(index, "specify `destination` or `type`")),
         };
         let name: DestinationName = name.parse().map_err(|error| invalid(index, error))?;
-        let exists = self.registry.is_configured(&name) || mirror.has_destination(&name);
-        if !exists || !name.is_usable_by(&self.namespace) {
+        let exists = self.registry.is_configured(&name) || resources.has_destination(&name);
+        if !exists || !name.is_usable_by(&self.tenant) {
             return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
         }
         Ok(vec![name])
@@ -207,7 +207,7 @@ impl Sender {
     fn item(&self, message: wire::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
         let key = message.idempotency_key.as_ref().map(|key| {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
-            SendKey::new(&self.namespace, key, Sha256::digest(content).into())
+            SendKey::new(&self.tenant, key, Sha256::digest(content).into())
         });
         let (body, default_type): (Bytes, _) = match (message.body, message.body_text, message.body_base64) {
             (Some(json), None, None) => (Box::<str>::from(json).into_string().into(), "application/json"),

@@ -32,7 +32,7 @@ pub(super) async fn list(
         let shard_withdrawals = withdrawals.iter().filter(|withdrawal| withdrawal.shard == row.shard).cloned();
         wire::Shard {
             checkpoint: latest_checkpoints.remove(&row.shard).map(wire::Checkpoint::from),
-            withdrawals: shard_withdrawals.map(wire::NodeWithdrawal::from).collect(),
+            withdrawals: shard_withdrawals.map(wire::HostWithdrawal::from).collect(),
             fault: faults.remove(&row.shard).map(wire::ShardFaultStatus::from),
             local: local_views.remove(&row.shard).map(wire::LocalShardStatus::from),
             ..wire::Shard::from(row)
@@ -41,7 +41,7 @@ pub(super) async fn list(
     Ok(Json(wire::Shards { items: shards.collect() }))
 }
 
-/// Creates a checkpoint of a shard. Fails unless this node owns the shard.
+/// Creates a checkpoint of a shard. Fails unless this host owns the shard.
 pub(super) async fn checkpoint(
     State(deps): State<AdminDeps>,
     Path(shard): Path<String>,

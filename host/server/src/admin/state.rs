@@ -13,11 +13,11 @@ pub(super) async fn list(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
 ) -> Result<Json<wire::List<wire::StateSummary>>, ApiError> {
-    let (namespace, pack) = (parameters.require("namespace")?, parameters.require("pack")?);
+    let (tenant, pack) = (parameters.require("tenant")?, parameters.require("pack")?);
     let page = parameters.take_page()?;
     parameters.finish()?;
     check_installed(&deps, &pack).await?;
-    Ok(Json(deps.store.list_states(&namespace, &pack, page, deps.env.now()).await?.into()))
+    Ok(Json(deps.store.list_states(&tenant, &pack, page, deps.env.now()).await?.into()))
 }
 
 pub(super) async fn show(
@@ -39,17 +39,17 @@ pub(super) async fn delete(
 }
 
 fn parse_source(mut parameters: Parameters) -> Result<SourceId, ApiError> {
-    let (namespace, pack) = (parameters.require("namespace")?, parameters.require("pack")?);
+    let (tenant, pack) = (parameters.require("tenant")?, parameters.require("pack")?);
     let key = parameters.require("key")?;
     parameters.finish()?;
-    Ok(SourceId { namespace, pack, key })
+    Ok(SourceId { tenant, pack, key })
 }
 
 async fn find(deps: &AdminDeps, source: &SourceId) -> Result<Json<wire::StateDetail>, ApiError> {
     match deps.store.state(source.clone(), deps.env.now()).await? {
         Some(state) => Ok(Json(wire::StateDetail::new(source, &state))),
         None => {
-            let resource = format!("state of pack `{}` for this key in namespace `{}`", source.pack, source.namespace);
+            let resource = format!("state of pack `{}` for this key in tenant `{}`", source.pack, source.tenant);
             Err(ApiError::NotFound { resource })
         }
     }

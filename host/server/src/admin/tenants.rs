@@ -1,389 +1,204 @@
-//! Operations on credentials, destination bindings and pack settings.
+//! Operations on tenants and their secrets.
 
-use std::fmt::Display;
-use std::str::FromStr;
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use axum::Json;
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{FromRequestParts, Path, State};
-use forebay_core::model::names::{DestinationName, Namespace, PackName, ParseNameError};
-use forebay_core::model::redact::quotable;
-use forebay_core::model::url;
-use forebay_delivery::destinations::DestinationRegistry;
-use forebay_delivery::publish::Publisher;
-use forebay_store::PageRequest;
-use forebay_tenants::{Binding, CredentialId, Listing, Tenants};
-use http::request::Parts;
-use serde_json::{Value, json};
-use utoipa::PartialSchema;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use forebay_core::model::names::{PackName, SecretName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::tenant::{Tenant, TenantState};
+use forebay_tenants::TenantUpdate;
+use serde_json::json;
+use strum::VariantArray;
 
+use super::credentials::{Body, Reply, Services, invalid, paginate, parse_secret_name};
 use super::error::ApiError;
 use super::operations::{Operation, delete, get, patch, post, put};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{mutation, name_schema};
-use super::scope::{Caller, Role, Scope};
-use super::{AdminDeps, Stage, error_codes as codes, wire};
-use crate::supervise::Supervisor;
+use super::scope::{Role, Scope};
+use super::{AdminDeps, wire};
 
-pub(super) type Body = Result<Bytes, BytesRejection>;
-pub(super) type Reply<T> = Result<Json<T>, ApiError>;
+type SecretPath = Result<Path<(String, String)>, PathRejection>;
 
 pub(super) fn operations() -> Vec<Operation> {
-    let add_errors = |operation: Operation| {
-        let operation = if operation.body.is_some() { operation.errors(&[codes::TOO_LARGE]) } else { operation };
-        operation.errors(&[codes::NOT_FOUND, codes::CONFLICT, codes::NOT_SERVING]).errors(codes::STORE_ERRORS)
+    let tenant = |operation: Operation| operation.path_param("tenant", "Tenant name.", name_schema());
+    let change = |operation| mutation::<wire::Tenant>(tenant(operation), "The tenant.");
+    let upsert = |operation| change(operation).json_body::<wire::TenantSettings>().audit_values(&["weight", "packs"]);
+    let secret = |operation| {
+        mutation::<wire::StoredSecret>(tenant(operation), "The secret's status.")
+            .path_param("name", "Secret name.", name_schema())
+            .requires(Role::Admin, Scope::Tenant)
     };
-    credential_operations()
-        .into_iter()
-        .chain(override_operations())
-        .chain(super::namespaces::operations())
-        .map(add_errors)
-        .collect()
-}
-
-fn credential_operations() -> Vec<Operation> {
-    let with_id = |operation: Operation| {
-        operation
-            .path_param("name", "Credential name.", name_schema())
-            .query_param("namespace", "Owning namespace. Required unless `shared` is true.", name_schema())
-            .query_param("shared", "Select the shared credential.", json!({"type": "boolean", "default": false}))
-    };
-    let change = |operation| mutation::<wire::Credential>(with_id(operation), "The credential's status.");
+    let states = wire::variant_names(TenantState::VARIANTS, Into::into);
     vec![
-        get("/api/v1/credentials", "list_credentials", list_credentials)
-            .requires(Role::Read, Scope::Namespace)
-            .summary("Lists credentials by namespace and name")
-            .query_param("namespace", "Filter by namespace.", name_schema())
-            .paginated(json!({"type": "string"}))
-            .page_response::<wire::Credential>("A page of credentials."),
-        with_id(get("/api/v1/credentials/{name}", "show_credential", show_credential))
-            .requires(Role::Read, Scope::Namespace)
-            .summary("Returns the status of a credential")
-            .response::<wire::Credential>("The credential's status."),
-        change(put("/api/v1/credentials/{name}", "set_credential", set_credential))
-            .requires(Role::Admin, Scope::Namespace)
-            .audit_values(&["type"])
-            .summary("Creates or replaces a credential")
-            .description("An OAuth2 grant survives if `client_id` and `token_url` are unchanged.")
-            .json_body_with_schema(credential_schema),
-        change(delete("/api/v1/credentials/{name}", "remove_credential", remove_credential))
-            .requires(Role::Admin, Scope::Namespace)
-            .summary("Deletes a credential without revoking it at the provider"),
-        mutation::<wire::Authorization>(
-            with_id(post("/api/v1/credentials/{name}/authorize", "begin_authorization", begin_authorization)),
-            "The URL for the user.",
-        )
-        .requires(Role::Admin, Scope::Namespace)
-        .summary("Starts an OAuth2 authorization with PKCE")
-        .json_body::<wire::BeginAuthorization>(),
-        change(post("/api/v1/credentials/{name}/callback", "finish_authorization", finish_authorization))
-            .requires(Role::Admin, Scope::Namespace)
-            .summary("Exchanges an authorization code for tokens")
-            .json_body::<wire::FinishAuthorization>(),
-        mutation::<wire::Rekeyed>(post("/api/v1/rekey", "rekey", rekey), "Progress of the rotation.")
-            .summary("Re-encrypts up to 100 credentials and secrets with the current key"),
-    ]
-}
-
-/// Corrects the derived schema, in which some variants allow unknown fields and the OAuth2 variant forbids its own tag.
-fn credential_schema() -> Value {
-    let mut schema = json!(wire::CredentialSpec::schema());
-    for variant in schema["oneOf"].as_array_mut().into_iter().flatten() {
-        if let Some(tag) = variant.pointer("/allOf/1/properties/type").cloned() {
-            *variant = json!(forebay_tenants::OAuth2Spec::schema());
-            variant["properties"]["type"] = tag;
-            variant["required"].as_array_mut().expect("OAuth2 has required fields").push("type".into());
-        }
-        variant["additionalProperties"] = false.into();
-    }
-    schema
-}
-
-fn override_operations() -> Vec<Operation> {
-    let namespace = |operation: Operation| operation.path_param("namespace", "Namespace name.", name_schema());
-    let destination = |operation: Operation| operation.path_param("name", "Destination name.", name_schema());
-    let binding =
-        |operation| mutation::<wire::Binding>(namespace(destination(operation)), "The overrides now in effect.");
-    let pack = |operation: Operation| namespace(operation.path_param("pack", "Pack name.", name_schema()));
-    vec![
-        destination(get("/api/v1/destinations/{name}/bindings", "list_bindings", list_bindings))
+        get("/api/v1/tenants", "list_tenants", list)
             .requires(Role::Read, Scope::Host)
-            .summary("Lists a destination's bindings by namespace")
+            .summary("Lists tenants by name")
+            .query_param("state", "Filter by state.", json!({"type": "string", "enum": states}))
+            .query_param("prefix", "Filter by the start of the name.", json!({"type": "string"}))
+            .paginated(name_schema())
+            .page_response::<wire::Tenant>("A page of tenants."),
+        tenant(get("/api/v1/tenants/{tenant}", "show_tenant", show))
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Returns a tenant")
+            .response::<wire::Tenant>("The tenant."),
+        upsert(put("/api/v1/tenants/{tenant}", "put_tenant", replace))
+            .summary("Creates a tenant or replaces its settings")
+            .description("Omitted keys are reset to their defaults. A suspended tenant stays suspended."),
+        upsert(patch("/api/v1/tenants/{tenant}", "patch_tenant", modify))
+            .summary("Changes some of a tenant's settings"),
+        change(post("/api/v1/tenants/{tenant}/suspend", "suspend_tenant", set_suspended::<true>))
+            .summary("Holds a tenant's messages, steps, timers and schedules")
+            .description("Its webhooks and messages are still accepted."),
+        change(post("/api/v1/tenants/{tenant}/resume", "resume_tenant", set_suspended::<false>))
+            .summary("Resumes a suspended tenant"),
+        change(delete("/api/v1/tenants/{tenant}", "delete_tenant", remove))
+            .summary("Irrevocably deletes a tenant and all of its data")
+            .description("Erasure continues in the background. It is complete when the tenant is no longer found."),
+        tenant(get("/api/v1/tenants/{tenant}/secrets", "list_secrets", list_secrets))
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists a tenant's stored secrets by name")
             .paginated(json!({"type": "string"}))
-            .page_response::<wire::Binding>("A page of bindings."),
-        binding(put("/api/v1/destinations/{name}/bindings/{namespace}", "bind_destination", bind))
-            .audit_values(&["rate_limit"])
-            .summary("Sets a namespace's own base URL, credential or rate limit for a destination")
-            .description("A binding, even an empty one, also lets the namespace's tokens send to the destination.")
-            .json_body::<wire::BindingUpdate>(),
-        binding(delete("/api/v1/destinations/{name}/bindings/{namespace}", "unbind_destination", unbind))
-            .summary("Removes a binding"),
-        pack(get("/api/v1/packs/{pack}/settings/{namespace}", "show_settings", show_settings))
-            .requires(Role::Read, Scope::Namespace)
-            .summary("Returns a pack's settings in a namespace")
-            .response::<wire::PackSettings>("The settings."),
-        mutation::<wire::PackSettings>(
-            pack(patch("/api/v1/packs/{pack}/settings/{namespace}", "patch_settings", patch_settings)),
-            "The updated settings.",
-        )
-        .requires(Role::Admin, Scope::Namespace)
-        .summary("Overrides a pack's settings in a namespace")
-        .description("Flows that are waiting for steps keep the settings that they started with.")
-        .json_body::<wire::SettingsUpdate>(),
+            .page_response::<wire::StoredSecret>("A page of secrets."),
+        secret(put("/api/v1/tenants/{tenant}/secrets/{name}", "set_secret", set_secret))
+            .summary("Stores a verification or signing secret")
+            .description("It takes precedence over a file of the same name.")
+            .json_body::<wire::SecretValues>(),
+        secret(delete("/api/v1/tenants/{tenant}/secrets/{name}", "remove_secret", remove_secret))
+            .summary("Deletes a stored secret"),
     ]
 }
 
-/// The running components, after catching up with the changes of other hosts.
-pub(super) struct Services {
-    pub(super) tenants: Tenants,
-    supervisor: Supervisor,
-    publisher: Publisher,
-    destinations: DestinationRegistry,
-}
-
-impl Services {
-    pub(super) async fn synced(deps: &AdminDeps) -> Result<Self, ApiError> {
-        let stage = deps.stage.borrow().clone();
-        let Stage::Serving { supervisor, publisher, destinations, .. } = stage else {
-            return Err(ApiError::NotServing);
-        };
-        destinations.tenants().mirror().sync().await?;
-        Ok(Self { tenants: destinations.tenants().clone(), supervisor, publisher, destinations })
-    }
-
-    pub(super) fn check_namespace(&self, namespace: &Namespace) -> Result<(), ApiError> {
-        let not_found = || ApiError::NotFound { resource: format!("namespace `{namespace}`") };
-        self.supervisor.serves(namespace).then_some(()).ok_or_else(not_found)
-    }
-
-    fn credential(&self, id: &CredentialId) -> Reply<wire::Credential> {
-        Ok(Json(self.tenants.credentials().status(id)?.into()))
-    }
-
-    fn settings(&self, pack: &PackName, namespace: &Namespace) -> Reply<wire::PackSettings> {
-        self.check_namespace(namespace)?;
-        let manifest = self.supervisor.active_manifest(pack);
-        let manifest = manifest.ok_or_else(|| ApiError::NotFound { resource: format!("active pack `{pack}`") })?;
-        let overrides = self.tenants.mirror().settings(namespace, pack)?.as_deref().cloned().unwrap_or_default();
-        Ok(Json(wire::PackSettings { defaults: manifest.settings, overrides }))
-    }
-}
-
-/// Extracts a credential's identity from the path and the query.
-struct Target(CredentialId);
-
-impl<S: Send + Sync> FromRequestParts<S> for Target {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let name = parse_secret_name(&PathId::<String>::from_request_parts(parts, state).await?.0)?;
-        let mut parameters = Parameters::from_request_parts(parts, state).await?;
-        let (namespace, shared) = (parameters.take::<Namespace>("namespace")?, parameters.take("shared")?);
-        parameters.finish()?;
-        if shared == Some(true) {
-            Caller::from_request_parts(parts, state).await?.require_host("access shared credentials")?;
-        }
-        if namespace.is_some() == shared.unwrap_or(false) {
-            return Err(ApiError::Unprocessable("pass either `namespace=NAME` or `shared=true`".to_owned()));
-        }
-        Ok(Self(CredentialId { namespace, name }))
-    }
-}
-
-/// Extracts a name and a namespace from the path.
-struct Scoped<Name>(Name, Namespace);
-
-impl<S: Send + Sync, Name: FromStr<Err: Display>> FromRequestParts<S> for Scoped<Name> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let Path((name, namespace)) =
-            Path::<(String, String)>::from_request_parts(parts, state).await.map_err(invalid)?;
-        Ok(Self(name.parse().map_err(invalid)?, namespace.parse().map_err(invalid)?))
-    }
-}
-
-/// The name of a destination that can have bindings.
-struct Shared(DestinationName);
-
-impl FromStr for Shared {
-    type Err = ParseNameError;
-
-    fn from_str(text: &str) -> Result<Self, ParseNameError> {
-        DestinationName::parse_configured(text).map(Self)
-    }
-}
-
-/// Parses the name of a secret or credential, which is also rejected if it looks like the value itself.
-pub(super) fn parse_secret_name<T: FromStr<Err = ParseNameError>>(text: &str) -> Result<T, ApiError> {
-    // All names have the same syntax.
-    let kind = if text.parse::<Namespace>().is_ok() { ApiError::Unprocessable } else { ApiError::Invalid };
-    text.parse().map_err(|error: ParseNameError| kind(error.to_string()))
-}
-
-pub(super) fn invalid(error: impl Display) -> ApiError {
-    ApiError::Invalid(error.to_string())
-}
-
-/// Returns the range for a page whose cursors are `NAMESPACE/NAME`, with one more item for [`paginate`].
-pub(super) fn listing(namespace: Option<Namespace>, page: &PageRequest<String>) -> Listing {
-    let after = page.after.as_ref().and_then(|after| after.split_once('/'));
-    let after = after.map(|(namespace, name)| (namespace.parse().ok(), name.to_owned()));
-    Listing { namespace, after, limit: page.limit as usize + 1 }
-}
-
-/// Truncates the `items` after a cursor to one page, and returns the cursor of the next page.
-pub(super) fn paginate<T, Id>(
-    items: &mut Vec<T>,
-    page: &PageRequest<Id>,
-    cursor: impl Fn(&T) -> String,
-) -> Option<String> {
-    let has_more = items.len() > page.limit as usize;
-    items.truncate(page.limit as usize);
-    items.last().filter(|_| has_more).map(cursor)
-}
-
-async fn list_credentials(
-    State(deps): State<AdminDeps>,
-    mut parameters: Parameters,
-) -> Reply<wire::List<wire::Credential>> {
-    let (namespace, page) = (parameters.take::<Namespace>("namespace")?, parameters.take_page()?);
-    parameters.finish()?;
-    let services = Services::synced(&deps).await?;
-    let mut ids = services.tenants.credentials().ids(&listing(namespace, &page));
-    let next =
-        paginate(&mut ids, &page, |id| format!("{}/{}", id.namespace.as_ref().map_or("", Namespace::as_str), id.name));
-    Ok(Json(wire::List { items: ids.iter().filter_map(|id| Some(services.credential(id).ok()?.0)).collect(), next }))
-}
-
-async fn show_credential(State(deps): State<AdminDeps>, Target(id): Target) -> Reply<wire::Credential> {
-    Services::synced(&deps).await?.credential(&id)
-}
-
-async fn set_credential(
-    State(deps): State<AdminDeps>,
-    caller: Caller,
-    Target(id): Target,
-    body: Body,
-) -> Reply<wire::Credential> {
-    let (spec, services) = (parse_json(body)?, Services::synced(&deps).await?);
-    id.namespace.iter().try_for_each(|namespace| services.check_namespace(namespace))?;
-    if let wire::CredentialSpec::Oauth2(client) = &spec {
-        let is_trusted = id.namespace.iter().all(|name| services.tenants.mirror().namespaces().is_configured(name));
-        if is_trusted {
-            // The token requests of such a namespace may reach `publish.allow_networks`.
-            caller.require_host("choose a token endpoint, because the namespace is in the configuration file")?;
-        }
-        let check = if is_trusted { Publisher::check } else { Publisher::check_for_tenant };
-        url::parse(&client.token_url)
-            .map_or(Ok(()), |url| check(&services.publisher, &url))
-            .map_err(|reason| ApiError::Unprocessable(format!("`token_url`: {reason}")))?;
-    }
-    services.tenants.credentials().set(&id, &spec).await?;
-    services.credential(&id)
-}
-
-async fn remove_credential(State(deps): State<AdminDeps>, Target(id): Target) -> Reply<wire::Credential> {
-    let services = Services::synced(&deps).await?;
-    let status = services.credential(&id)?;
-    services.tenants.credentials().remove(&id).await?;
-    Ok(status)
-}
-
-async fn begin_authorization(
-    State(deps): State<AdminDeps>,
-    Target(id): Target,
-    body: Body,
-) -> Reply<wire::Authorization> {
-    let (wire::BeginAuthorization { redirect_uri }, services) = (parse_json(body)?, Services::synced(&deps).await?);
-    Ok(Json(wire::Authorization { url: services.tenants.credentials().begin_authorization(&id, &redirect_uri).await? }))
-}
-
-async fn finish_authorization(
-    State(deps): State<AdminDeps>,
-    Target(id): Target,
-    body: Body,
-) -> Reply<wire::Credential> {
-    let (wire::FinishAuthorization { code, state }, services) = (parse_json(body)?, Services::synced(&deps).await?);
-    services.tenants.credentials().finish_authorization(&id, &code, &state).await?;
-    services.credential(&id)
-}
-
-async fn rekey(State(deps): State<AdminDeps>) -> Reply<wire::Rekeyed> {
-    let progress = Services::synced(&deps).await?.tenants.rekey().await?;
-    Ok(Json(wire::Rekeyed { key_id: progress.key_id, rekeyed: progress.rekeyed, remaining: progress.remaining }))
-}
-
-async fn list_bindings(
-    State(deps): State<AdminDeps>,
-    PathId(Shared(name)): PathId<Shared>,
-    mut parameters: Parameters,
-) -> Reply<wire::List<wire::Binding>> {
-    let page = parameters.take_page()?;
-    parameters.finish()?;
-    let Services { tenants, .. } = Services::synced(&deps).await?;
-    let mut namespaces = tenants.mirror().bound_namespaces(&name, &listing(None, &page));
-    let next = paginate(&mut namespaces, &page, |namespace| format!("{namespace}/{name}"));
-    let binding = |namespace| Ok(wire::Binding::new(namespace, tenants.mirror().binding(namespace, &name)?.as_deref()));
-    Ok(Json(wire::List { items: namespaces.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
-}
-
-async fn bind(
-    State(deps): State<AdminDeps>,
-    Scoped(Shared(name), namespace): Scoped<Shared>,
-    body: Body,
-) -> Reply<wire::Binding> {
-    let wire::BindingUpdate { url, credential, rate_limit } = parse_json(body)?;
-    let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
-    let services = Services::synced(&deps).await?;
-    services.check_namespace(&namespace)?;
-    if let Some(url) = &binding.url {
-        services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
-    }
-    let check_destination = async || {
-        let exists = services.destinations.is_configured(&name)
-            || deps.store.destinations(None).await?.iter().any(|row| row.name == name);
-        exists.then_some(()).ok_or_else(|| ApiError::NotFound { resource: format!("destination `{name}`") })
+/// Describes the tenants that still exist.
+async fn describe(
+    deps: &AdminDeps,
+    services: &Services,
+    names: Vec<TenantName>,
+) -> Result<Vec<wire::Tenant>, ApiError> {
+    let tenants = services.tenants.resources().tenants();
+    let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, tenants.get(name)?))).collect();
+    let mut erasures = deps.store.erasures(&names).await?;
+    let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| wire::Tenant {
+        name: name.to_string(),
+        state: <&str>::from(state).to_owned(),
+        configured: tenants.is_configured(name),
+        weight,
+        packs: packs.map(|packs| packs.iter().map(PackName::to_string).collect()),
+        erasure: erasures.remove(name).map(Into::into),
     };
-    check_destination().await?;
-    services.tenants.mirror().bind(&namespace, &name, &binding).await?;
-    // A concurrent removal of the destination may have missed this binding.
-    if let Err(error @ ApiError::NotFound { .. }) = check_destination().await {
-        services.tenants.mirror().unbind(&namespace, &name).await?;
-        return Err(error);
+    Ok(tenants.into_iter().map(describe).collect())
+}
+
+async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<wire::Tenant> {
+    let resource = format!("tenant `{name}`");
+    describe(deps, services, vec![name]).await?.pop().map(Json).ok_or(ApiError::NotFound { resource })
+}
+
+async fn list(State(deps): State<AdminDeps>, mut parameters: Parameters) -> Reply<wire::List<wire::Tenant>> {
+    let state = parameters.take_enum("state", TenantState::VARIANTS, Into::into)?;
+    let (prefix, page) =
+        (parameters.take::<String>("prefix")?.unwrap_or_default(), parameters.take_page::<TenantName>()?);
+    parameters.finish()?;
+    let services = Services::synced(&deps).await?;
+    // A prefix of a name is empty or a valid name itself.
+    let first = prefix.parse::<TenantName>().ok();
+    let start = match (&page.after, &first) {
+        (Some(after), _) if page.after >= first => Bound::Excluded(after),
+        (_, first) => first.as_ref().map_or(Bound::Unbounded, Bound::Included),
+    };
+    let mut names = services.tenants.resources().tenants().page(state, start, page.limit as usize + 1);
+    names.retain(|name| name.as_str().starts_with(&prefix));
+    let next = paginate(&mut names, &page, TenantName::to_string);
+    Ok(Json(wire::List { items: describe(&deps, &services, names).await?, next }))
+}
+
+async fn show(State(deps): State<AdminDeps>, PathId(name): PathId<TenantName>) -> Reply<wire::Tenant> {
+    describe_one(&deps, &Services::synced(&deps).await?, name).await
+}
+
+async fn replace(State(deps): State<AdminDeps>, PathId(name): PathId<TenantName>, body: Body) -> Reply<wire::Tenant> {
+    let TenantUpdate { weight, packs, .. } = parse_update(&deps, body).await?;
+    let (weight, packs) = (Some(weight.flatten()), Some(packs.flatten()));
+    apply(&deps, name, TenantUpdate { create: true, suspended: None, weight, packs }).await
+}
+
+async fn modify(State(deps): State<AdminDeps>, PathId(name): PathId<TenantName>, body: Body) -> Reply<wire::Tenant> {
+    apply(&deps, name, parse_update(&deps, body).await?).await
+}
+
+async fn set_suspended<const SUSPENDED: bool>(
+    State(deps): State<AdminDeps>,
+    PathId(name): PathId<TenantName>,
+) -> Reply<wire::Tenant> {
+    apply(&deps, name, TenantUpdate { suspended: Some(SUSPENDED), ..TenantUpdate::default() }).await
+}
+
+/// Rejects unknown packs, because a typo would make intake refuse the tenant's webhooks.
+async fn parse_update(deps: &AdminDeps, body: Body) -> Result<TenantUpdate, ApiError> {
+    let wire::TenantSettings { weight, packs } = parse_json(body)?;
+    let mut installed = BTreeSet::new();
+    for text in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
+        let pack: PackName = text.parse().map_err(invalid)?;
+        if deps.store.generation(&pack, GenerationNumber(1)).await?.is_none() {
+            return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
+        }
+        installed.insert(pack);
     }
-    Ok(Json(wire::Binding::new(&namespace, Some(&binding))))
+    Ok(TenantUpdate { weight, packs: packs.map(|packs| packs.and(Some(installed))), ..TenantUpdate::default() })
 }
 
-async fn unbind(
-    State(deps): State<AdminDeps>,
-    Scoped(Shared(name), namespace): Scoped<Shared>,
-) -> Reply<wire::Binding> {
-    Services::synced(&deps).await?.tenants.mirror().unbind(&namespace, &name).await?;
-    Ok(Json(wire::Binding::new(&namespace, None)))
+async fn apply(deps: &AdminDeps, name: TenantName, update: TenantUpdate) -> Reply<wire::Tenant> {
+    let services = Services::synced(deps).await?;
+    services.tenants.resources().update_tenant(&name, &update).await?;
+    describe_one(deps, &services, name).await
 }
 
-async fn show_settings(
-    State(deps): State<AdminDeps>,
-    Scoped(pack, namespace): Scoped<PackName>,
-) -> Reply<wire::PackSettings> {
-    Services::synced(&deps).await?.settings(&pack, &namespace)
+async fn remove(State(deps): State<AdminDeps>, PathId(name): PathId<TenantName>) -> Reply<wire::Tenant> {
+    let services = Services::synced(&deps).await?;
+    // An empty tenant may be gone by the time that the deletion returns.
+    let Json(tenant) = describe_one(&deps, &services, name.clone()).await?;
+    services.tenants.resources().delete_tenant(&name).await?;
+    let erased = wire::Tenant { state: <&str>::from(TenantState::Deleting).to_owned(), ..tenant };
+    Ok(Json(describe(&deps, &services, vec![name]).await?.pop().unwrap_or(erased)))
 }
 
-async fn patch_settings(
+async fn list_secrets(
     State(deps): State<AdminDeps>,
-    Scoped(pack, namespace): Scoped<PackName>,
-    body: Body,
-) -> Reply<wire::PackSettings> {
-    let (wire::SettingsUpdate { overrides }, services) = (parse_json(body)?, Services::synced(&deps).await?);
-    let Json(wire::PackSettings { defaults, .. }) = services.settings(&pack, &namespace)?;
-    if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
-        let (name, declared) = (quotable(name), Vec::from_iter(defaults.into_keys()).join(", "));
-        return Err(ApiError::Unprocessable(format!(
-            "pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]"
-        )));
-    }
-    services.tenants.mirror().patch_settings(&namespace, &pack, &overrides).await?;
-    services.settings(&pack, &namespace)
+    PathId(tenant): PathId<TenantName>,
+    mut parameters: Parameters,
+) -> Reply<wire::List<wire::StoredSecret>> {
+    let page = parameters.take_page::<String>()?;
+    parameters.finish()?;
+    let services = Services::synced(&deps).await?;
+    services.check_tenant(&tenant)?;
+    let mut secrets = services.tenants.secrets(&tenant);
+    secrets.retain(|secret| Some(&secret.name) > page.after.as_ref());
+    let next = paginate(&mut secrets, &page, |secret| secret.name.clone());
+    Ok(Json(wire::List { items: secrets.into_iter().map(Into::into).collect(), next }))
+}
+
+fn parse_secret_path(path: SecretPath) -> Result<(TenantName, SecretName), ApiError> {
+    let Path((tenant, name)) = path.map_err(invalid)?;
+    Ok((tenant.parse().map_err(invalid)?, parse_secret_name(&name)?))
+}
+
+async fn set_secret(State(deps): State<AdminDeps>, path: SecretPath, body: Body) -> Reply<wire::StoredSecret> {
+    let (tenant, name) = parse_secret_path(path)?;
+    // Serde's own message could quote the secret.
+    let wire::SecretValues { values } = serde_json::from_value(parse_json(body)?)
+        .map_err(|_| invalid(r#"malformed request body: expected {"values": ["…"]}"#))?;
+    let services = Services::synced(&deps).await?;
+    services.check_tenant(&tenant)?;
+    services.tenants.set_secret(&tenant, &name, &values).await?;
+    Ok(Json(services.tenants.secret(&tenant, &name)?.into()))
+}
+
+async fn remove_secret(State(deps): State<AdminDeps>, path: SecretPath) -> Reply<wire::StoredSecret> {
+    let ((tenant, name), Services { tenants, .. }) = (parse_secret_path(path)?, Services::synced(&deps).await?);
+    let status = tenants.secret(&tenant, &name)?;
+    tenants.remove_secret(&tenant, &name).await?;
+    Ok(Json(status.into()))
 }

@@ -1,6 +1,6 @@
 //! Operations on API tokens.
 //!
-//! A new token never exceeds its creator (ACC-3): only admins create tokens, [`Scope::Namespace`] keeps the namespace,
+//! A new token never exceeds its creator (ACC-3): only admins create tokens, [`Scope::Tenant`] keeps the tenant,
 //! and [`expiry`] bounds the lifetime.
 
 use std::collections::BTreeSet;
@@ -10,24 +10,24 @@ use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use bytes::Bytes;
-use forebay_core::model::names::{Namespace, TokenName};
+use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::time::Timestamp;
-use forebay_tenants::{Mirror, TenantError, Token};
+use forebay_tenants::{ResourceCache, TenantError, Token};
 use serde_json::json;
 
+use super::credentials::{listing, paginate};
 use super::error::ApiError;
 use super::operations::{Operation, delete, get, post};
 use super::parameters::{Parameters, PathId, parse_json};
 use super::routes::{self, mutation, name_schema};
 use super::scope::{Caller, Role, Scope};
-use super::tenants::{listing, paginate};
 use super::{AdminDeps, Stage, error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     let change = |operation: Operation| {
         operation
-            .requires(Role::Admin, Scope::Namespace)
-            .query_param("namespace", "Namespace that the token is limited to.", name_schema())
+            .requires(Role::Admin, Scope::Tenant)
+            .query_param("tenant", "Tenant that the token is limited to.", name_schema())
             .errors(&[codes::CONFLICT])
     };
     vec![
@@ -36,9 +36,9 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Describes the caller and lists the operations that it may use")
             .response::<wire::Identity>("The caller."),
         get("/api/v1/tokens", "list_tokens", list)
-            .requires(Role::Admin, Scope::Namespace)
-            .summary("Lists API tokens by namespace and name")
-            .query_param("namespace", "Filter by namespace.", name_schema())
+            .requires(Role::Admin, Scope::Tenant)
+            .summary("Lists API tokens by tenant and name")
+            .query_param("tenant", "Filter by tenant.", name_schema())
             .paginated(json!({"type": "string"}))
             .page_response::<wire::Token>("A page of tokens, including expired ones.")
             .errors(codes::STORE_ERRORS),
@@ -54,10 +54,10 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-/// Returns the mirror, which is only kept current while the host is serving.
-pub(super) fn mirror(deps: &AdminDeps) -> Result<Arc<Mirror>, ApiError> {
+/// Returns the resource cache, which is only kept current while the host is serving.
+pub(super) fn resources(deps: &AdminDeps) -> Result<Arc<ResourceCache>, ApiError> {
     match &*deps.stage.borrow() {
-        Stage::Serving { destinations, .. } => Ok(Arc::clone(destinations.tenants().mirror())),
+        Stage::Serving { destinations, .. } => Ok(Arc::clone(destinations.tenants().resources())),
         Stage::Starting | Stage::Stopping => Err(ApiError::NotServing),
     }
 }
@@ -68,7 +68,7 @@ async fn whoami(caller: Caller) -> Json<wire::Identity> {
     Json(wire::Identity {
         operations: allowed.map(|operation| operation.id.to_owned()).collect(),
         roles: caller.roles.iter().map(Role::to_string).collect(),
-        namespace: caller.namespace.as_ref().map(Namespace::to_string),
+        tenant: caller.tenant.as_ref().map(TenantName::to_string),
         expires_at: caller.expires_at.map(wire::rfc3339),
         name: caller.name,
     })
@@ -78,12 +78,12 @@ async fn list(
     State(deps): State<AdminDeps>,
     mut parameters: Parameters,
 ) -> Result<Json<wire::List<wire::Token>>, ApiError> {
-    let (namespace, page) = (parameters.take::<Namespace>("namespace")?, parameters.take_page()?);
+    let (tenant, page) = (parameters.take::<TenantName>("tenant")?, parameters.take_page()?);
     parameters.finish()?;
-    let mirror = mirror(&deps)?;
-    mirror.sync().await?;
-    let mut tokens = mirror.tokens(&listing(namespace, &page));
-    let cursor = |token: &Token| format!("{}/{}", token.namespace.as_ref().map_or("", Namespace::as_str), token.name);
+    let resources = resources(&deps)?;
+    resources.sync().await?;
+    let mut tokens = resources.tokens(&listing(tenant, &page));
+    let cursor = |token: &Token| format!("{}/{}", token.tenant.as_ref().map_or("", TenantName::as_str), token.name);
     let next = paginate(&mut tokens, &page, cursor);
     Ok(Json(wire::List { items: tokens.into_iter().map(Into::into).collect(), next }))
 }
@@ -94,7 +94,7 @@ async fn create(
     mut parameters: Parameters,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<wire::Token>, ApiError> {
-    let namespace = parameters.take("namespace")?;
+    let tenant = parameters.take("tenant")?;
     parameters.finish()?;
     let wire::NewToken { name, roles, expires_at } = parse_json(body)?;
     let (roles, created_at) = (parse_roles(&roles)?, deps.env.now());
@@ -104,8 +104,8 @@ async fn create(
         let message = "this host allows everything without a token: set `admin.token` or `admin.token_file` first";
         return Err(TenantError::Conflict(message.to_owned()).into());
     }
-    let token = Token { namespace, name, roles, created_at, created_by: caller.name, expires_at };
-    let secret = mirror(&deps)?.create_token(&token).await?;
+    let token = Token { tenant, name, roles, created_at, created_by: caller.name, expires_at };
+    let secret = resources(&deps)?.create_token(&token).await?;
     Ok(Json(wire::Token { token: Some(secret), ..token.into() }))
 }
 
@@ -114,9 +114,9 @@ async fn revoke(
     PathId(name): PathId<TokenName>,
     mut parameters: Parameters,
 ) -> Result<Json<wire::Token>, ApiError> {
-    let namespace = parameters.take("namespace")?;
+    let tenant = parameters.take("tenant")?;
     parameters.finish()?;
-    Ok(Json(mirror(&deps)?.revoke_token(namespace.as_ref(), &name).await?.into()))
+    Ok(Json(resources(&deps)?.revoke_token(tenant.as_ref(), &name).await?.into()))
 }
 
 fn parse_roles(names: &[String]) -> Result<Vec<Role>, ApiError> {

@@ -366,8 +366,8 @@ mod tests {
         };
         let file = dir.path().join("forebay.toml");
         std::fs::write(&file, "destinations.out = { url = 'http://a.example/', secret = 'outx' }").unwrap();
-        let run_doctor = async |namespaces: &str| {
-            let environment = vec![("FOREBAY_NAMESPACES".into(), namespaces.into())];
+        let run_doctor = async |tenants: &str| {
+            let environment = vec![("FOREBAY_TENANTS".into(), tenants.into())];
             let sources = crate::config::Sources { file: Some(&file), environment, flags: Vec::new() };
             diagnose(Config::load(&sources), &launch).await
         };
@@ -385,7 +385,7 @@ mod tests {
         let results = details(&findings, "secrets");
         assert_eq!(results[0].0, Health::Failure);
         assert!(results[0].1.contains("is not a valid key") && !results[0].1.contains("notbase64"), "{results:?}");
-        assert_eq!(results[1].0, Health::Warning, "missing in only one namespace: {results:?}");
+        assert_eq!(results[1].0, Health::Warning, "missing in only one tenant: {results:?}");
 
         std::fs::write(secrets.join("inx"), "whsec_c2VjcmV0\n").unwrap();
         std::fs::write(secrets.join("outx"), "whsec_c2VjcmV0\n").unwrap();

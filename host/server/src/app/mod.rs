@@ -33,7 +33,7 @@ use std::sync::Arc;
 pub use check::{check, check_environment};
 pub use directories::DERIVED_DIRECTORIES;
 pub use doctor::{Finding, Health, diagnose};
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::pack::Manifest;
 use forebay_delivery::publish::{self, PublishError};
 use forebay_delivery::timeline::{self, TimelineError};
@@ -221,7 +221,7 @@ async fn start_services(
     intake: Listener,
 ) -> Result<(), StartError> {
     let env = running.env().clone();
-    let node_id = NodeId::new(env.now(), env.id_entropy());
+    let host_id = HostId::new(env.now(), env.id_entropy());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
     let client = Client::new(&options::outbound(config, running.addresses()))?;
@@ -229,21 +229,21 @@ async fn start_services(
         operator: client.clone(),
         tenant: Client::new(&options::tenant_outbound(config, running.addresses()))?,
     };
-    let namespaces = options::namespaces(config);
-    let tenants = Tenants::new(running.store().clone(), namespaces.clone(), secrets.clone(), clients, env.clone());
+    let directory = options::tenant_directory(config);
+    let tenants = Tenants::new(running.store().clone(), directory.clone(), secrets.clone(), clients, env.clone());
     let secrets = tenants.overlay(secrets);
     let registry =
         DestinationRegistry::open(options::destinations(config, &secrets, running.store(), &tenants)).await?;
     let destinations = registry.subscribe();
     running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
-    running.start_timeline(options::timeline(config, &namespaces, directories), node_id).await?;
+    running.start_timeline(options::timeline(config, &directory, directories), host_id).await?;
     let routes = RouteTable::empty();
     let manifests: Vec<Manifest> = packs.iter().map(|pack| pack.manifest.clone()).collect();
     let http = HttpReadTransport::new(client, secrets.clone(), config.readers.clone());
     let transport = Arc::new(DestinationTransport { http, destinations, tenants });
     running
         .start_supervisor(
-            options::supervise(config, &namespaces, directories, &guests),
+            options::supervise(config, &directory, directories, &guests),
             packs,
             guests,
             transport,
@@ -251,7 +251,7 @@ async fn start_services(
         )
         .await?;
     required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
-    running.serve_intake(intake, options::intake(config, &namespaces), config.send.backlog_max, routes, secrets);
+    running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
     running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {
         running.start_operational_events(options.clone());

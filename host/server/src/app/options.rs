@@ -8,7 +8,7 @@ use std::time::Duration;
 use forebay_core::lanes::Profile;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::destinations::DestinationDeps;
 use forebay_delivery::publish::PublishOptions;
 use forebay_delivery::timeline::{
@@ -51,18 +51,14 @@ fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
     TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease))
 }
 
-/// Returns the time after a deletion by which the server has ended all transactions that still saw the namespace.
+/// Returns the time after a deletion by which the server has ended all transactions that still saw the tenant.
 pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
     if store.is_shared() { 2 * transaction_timeouts(config).total } else { Duration::ZERO }
 }
 
 /// Returns a new set of tenants that has only the configured ones.
-pub(super) fn namespaces(config: &Config) -> Namespaces {
-    config
-        .namespaces
-        .iter()
-        .map(|name| (name.clone(), config.namespace_weights.get(name).copied().unwrap_or(1)))
-        .collect()
+pub(super) fn tenant_directory(config: &Config) -> TenantDirectory {
+    config.tenants.iter().map(|name| (name.clone(), config.tenant_weights.get(name).copied().unwrap_or(1))).collect()
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
@@ -113,7 +109,7 @@ pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store, te
     let descriptors = DescriptorBudget::new(config);
     DestinationDeps {
         configured: config.destinations.clone(),
-        namespaces: config.namespaces.clone(),
+        configured_tenants: config.tenants.clone(),
         in_flight_max: config.in_flight_max(),
         check_capacity: Arc::new(move |destinations| descriptors.warning_for(destinations)),
         secrets: secrets.clone(),
@@ -143,7 +139,7 @@ pub(super) fn tenant_outbound(config: &Config, deny_addresses: [SocketAddr; 2]) 
     }
 }
 
-pub(super) fn timeline(config: &Config, namespaces: &Namespaces, directories: &Directories) -> TimelineOptions {
+pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: &Directories) -> TimelineOptions {
     TimelineOptions {
         directory: directories.timeline.clone(),
         lease: config.timeline.lease,
@@ -152,7 +148,7 @@ pub(super) fn timeline(config: &Config, namespaces: &Namespaces, directories: &D
         memory_bytes: config.timeline.memory_bytes,
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
-        namespaces: namespaces.clone(),
+        tenants: tenants.clone(),
         shard_weights: config
             .shard_weights
             .iter()
@@ -182,14 +178,14 @@ pub(super) fn s3_location(config: BucketConfig) -> S3Location {
     S3Location { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file }
 }
 
-pub(super) fn intake(config: &Config, namespaces: &Namespaces) -> IntakeOptions {
+pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {
     IntakeOptions {
         connections_max: super::descriptors::ConnectionLimits::current(config).intake,
         upload_bytes_max: config.intake.bytes_max,
-        // The store's queue has no per-namespace shares, so it must not be the tighter limit.
+        // The store's queue has no per-tenant shares, so it must not be the tighter limit.
         requests_max: config.intake.requests_max.min(config.store.queue_requests_max),
         bytes_max: config.intake.bytes_max.min(config.store.queue_bytes_max),
-        namespaces: namespaces.clone(),
+        tenants: tenants.clone(),
         body_bytes_max: config.intake.body_bytes_max,
         deadline: config.intake.deadline,
         public_url: config.intake.public_url.clone(),
@@ -198,7 +194,7 @@ pub(super) fn intake(config: &Config, namespaces: &Namespaces) -> IntakeOptions 
 
 pub(super) fn supervise(
     config: &Config,
-    namespaces: &Namespaces,
+    tenants: &TenantDirectory,
     directories: &Directories,
     guests: &GuestHost,
 ) -> SuperviseOptions {
@@ -211,12 +207,12 @@ pub(super) fn supervise(
     // A healthy pool reports progress at least once per poll interval, and whenever a flow finishes.
     let progress_interval = claim.poll.max(config.flow.deadline);
     SuperviseOptions {
-        namespaces: namespaces.clone(),
+        tenants: tenants.clone(),
         directory: directories.data.clone(),
         execute: ExecuteOptions {
             slots: config.inbound.workers_per_pack,
             profile: profile(config.inbound.queue_profile),
-            namespaces: namespaces.clone(),
+            tenants: tenants.clone(),
             bodies_bytes_max: config.inbound.bodies_bytes_max,
             deadline_max: config.flow.deadline,
             lease: config.inbound.lease,
@@ -270,7 +266,7 @@ pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
         publish_in_flight_max = config.publish.in_flight_max,
         shards,
         destinations = config.destinations.len(),
-        namespaces = config.namespaces.len(),
+        tenants = config.tenants.len(),
         "server started"
     );
     if workers_per_pack == 0 {

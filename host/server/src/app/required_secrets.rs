@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
 use forebay_delivery::publish;
 use forebay_inbound::intake::{ActiveGeneration, RouteTable};
@@ -15,15 +15,15 @@ use forebay_wasm::PackFile;
 
 use crate::config::Config;
 
-/// A reference to a secret, checked in every namespace that it applies to.
+/// A reference to a secret, checked in every tenant that it applies to.
 #[derive(Debug)]
 pub(super) struct SecretRequirement {
     /// Description of the route, reader or destination that uses the secret.
     pub(super) consumer: String,
-    /// Number of namespaces checked.
-    pub(super) namespace_count: usize,
-    /// Namespaces in which the secret is missing or invalid, with the reason.
-    pub(super) failures: Vec<(Namespace, String)>,
+    /// Number of tenants checked.
+    pub(super) tenant_count: usize,
+    /// Tenants in which the secret is missing or invalid, with the reason.
+    pub(super) failures: Vec<(TenantName, String)>,
 }
 
 /// Checks the secrets of all open routes, the readers of `packs`, and the configured destinations.
@@ -38,16 +38,16 @@ pub(super) fn check_all(
         let prefix = if secret.is_handshake_token() { "the handshake of " } else { "" };
         let consumer = format!("{prefix}route `{}` of pack `{}`", secret.route, secret.pack);
         let result = secret.check(secrets, config.intake.public_url.as_deref());
-        let failure = result.err().map(|reason| (secret.namespace, reason));
+        let failure = result.err().map(|reason| (secret.tenant, reason));
         match requirements.last_mut() {
             // Entries for the same route are adjacent.
             Some(requirement) if requirement.consumer == consumer => {
-                requirement.namespace_count += 1;
+                requirement.tenant_count += 1;
                 requirement.failures.extend(failure);
             }
             Some(_) | None => requirements.push(SecretRequirement {
                 consumer,
-                namespace_count: 1,
+                tenant_count: 1,
                 failures: failure.into_iter().collect(),
             }),
         }
@@ -55,8 +55,7 @@ pub(super) fn check_all(
     for (pack, reader) in packs.iter().flat_map(|pack| pack.readers.iter().map(move |reader| (pack, reader))) {
         if !reader.secret_headers.is_empty() {
             let consumer = format!("reader `{}` of pack `{}`", reader.name, pack.name);
-            requirements
-                .push(check_namespaces(config, consumer, |namespace| check_reader(pack, reader, namespace, secrets)));
+            requirements.push(check_tenants(config, consumer, |tenant| check_reader(pack, reader, tenant, secrets)));
         }
     }
     requirements
@@ -72,7 +71,7 @@ pub(super) fn check_destination(
 ) -> Option<SecretRequirement> {
     destination.secret.as_ref()?;
     let consumer = format!("destination `{}`", destination.name);
-    Some(check_namespaces(config, consumer, |namespace| publish::check_secret(destination, namespace, secrets)))
+    Some(check_tenants(config, consumer, |tenant| publish::check_secret(destination, tenant, secrets)))
 }
 
 /// Logs a warning for each missing or invalid secret.
@@ -80,18 +79,18 @@ pub(super) fn warn_unavailable(requirements: &[SecretRequirement]) {
     for SecretRequirement { consumer, failures, .. } in
         requirements.iter().filter(|requirement| !requirement.failures.is_empty())
     {
-        let namespaces: Vec<&str> = failures.iter().map(|(namespace, _)| namespace.as_str()).collect();
-        let (namespaces, reason) = (namespaces.join(", "), &failures[0].1);
+        let tenants: Vec<&str> = failures.iter().map(|(tenant, _)| tenant.as_str()).collect();
+        let (tenants, reason) = (tenants.join(", "), &failures[0].1);
         tracing::warn!(
             used_by = consumer,
-            namespaces,
+            tenants,
             reason,
             "secret unavailable; work that needs it is rejected or delayed"
         );
     }
 }
 
-/// Builds the route table that `packs` would have in all namespaces. Fails if their routes conflict.
+/// Builds the route table that `packs` would have in all tenants. Fails if their routes conflict.
 pub(super) fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, String> {
     let active: Vec<ActiveGeneration> = packs
         .iter()
@@ -102,25 +101,25 @@ pub(super) fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteT
         })
         .collect();
     let routes = RouteTable::empty();
-    routes.replace(&super::options::namespaces(config), &active).map_err(|conflict| conflict.to_string())?;
+    routes.replace(&super::options::tenants(config), &active).map_err(|conflict| conflict.to_string())?;
     Ok(routes)
 }
 
-fn check_namespaces(
+fn check_tenants(
     config: &Config,
     consumer: String,
-    check: impl Fn(&Namespace) -> Result<(), String>,
+    check: impl Fn(&TenantName) -> Result<(), String>,
 ) -> SecretRequirement {
-    let failure = |namespace: &Namespace| Some((namespace.clone(), check(namespace).err()?));
+    let failure = |tenant: &TenantName| Some((tenant.clone(), check(tenant).err()?));
     SecretRequirement {
         consumer,
-        namespace_count: config.namespaces.len(),
-        failures: config.namespaces.iter().filter_map(failure).collect(),
+        tenant_count: config.tenants.len(),
+        failures: config.tenants.iter().filter_map(failure).collect(),
     }
 }
 
-fn check_reader(pack: &Manifest, reader: &Reader, namespace: &Namespace, secrets: &Secrets) -> Result<(), String> {
+fn check_reader(pack: &Manifest, reader: &Reader, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
     reader.secret_headers.iter().try_for_each(|header| {
-        secrets.get_for_pack(namespace, &pack.name, &header.secret).map(drop).map_err(|error| error.to_string())
+        secrets.get_for_pack(tenant, &pack.name, &header.secret).map(drop).map_err(|error| error.to_string())
     })
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_delivery::publish::{PublishOptions, Publisher};
 use forebay_delivery::timeline::{Timeline, TimelineOptions};
 use forebay_inbound::execute::ReadTransport;
@@ -198,13 +198,13 @@ impl RunningApp {
         Ok(())
     }
 
-    pub(super) async fn start_timeline(&mut self, options: TimelineOptions, node_id: NodeId) -> Result<(), StartError> {
+    pub(super) async fn start_timeline(&mut self, options: TimelineOptions, host_id: HostId) -> Result<(), StartError> {
         let publisher = self.publisher.clone().expect("publisher must start before the timeline");
         let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
         let destinations = registry.subscribe();
         let stop = CancellationToken::new();
         let (store, env) = (self.store.clone(), self.env.clone());
-        let timeline = Timeline::start(options, node_id, destinations, store, publisher, env, stop.clone()).await?;
+        let timeline = Timeline::start(options, host_id, destinations, store, publisher, env, stop.clone()).await?;
         self.timeline = Some((timeline, stop));
         Ok(())
     }
@@ -221,7 +221,7 @@ impl RunningApp {
         self.guest_runtime = Some(threads);
         let (store, env) = (self.store.clone(), self.env.clone());
         let deps = SupervisorDeps {
-            resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().mirror())),
+            resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().resources())),
             service: WorkItemService::new(store.clone()),
             store,
             guests,
@@ -247,7 +247,7 @@ impl RunningApp {
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let stop = CancellationToken::new();
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
-        let erasure = Arc::clone(registry.tenants().mirror()).run_erasure(erasure_grace, stop.clone());
+        let erasure = Arc::clone(registry.tenants().resources()).run_erasure(erasure_grace, stop.clone());
         let retention = self.retention.clone().run(stop.clone());
         let task = env::spawn("retention", async {
             tokio::join!(retention, erasure);

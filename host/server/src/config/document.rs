@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::ReaderOrigin;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
@@ -42,12 +42,12 @@ const LEASE_MARGIN: Duration = Duration::from_secs(5);
 #[serde(deny_unknown_fields, default)]
 #[schemars(title = "forebay.toml")]
 pub(super) struct RawConfig {
-    /// Tenant names. Each namespace has its own webhook URLs (`/in/{namespace}/{route}`) and secrets.
-    #[serde(default = "default_namespaces")]
-    namespaces: Vec<String>,
-    /// Each namespace's share of workers, reader calls and deliveries, as `namespace=weight` entries (`acme=4`).
-    /// Weights range from 1 to 1,000 and default to 1. They apply only while namespaces compete.
-    namespace_weights: Vec<String>,
+    /// Tenant names. Each tenant has its own webhook URLs (`/in/{tenant}/{route}`) and secrets.
+    #[serde(default = "default_tenants")]
+    tenants: Vec<String>,
+    /// Each tenant's share of workers, reader calls and deliveries, as `tenant=weight` entries (`acme=4`).
+    /// Weights range from 1 to 1,000 and default to 1. They apply only while tenants compete.
+    tenant_weights: Vec<String>,
     intake: IntakeConfig,
     admin: RawAdmin,
     send: SendConfig,
@@ -69,7 +69,7 @@ pub(super) struct RawConfig {
     readers: BTreeMap<String, RawReader>,
 }
 
-fn default_namespaces() -> Vec<String> {
+fn default_tenants() -> Vec<String> {
     vec!["default".to_owned()]
 }
 
@@ -99,10 +99,10 @@ section! {
 /// The validated host configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Tenant namespaces. Non-empty and free of duplicates.
-    pub namespaces: Vec<Namespace>,
-    /// Scheduling weights. Unlisted namespaces have weight 1.
-    pub namespace_weights: BTreeMap<Namespace, u32>,
+    /// Tenant names. Non-empty and free of duplicates.
+    pub tenants: Vec<TenantName>,
+    /// Scheduling weights. Unlisted tenants have weight 1.
+    pub tenant_weights: BTreeMap<TenantName, u32>,
     /// Delivery scheduling weights by shard number. Unlisted shards have weight 1.
     pub shard_weights: BTreeMap<u16, u32>,
     /// Webhook listener and admission limits.
@@ -208,15 +208,9 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     check_networks("publish.allow_networks", &raw.publish.allow_networks, &mut report);
     check_networks("publish.tenant_networks", &raw.publish.tenant_networks, &mut report);
     let proxy = check_proxy(&raw.proxy, &mut report);
-    let namespaces = check_namespaces(raw.namespaces, &mut report);
-    let namespace_weights = check_weights(
-        "namespace_weights",
-        "namespace",
-        &raw.namespace_weights,
-        &namespaces,
-        "listed in `namespaces`",
-        &mut report,
-    );
+    let tenants = check_tenants(raw.tenants, &mut report);
+    let tenant_weights =
+        check_weights("tenant_weights", "tenant", &raw.tenant_weights, &tenants, "listed in `tenants`", &mut report);
     let shards: Vec<u16> = (0..raw.store.shards.unwrap_or(forebay_store::SHARDS_MAX)).collect();
     let shard_weights = check_weights(
         "timeline.shard_weights",
@@ -227,7 +221,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         &mut report,
     );
     let admin = check_admin(raw.admin, &mut report);
-    let operational_events = raw.operational_events.check(&namespaces, &mut report);
+    let operational_events = raw.operational_events.check(&tenants, &mut report);
     let checkpoints = raw.checkpoints.check(&mut report);
     let limits = in_flight_max(&raw.publish, &raw.timeline);
     let destinations =
@@ -241,8 +235,8 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         return Err(ConfigError { problems: [report.into_messages(), warnings].concat() });
     }
     Ok(Config {
-        namespaces,
-        namespace_weights,
+        tenants,
+        tenant_weights,
         shard_weights,
         intake: raw.intake,
         admin,
@@ -296,26 +290,26 @@ fn check_constraints(raw: &RawConfig, report: &mut Report) {
     }
 }
 
-fn check_namespaces(names: Vec<String>, report: &mut Report) -> Vec<Namespace> {
+fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     if names.is_empty() {
-        report.reject("namespaces", "must contain at least one namespace");
+        report.reject("tenants", "must contain at least one tenant");
     }
     let mut seen = BTreeSet::new();
     for name in names {
-        match name.parse::<Namespace>() {
-            Ok(namespace) if seen.contains(&namespace) => {
-                report.reject("namespaces", format_args!("contains `{namespace}` twice"));
+        match name.parse::<TenantName>() {
+            Ok(tenant) if seen.contains(&tenant) => {
+                report.reject("tenants", format_args!("contains `{tenant}` twice"));
             }
-            Ok(namespace) => {
-                seen.insert(namespace);
+            Ok(tenant) => {
+                seen.insert(tenant);
             }
-            Err(error) => report.reject("namespaces", format_args!("is invalid: {error}")),
+            Err(error) => report.reject("tenants", format_args!("is invalid: {error}")),
         }
     }
     seen.into_iter().collect()
 }
 
-/// Maximum namespace weight. Destination weights have the same limit.
+/// Maximum tenant weight. Destination weights have the same limit.
 const WEIGHT_MAX: u32 = 1_000;
 
 /// Parses the `name=weight` entries of `key`. `requirement` describes the `known` names in errors.

@@ -11,7 +11,7 @@ use super::sections::IntakeConfig;
 use crate::supervise::CONFIGURED_VERSION;
 
 section! {
-    /// Verifies the webhooks at `/in/{namespace}/NAME` and forwards them unchanged. Appears as the pack `forward-NAME`.
+    /// Verifies the webhooks at `/in/{tenant}/NAME` and forwards them unchanged. Appears as the pack `forward-NAME`.
     #[schemars(extend("required" = ["verify", "to"]))]
     pub(super) struct RawForward {
         /// A provider preset, `basic` for HTTP Basic authentication, or `plain` for no verification. Required.

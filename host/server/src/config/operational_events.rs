@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_settings::units::Seconds;
 use forebay_settings::{Report, section};
 
@@ -14,10 +14,10 @@ section! {
         /// Name of the shared destination that receives them. If unset, this host sends none.
         #[schemars(length(min = 1))]
         destination: Option<String> = None,
-        /// Namespace that sends them, which must be listed in `namespaces`. Required if several are listed. Its API
+        /// Tenant that sends them, which must be listed in `tenants`. Required if several are listed. Its API
         /// tokens can read the events, which name other tenants.
         #[schemars(length(min = 1))]
-        namespace: Option<String> = None,
+        tenant: Option<String> = None,
         /// Minimum time between two events of one type, across all hosts. Each sums up the problems since the last.
         #[serde(rename = "interval_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
@@ -31,20 +31,20 @@ section! {
 
 impl RawOperationalEvents {
     /// Returns the options, or `None` if they are unset or invalid.
-    pub(super) fn check(self, namespaces: &[Namespace], report: &mut Report) -> Option<OperationalEventOptions> {
+    pub(super) fn check(self, tenants: &[TenantName], report: &mut Report) -> Option<OperationalEventOptions> {
         let destination =
             self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow() && !name.is_owned());
         if destination.is_none() {
             report.reject("operational_events.destination", "must be the name of a shared destination, such as `ops`");
         }
-        let namespace = match &self.namespace {
-            Some(name) => namespaces.iter().find(|namespace| namespace.as_str() == name),
-            None => namespaces.first().filter(|_| namespaces.len() == 1),
+        let tenant = match &self.tenant {
+            Some(name) => tenants.iter().find(|tenant| tenant.as_str() == name),
+            None => tenants.first().filter(|_| tenants.len() == 1),
         };
-        if namespace.is_none() {
-            report.reject("operational_events.namespace", "must be set to one of `namespaces`");
+        if tenant.is_none() {
+            report.reject("operational_events.tenant", "must be set to one of `tenants`");
         }
         let Self { interval, repeat, .. } = self;
-        Some(OperationalEventOptions { namespace: namespace?.clone(), destination: destination?, interval, repeat })
+        Some(OperationalEventOptions { tenant: tenant?.clone(), destination: destination?, interval, repeat })
     }
 }

@@ -23,7 +23,7 @@ section! {
         #[schemars(range(min = 2, max = 1_000_000))]
         pub connections_max: usize = 8_192,
         /// Maximum authenticated requests waiting to be stored. Excess requests get an immediate `503`. If there are
-        /// several namespaces, one can use at most three quarters.
+        /// several tenants, one can use at most three quarters.
         // Needs 512 connections, which together with the store's files fit the common limit of 1,024 file descriptors.
         #[schemars(range(min = 1, max = 65_536))]
         pub requests_max: usize = 256,
@@ -59,7 +59,7 @@ section! {
     /// The send API. Its requests have a budget of their own, with the limits of `[intake]`.
     pub struct SendConfig {
         /// Maximum number of unfinished messages from the send API, including scheduled ones, across all hosts. A
-/// namespace gets `429` once it holds three quarters of what the others leave. Messages of flows do not count.
+/// tenant gets `429` once it holds three quarters of what the others leave. Messages of flows do not count.
         #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
         pub backlog_max: u64 = 10_000_000,
     }
@@ -176,7 +176,7 @@ section! {
         #[serde(rename = "memory_mib", with = "Mib")]
         #[schemars(range(min = 8, max = 65_536))]
         pub memory_bytes: usize = 64 * MIB,
-        /// Shard weights, as `shard=weight` entries (`0=4`). They divide each namespace's share while shards compete
+        /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete
         /// for in-flight permits. Weights range from 1 to 1,000 and default to 1.
         pub shard_weights: Vec<String> = Vec::new(),
         /// Publishing pauses while clock uncertainty exceeds this value.
@@ -207,7 +207,7 @@ section! {
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),
         /// Replaces `allow_networks` for the URLs that tenants choose: their own destinations, and the OAuth2 token
-        /// endpoints of namespaces created at runtime. Every tenant can reach these networks.
+        /// endpoints of tenants created at runtime. Every tenant can reach these networks.
         pub tenant_networks: Vec<String> = Vec::new(),
         /// PEM file of CA certificates to trust for destinations, in addition to the public roots.
         #[schemars(length(min = 1))]

@@ -34,7 +34,7 @@ fn assert_rejected(file: &str, environment: &[(&str, &str)], expected: Expect) {
 fn empty_file_uses_defaults() {
     let config = load("", &[]).unwrap();
     assert_eq!(config.intake, IntakeConfig::default());
-    assert_eq!(config.namespaces, ["default".parse().unwrap()]);
+    assert_eq!(config.tenants, ["default".parse().unwrap()]);
     assert!(config.destinations.is_empty());
 }
 
@@ -81,7 +81,7 @@ fn flags_override_env_and_env_overrides_file() {
         ("FOREBAY_INBOUND_QUEUE_PROFILE", "default-heavy"),
         ("FOREBAY_INBOUND_STAGE_TIMING", "true"),
         ("FOREBAY_INTAKE_LISTEN", "127.0.0.1:2"),
-        ("FOREBAY_NAMESPACES", "acme, globex"),
+        ("FOREBAY_TENANTS", "acme, globex"),
         ("FOREBAY_LOG", "forebay=trace"),
         ("FOREBAY_SHUTDOWN_TIMEOUT_SECONDS", ""),
         ("PATH", "/bin"),
@@ -94,7 +94,7 @@ fn flags_override_env_and_env_overrides_file() {
     assert!(config.inbound.stage_timing);
     assert_eq!(config.flow.deadline, Duration::from_secs(5));
     assert_eq!(config.intake.listen.port(), 3);
-    assert_eq!(config.namespaces, ["acme".parse().unwrap(), "globex".parse().unwrap()]);
+    assert_eq!(config.tenants, ["acme".parse().unwrap(), "globex".parse().unwrap()]);
     assert_eq!(config.shutdown, ShutdownConfig::default());
 }
 
@@ -130,7 +130,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, namespace_weights, namespaces, operational_events, proxy, publish, readers, retention, send, shutdown, store, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, tenant_weights, tenants, operational_events, proxy, publish, readers, retention, send, shutdown, store, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],
@@ -187,12 +187,12 @@ fn debug_output_omits_credentials() {
 #[test]
 fn invalid_values_report_source_and_expected_type() {
     assert_rejected(
-        "namespaces = 'default'\n[inbound]\nworkers_per_pack = -1\nstage_timing = 1\n[log]\nformat = 'xml'\n[intake]\nlisten \
+        "tenants = 'default'\n[inbound]\nworkers_per_pack = -1\nstage_timing = 1\n[log]\nformat = 'xml'\n[intake]\nlisten \
          = 'localhost'\n[admin]\ntoken = 12345\n",
         &[("FOREBAY_FLOW_DEADLINE_MS", "10s"), ("FOREBAY_STORE_SHARDS", "-1")],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `namespaces` must be an array of strings
+              forebay.toml line 1: `tenants` must be an array of strings
               forebay.toml line 3: `inbound.workers_per_pack` must be an integer from 0 to 1024
               forebay.toml line 4: `inbound.stage_timing` must be true or false
               forebay.toml line 6: `log.format` must be one of text, json
@@ -217,14 +217,14 @@ fn toml_syntax_error_reports_line() {
 #[test]
 fn checks_cross_key_constraints() {
     assert_rejected(
-        "namespaces = ['a', 'A', 'a']\n[intake]\nlisten = '127.0.0.1:9'\nbytes_max_mib = 10\n[store]\nqueue_max_mib = \
+        "tenants = ['a', 'A', 'a']\n[intake]\nlisten = '127.0.0.1:9'\nbytes_max_mib = 10\n[store]\nqueue_max_mib = \
          20\n[admin]\nlisten = '127.0.0.1:9'\n[inbound]\nlease_seconds = 12\nretry_initial_ms = 2\nretry_max_ms = 1\n\
          [publish]\nallow_networks = ['10.0.0.0/8', '10.0.0.1', '10.0.0.0/33', '::1/128']\n",
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `namespaces` is invalid: `A` is not a valid namespace name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
-              forebay.toml line 1: `namespaces` contains `a` twice
+              forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 1: `tenants` contains `a` twice
               forebay.toml line 2: `intake.body_max_mib` must not exceed `intake.bytes_max_mib`
               forebay.toml line 2: `intake.body_max_mib` must not exceed `store.queue_max_mib`
               forebay.toml line 8: `admin.listen` must differ from `intake.listen`
@@ -480,16 +480,16 @@ fn validates_shard_weights() {
 
 // DRR-1
 #[test]
-fn validates_namespace_weights() {
+fn validates_tenant_weights() {
     let load_weights =
-        |weights: &str| load(&format!("namespaces = ['acme', 'globex']\nnamespace_weights = {weights}\n"), &[]);
+        |weights: &str| load(&format!("tenants = ['acme', 'globex']\ntenant_weights = {weights}\n"), &[]);
     let config = load_weights("['acme=4', 'globex = 1000']").unwrap();
     let expected = [("acme".parse().unwrap(), 4), ("globex".parse().unwrap(), 1_000)];
-    assert_eq!(config.namespace_weights, expected.into());
+    assert_eq!(config.tenant_weights, expected.into());
     for (invalid, reason) in [
-        ("['umbrella=2']", "contains `umbrella`, which is not listed in `namespaces`"),
+        ("['umbrella=2']", "contains `umbrella`, which is not listed in `tenants`"),
         ("['acme=2', 'acme=3']", "contains `acme` twice"),
-        ("['acme=0']", "invalid entry `acme=0`: expected `namespace=weight` with a weight from 1 to 1000"),
+        ("['acme=0']", "invalid entry `acme=0`: expected `tenant=weight` with a weight from 1 to 1000"),
         ("['acme=1001']", "invalid entry `acme=1001`"),
         ("['acme']", "invalid entry `acme`"),
         ("['=4']", "invalid entry `=4`"),

@@ -17,7 +17,7 @@
 //! - A pack's pool starts once a generation is loaded and its gate is open. It runs until the host stops or a gap is
 //!   confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
 //! - A failure in one pack is reported through readiness and does not affect other packs.
-//! - The store is the source of truth for which generations are served. All nodes converge on it.
+//! - The store is the source of truth for which generations are served. All hosts converge on it.
 
 mod gates;
 mod loader;
@@ -45,17 +45,17 @@ use std::time::Duration;
 
 pub(crate) use self::start::CONFIGURED_VERSION;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{DestinationName, Namespace, PackName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
 use forebay_inbound::intake::{RouteConflict, RouteTable};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
-use forebay_tenants::Mirror;
+use forebay_tenants::ResourceCache;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
@@ -101,15 +101,15 @@ pub fn describe() {
 /// Configuration for a [`Supervisor`].
 #[derive(Debug, Clone)]
 pub struct SuperviseOptions {
-    /// Namespaces (tenants) that this node serves.
-    pub namespaces: Namespaces,
+    /// Tenants that this host serves.
+    pub tenants: TenantDirectory,
     /// Data directory. It is monitored for free disk space, and records the configured forwards.
     pub directory: PathBuf,
     /// Claim scheduler options.
     pub claim: ClaimOptions,
     /// Executor options.
     pub execute: ExecuteOptions,
-    /// Interval between supervisor ticks. Bounds how long an activation on another node takes to reach this one.
+    /// Interval between supervisor ticks. Bounds how long an activation on another host takes to reach this one.
     pub reconcile_interval: Duration,
     /// How long an unreferenced generation stays loaded.
     pub linger: Duration,
@@ -123,7 +123,7 @@ pub struct SuperviseOptions {
 impl Default for SuperviseOptions {
     fn default() -> Self {
         Self {
-            namespaces: Namespaces::default(),
+            tenants: TenantDirectory::default(),
             directory: PathBuf::from("."),
             claim: ClaimOptions::default(),
             execute: ExecuteOptions::default(),
@@ -138,8 +138,8 @@ impl Default for SuperviseOptions {
 /// Dependencies of a [`Supervisor`].
 #[derive(Clone)]
 pub struct SupervisorDeps {
-    /// Source of per-namespace settings, if there are any.
-    pub resources: Option<Arc<Mirror>>,
+    /// Source of per-tenant settings, if there are any.
+    pub resources: Option<Arc<ResourceCache>>,
     /// Database handle.
     pub store: Store,
     /// The service that worker pools use.
@@ -181,7 +181,7 @@ pub enum SuperviseError {
     Store(#[from] StoreError),
 }
 
-/// Manages this node's generations and worker pools. Clones share the same state.
+/// Manages this host's generations and worker pools. Clones share the same state.
 #[derive(Clone)]
 pub struct Supervisor {
     shared: Arc<Shared>,
@@ -225,7 +225,7 @@ impl Supervisor {
     ) -> Result<Self, SuperviseError> {
         let supervisor = Self::new(options, deps);
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
-        deps.store.ensure_namespaces(&options.namespaces.configured(), deps.env.now()).await?;
+        deps.store.ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
         let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
         supervisor.check_gates().await;
         reconciler.reconcile().await?;
@@ -242,7 +242,7 @@ impl Supervisor {
         let probes = PressureProbes::new(deps.store.clone(), options.directory.clone());
         let (generations, tasks, stop) = (Generations::default(), TaskSet::default(), CancellationToken::new());
         let loader = Loader::new(deps.store.clone(), deps.guests.clone());
-        let routes = Arc::new(Routes::new(deps.store.clone(), deps.routes.clone(), options.namespaces.clone()));
+        let routes = Arc::new(Routes::new(deps.store.clone(), deps.routes.clone(), options.tenants.clone()));
         let pools = Arc::new(Pools::new(options.clone(), deps.clone(), generations.clone(), stop.clone()));
         let reconciler = Arc::new(Reconciler::new(
             &deps,
@@ -332,7 +332,7 @@ impl Supervisor {
         let Shared { options, deps, routes, .. } = &*self.shared;
         let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone());
         loop {
-            if let Err(error) = runner.poll(&routes.scheduled(), &options.namespaces).await {
+            if let Err(error) = runner.poll(&routes.scheduled(), &options.tenants).await {
                 tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
                 env::sleep(options.reconcile_interval).await;
             }
@@ -425,9 +425,9 @@ impl Supervisor {
         state.store_error = store_error;
     }
 
-    /// Requests that this node claim the given work item next, if it is claimable.
+    /// Requests that this host claim the given work item next, if it is claimable.
     ///
-    /// Returns `None` if the pack has no pool on this node or too many such requests are pending.
+    /// Returns `None` if the pack has no pool on this host or too many such requests are pending.
     pub async fn run_next(&self, pack: &PackName, id: WorkItemId, class: QueueClass) -> Option<ManualClaimResult> {
         self.shared.pools.run_next(pack, id, class).await
     }
@@ -440,7 +440,7 @@ impl Supervisor {
         self.shared.wakeup.notify_one();
     }
 
-    /// Returns the generations of `pack` that are loaded on this node.
+    /// Returns the generations of `pack` that are loaded on this host.
     pub fn loaded_generations(&self, pack: &PackName) -> Vec<GenerationNumber> {
         self.shared.generations.numbers(pack)
     }
@@ -463,12 +463,12 @@ impl Supervisor {
         Some(Manifest::clone(self.shared.generations.get(pack, number)?.manifest()))
     }
 
-    /// Returns `true` if this node processes events for `namespace`.
-    pub fn serves(&self, namespace: &Namespace) -> bool {
-        self.shared.options.namespaces.serves(namespace)
+    /// Returns `true` if this host processes events for `tenant`.
+    pub fn serves(&self, tenant: &TenantName) -> bool {
+        self.shared.options.tenants.serves(tenant)
     }
 
-    /// Returns whether this node is ready, with the reasons if it is not.
+    /// Returns whether this host is ready, with the reasons if it is not.
     pub fn readiness(&self) -> Readiness {
         let mut reasons = Vec::new();
         if self.shared.stop.is_cancelled() {

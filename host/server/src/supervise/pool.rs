@@ -40,7 +40,7 @@ impl RebuildReason {
     }
 }
 
-/// Processes one pack's queue on this node.
+/// Processes one pack's queue on this host.
 pub struct Pool {
     claim: ClaimOptions,
     env: Env,

@@ -1,4 +1,4 @@
-//! The node's worker pools, one per pack. Pools start and stop as their readiness gates open and close.
+//! The host's worker pools, one per pack. Pools start and stop as their readiness gates open and close.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -155,7 +155,7 @@ impl Pools {
             state.stopping.insert(pack, stopping);
         }
         if self.options.execute.slots == 0 {
-            // This is an intake-only node.
+            // This is an intake-only host.
             return;
         }
         for pack in self.generations.packs() {

@@ -19,7 +19,7 @@ use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_inbound::execute::simulation::FlowTrace;
 use forebay_platform::env::{self, Env};
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
-use forebay_tenants::Mirror;
+use forebay_tenants::ResourceCache;
 use forebay_wasm::{DryRunResult, Invocation, LoadedGeneration, RunOutcome};
 use futures_util::{StreamExt, stream};
 
@@ -101,7 +101,7 @@ pub struct Preview {
 #[derive(Clone)]
 pub struct Previewer {
     store: Store,
-    resources: Option<Arc<Mirror>>,
+    resources: Option<Arc<ResourceCache>>,
     env: Env,
     guest_runtime: Handle,
     loader: Loader,

@@ -1,9 +1,9 @@
-//! Reconciles this node's routes and loaded generations with the store.
+//! Reconciles this host's routes and loaded generations with the store.
 //!
 //! Active generations have their routes open. A generation stays loaded while it is active or has unfinished work, and
 //! is unloaded afterwards.
 //!
-//! Every node polls the store, periodically and when notified, so an activation on one node reaches all of them.
+//! Every host polls the store, periodically and when notified, so an activation on one host reaches all of them.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,7 @@ use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_store::{Store, StoreError, WorkItemDetail};
-use forebay_tenants::{Mirror, Settings};
+use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::Invocation;
 
 /// Everything that the guest of one WorkItem saw.
@@ -32,7 +32,7 @@ impl Recording {
     /// as its next attempt would.
     pub(crate) async fn load(
         store: &Store,
-        mirror: Option<&Mirror>,
+        resources: Option<&ResourceCache>,
         event: &Event,
         item: &WorkItemDetail,
         now: Timestamp,
@@ -54,7 +54,7 @@ impl Recording {
                     Some(source) => store.state(source, now).await?.map(|state| state.value),
                     None => None,
                 };
-                let settings = mirror.map_or(Ok(None), |mirror| mirror.settings(&event.namespace, &event.pack));
+                let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));
                 (state, settings.map_err(|error| StoreError::Rejected(error.to_string()))?)
             }
         };

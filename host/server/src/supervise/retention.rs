@@ -6,7 +6,7 @@
 //!      └───────(clock jumped)──────┴────────────────────────────────┘
 //! ```
 //!
-//! Every node runs this task. Nodes that share a database need no coordination, because the store checks eligibility
+//! Every host runs this task. Hosts that share a database need no coordination, because the store checks eligibility
 //! while it holds the row locks.
 //!
 //! Invariants:
@@ -139,7 +139,7 @@ pub struct RetentionProgress {
     pub pass: PassStats,
     /// The last completed pass.
     pub last_pass: Option<CompletedPass>,
-    /// Rows deleted since this node started.
+    /// Rows deleted since this host started.
     pub removed: DeletedRows,
 }
 

@@ -131,7 +131,7 @@ impl Rollouts {
         Ok(InstalledPack { pack, installed })
     }
 
-    /// Loads a generation on this node and activates it. If `expected` is set, that generation must currently be
+    /// Loads a generation on this host and activates it. If `expected` is set, that generation must currently be
     /// active.
     ///
     /// The activation runs in its own task, so it completes even if the returned future is dropped.
@@ -206,7 +206,7 @@ impl Rollouts {
         self.finish_switch(pack.clone(), None, result).await
     }
 
-    /// Deactivates a pack during startup, before this node reconciles for the first time.
+    /// Deactivates a pack during startup, before this host reconciles for the first time.
     pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
         self.store.activate(pack, None, None, self.env.now()).await.map(drop)
     }
@@ -260,7 +260,7 @@ impl Rollouts {
         Ok(GenerationSwitch { pack, active: number, previous })
     }
 
-    /// Applies a change to this node before the caller responds. If the store is unavailable, the next tick applies it.
+    /// Applies a change to this host before the caller responds. If the store is unavailable, the next tick applies it.
     async fn reconcile_now(&self) {
         if let Err(error) = self.reconciler.reconcile().await {
             tracing::warn!(%error, "failed to reconcile generations; will retry");

@@ -1,18 +1,18 @@
 //! Keeps the intake route table in sync with the active generations.
 
 use super::loader::GenerationKey;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_store::{ServingGeneration, Store, StoreError};
 use forebay_wasm::parse_manifest;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 
-/// The sole writer of this node's route table.
+/// The sole writer of this host's route table.
 pub(super) struct Routes {
     store: Store,
     table: RouteTable,
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     state: Mutex<State>,
 }
 
@@ -27,8 +27,8 @@ struct State {
 }
 
 impl Routes {
-    pub(super) fn new(store: Store, table: RouteTable, namespaces: Namespaces) -> Self {
-        Self { store, table, namespaces, state: Mutex::default() }
+    pub(super) fn new(store: Store, table: RouteTable, tenants: TenantDirectory) -> Self {
+        Self { store, table, tenants, state: Mutex::default() }
     }
 
     /// Replaces the route table with the routes of the active generations.
@@ -61,7 +61,7 @@ impl Routes {
                 route_errors.push(format!("cannot open routes for pack `{pack}`: {conflict}"));
             }
         }
-        self.table.replace(&self.namespaces, &routable).expect("conflicting packs were skipped");
+        self.table.replace(&self.tenants, &routable).expect("conflicting packs were skipped");
         for reason in &route_errors {
             tracing::error!(reason, "failed to open routes");
         }
@@ -72,7 +72,7 @@ impl Routes {
 
     /// Checks that the given generations have no conflicting routes.
     pub(super) fn check_conflicts(&self, generations: &[ActiveGeneration]) -> Result<(), RouteConflict> {
-        RouteTable::empty().replace(&self.namespaces, generations)
+        RouteTable::empty().replace(&self.tenants, generations)
     }
 
     /// Returns the active generations from which the table was last built.

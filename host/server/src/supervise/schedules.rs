@@ -1,6 +1,6 @@
 //! Turns the ticks of manifest schedules into Events.
 //!
-//! Every host does this for the active generations. The tick is the Event's delivery key, so each is stored once. Only
+//! Every host does this for the active generations. The tick is the Event's dedup key, so each is stored once. Only
 //! the latest tick is ever enqueued, which collapses those missed during downtime. At most one tick queues up
 //! behind a slow or failing run, and stands in for all that follow until it starts.
 
@@ -10,15 +10,15 @@ use std::time::Duration;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::flow::tick_body;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::tenant::{Namespaces, Tenant, TenantState};
+use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
 use forebay_platform::trace::{Span, SpanKind};
-use forebay_store::{Delivery, NewEvent, RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError};
+use forebay_store::{NewEvent, RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
 use sha2::{Digest, Sha256};
@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 /// Interval between checks for due ticks: half the shortest interval that a manifest can set.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum number of ticks enqueued at once, so that many namespaces cannot fill the queue that webhooks use.
+/// Maximum number of ticks enqueued at once, so that many tenants cannot fill the queue that webhooks use.
 const BATCH_MAX: usize = 64;
 
 /// A recorded tick further ahead than this came from a wrong clock, and must not suspend the schedule until then.
@@ -37,7 +37,7 @@ pub(super) struct ScheduleRunner {
     store: Store,
     env: Env,
     /// The latest tick of each schedule that is known to be handled, and the generation that declared it.
-    handled: HashMap<Namespace, HashMap<ScheduleId, (GenerationNumber, Timestamp)>>,
+    handled: HashMap<TenantName, HashMap<ScheduleId, (GenerationNumber, Timestamp)>>,
     /// The state in which nothing was due. Until the next tick, a poll visits only the tenants that changed.
     settled: Option<Inputs>,
 }
@@ -71,39 +71,36 @@ impl ScheduleRunner {
         Self { store, env, handled: HashMap::new(), settled: None }
     }
 
-    /// Enqueues the latest tick of each schedule in each namespace, unless some host already has.
+    /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
     pub(super) async fn poll(
         &mut self,
         active: &[ActiveGeneration],
-        namespaces: &Namespaces,
+        tenants: &TenantDirectory,
     ) -> Result<(), StoreError> {
-        let (now, mut inputs) = (self.env.now(), (namespaces.revision(), Vec::new()));
+        let (now, mut inputs) = (self.env.now(), (tenants.revision(), Vec::new()));
         for ActiveGeneration { pack, number, manifest } in active {
             inputs.1.extend(
                 manifest.schedules.iter().map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
             );
         }
         let settled = self.settled.as_ref().filter(|(_, ticks)| *ticks == inputs.1);
-        let names = settled.and_then(|&(mut revision, _)| namespaces.catch_up(&mut revision)).unwrap_or_else(|| {
-            self.handled.retain(|name, _| namespaces.serves(name));
-            namespaces.in_state(TenantState::Active)
+        let names = settled.and_then(|&(mut revision, _)| tenants.catch_up(&mut revision)).unwrap_or_else(|| {
+            self.handled.retain(|name, _| tenants.serves(name));
+            tenants.in_state(TenantState::Active)
         });
-        names.iter().filter(|name| !namespaces.serves(name)).for_each(|name| _ = self.handled.remove(name));
-        let mut due = self.due_ticks(active, namespaces, &names, now);
+        names.iter().filter(|name| !tenants.serves(name)).for_each(|name| _ = self.handled.remove(name));
+        let mut due = self.due_ticks(active, tenants, &names, now);
         if due.is_empty() {
             self.settled = Some(inputs);
         } else if self.store.uses_database_clock() {
             // A host whose clock is ahead must not fire early.
             let now = self.store.database_time(&*self.env.clock).await?.now;
-            due = self.due_ticks(active, namespaces, &names, now);
+            due = self.due_ticks(active, tenants, &names, now);
         }
         for batch in due.chunks(BATCH_MAX) {
             self.enqueue(batch).await?;
             for Tick { schedule, generation, at, .. } in batch {
-                self.handled
-                    .entry(schedule.namespace.clone())
-                    .or_default()
-                    .insert(schedule.clone(), (*generation, *at));
+                self.handled.entry(schedule.tenant.clone()).or_default().insert(schedule.clone(), (*generation, *at));
             }
         }
         Ok(())
@@ -112,8 +109,8 @@ impl ScheduleRunner {
     fn due_ticks(
         &self,
         active: &[ActiveGeneration],
-        namespaces: &Namespaces,
-        names: &[Namespace],
+        tenants: &TenantDirectory,
+        names: &[TenantName],
         now: Timestamp,
     ) -> Vec<Tick> {
         let mut due = Vec::new();
@@ -121,9 +118,9 @@ impl ScheduleRunner {
             for declared in &manifest.schedules {
                 let Some(at) = latest_tick(&declared.cadence, now) else { continue };
                 let runs = |tenant: Tenant| tenant.state == TenantState::Active && tenant.uses(pack);
-                for namespace in names.iter().filter(|name| namespaces.get(name).is_some_and(runs)).cloned() {
-                    let schedule = ScheduleId { namespace, pack: pack.clone(), name: declared.name.clone() };
-                    let handled = self.handled.get(&schedule.namespace).and_then(|handled| handled.get(&schedule));
+                for tenant in names.iter().filter(|name| tenants.get(name).is_some_and(runs)).cloned() {
+                    let schedule = ScheduleId { tenant, pack: pack.clone(), name: declared.name.clone() };
+                    let handled = self.handled.get(&schedule.tenant).and_then(|handled| handled.get(&schedule));
                     if handled != Some(&(*number, at)) {
                         due.push(Tick { schedule, generation: *number, cadence: declared.cadence.to_string(), at });
                     }
@@ -136,28 +133,28 @@ impl ScheduleRunner {
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
     async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
         let schedules = self.store.schedules(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
-        let (mut deliveries, mut recorded) = (Vec::new(), Vec::new());
+        let (mut webhooks, mut recorded) = (Vec::new(), Vec::new());
         for tick in ticks {
             match schedules.get(&tick.schedule) {
-                Some(status) if tick.fires(status) => deliveries.push(self.store.enqueue(self.delivery(tick))),
+                Some(status) if tick.fires(status) => webhooks.push(self.store.enqueue(self.webhook(tick))),
                 Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
                 // The schedule continues with its next tick. Installing a monthly job must not run it.
                 Some(_) | None => {}
             }
             recorded.push((tick.schedule.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
         }
-        try_join_all(deliveries).await?;
+        try_join_all(webhooks).await?;
         if recorded.is_empty() { Ok(()) } else { self.store.record_ticks(recorded).await }
     }
 
-    fn delivery(&self, tick: &Tick) -> Delivery {
-        let ScheduleId { namespace, pack, name } = tick.schedule.clone();
+    fn webhook(&self, tick: &Tick) -> Webhook {
+        let ScheduleId { tenant, pack, name } = tick.schedule.clone();
         let (now, body) = (self.env.now(), tick_body(&name, tick.at));
         let event = NewEvent {
             id: EventId::new(now, self.env.id_entropy()),
             work_item_id: WorkItemId::new(now, self.env.id_entropy()),
             // Keys are unique per route, and two packs may use the same name for a schedule.
-            delivery_key: format!("{pack}@{}", tick.at.as_millis()),
+            dedup_key: format!("{pack}@{}", tick.at.as_millis()),
             source_key: Some(name.to_string()),
             event_type: Some("tick".to_owned()),
             anomalies: Anomalies::default(),
@@ -166,12 +163,12 @@ impl ScheduleRunner {
             body,
         };
         let mut span = Span::entry("schedule", SpanKind::Producer, None, Duration::ZERO);
-        span.set("forebay.namespace", &namespace);
+        span.set("forebay.tenant", &tenant);
         span.set("forebay.pack", &pack);
         span.set("forebay.route", &name);
-        Delivery {
+        Webhook {
             receipt_id: ReceiptId::new(now, self.env.id_entropy()),
-            namespace,
+            tenant,
             pack,
             generation: tick.generation,
             route: name,
@@ -204,16 +201,16 @@ mod tests {
         let manifest = "name = 'github'\nversion = '1'\n[[schedules]]\nname = 'poll'\nevery_seconds = 3600";
         let manifest = Arc::new(parse_manifest(manifest).unwrap());
         let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
-        let namespaces = Namespaces::from_iter(["acme", "other"].map(|name| (name.parse().unwrap(), 1)));
-        fixture.store.ensure_namespaces(&namespaces.configured(), fixture.now()).await.unwrap();
+        let tenants = TenantDirectory::from_iter(["acme", "other"].map(|name| (name.parse().unwrap(), 1)));
+        fixture.store.ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
         let mut hosts = [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone()));
-        try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &namespaces))).await.unwrap();
+        try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &tenants))).await.unwrap();
         fixture.store.stats().await.unwrap().work_items.values().sum()
     }
 
     // TMR-3
     #[tokio::test]
-    async fn hosts_create_one_event_per_tick_and_namespace() {
+    async fn hosts_create_one_event_per_tick_and_tenant() {
         let fixture = Fixture::new().await;
         assert_eq!(poll_all(&fixture).await, 0, "the tick preceded the schedule");
         fixture.advance(HOUR);
@@ -228,7 +225,7 @@ mod tests {
     #[tokio::test]
     async fn lagging_host_does_not_suppress_the_new_cadence() {
         let fixture = Fixture::new().await;
-        let id = ScheduleId { namespace: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
+        let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         assert_eq!(poll_all(&fixture).await, 0);
         let tick = RecordedTick { at: fixture.now(), cadence: "every 1 s".to_owned() };
         fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
@@ -240,7 +237,7 @@ mod tests {
     #[tokio::test]
     async fn tick_from_a_wrong_clock_does_not_suspend_the_schedule() {
         let fixture = Fixture::new().await;
-        let id = ScheduleId { namespace: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
+        let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         let tick = RecordedTick { at: fixture.now() + 10_000 * HOUR, cadence: "every 3600 s".to_owned() };
         fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
         assert_eq!(poll_all(&fixture).await, 0);

@@ -17,14 +17,14 @@ use forebay_inbound::execute::testing::{Harness, manifest};
 use forebay_inbound::execute::{DisabledTransport, NoopFlow};
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
-use forebay_store::testing::{namespace, pack};
+use forebay_store::testing::{pack, tenant};
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, PackFile};
 use tokio::runtime::Handle;
 
 use super::{SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
 
 fn options() -> SuperviseOptions {
-    SuperviseOptions { namespaces: [(namespace(), 1)].into_iter().collect(), ..SuperviseOptions::default() }
+    SuperviseOptions { tenants: [(tenant(), 1)].into_iter().collect(), ..SuperviseOptions::default() }
 }
 
 fn deps(harness: &Harness) -> SupervisorDeps {
@@ -194,7 +194,7 @@ async fn later_generation_joins_existing_pool() {
 }
 
 #[tokio::test]
-async fn intake_only_node_is_ready_and_claims_nothing() {
+async fn intake_only_host_is_ready_and_claims_nothing() {
     let harness = Harness::new().await;
     let mut options = options();
     options.execute.slots = 0;
@@ -203,16 +203,16 @@ async fn intake_only_node_is_ready_and_claims_nothing() {
     supervisor.shared.reconciler.register_generation(&pack(), harness.generation, native());
     let [id] = harness.enqueue(["a"]).await;
     supervisor.maintain_pools().await;
-    assert!(supervisor.shared.pools.packs().is_empty(), "an intake-only node starts no pool");
+    assert!(supervisor.shared.pools.packs().is_empty(), "an intake-only host starts no pool");
     assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
 
     options.execute.slots = 1;
-    let worker_node = Supervisor::new(options, deps(&harness));
-    worker_node.shared.reconciler.register_generation(&pack(), harness.generation, native());
-    worker_node.check_gates().await;
+    let worker_host = Supervisor::new(options, deps(&harness));
+    worker_host.shared.reconciler.register_generation(&pack(), harness.generation, native());
+    worker_host.check_gates().await;
     while harness.detail(id).await.state != WorkState::Done {
         tokio::task::yield_now().await;
     }
-    worker_node.drain().await;
+    worker_host.drain().await;
     supervisor.drain().await;
 }

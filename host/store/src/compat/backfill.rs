@@ -37,8 +37,8 @@ const GENERATION: &str = "SELECT coalesce(nullif(active_generation, 0), \
 
 static LOCK: Statement = Statement::lock(
     "(ordinal)",
-    "SELECT event.received_at, event.ordinal, event.status, event.id, event.namespace, event.route, event.source_key, \
-     event.queue_class, event.delivery_lane, event.coalesces, event.projection_lane IS NOT NULL, event.mirror = 'none' \
+    "SELECT event.received_at, event.ordinal, event.status, event.id, event.tenant, event.route, event.source_key, \
+     event.queue_class, event.route_lane, event.coalesces, event.projection_lane IS NOT NULL, event.mirror = 'none' \
      FROM requested {join} legacy_event AS event {index:PRIMARY} ON event.ordinal = requested.ordinal",
     Lock::Update,
 );
@@ -90,7 +90,7 @@ pub(super) async fn create(
     let (mut events, mut items, mut finished) = (Vec::new(), Vec::new(), Vec::new());
     for Mirror { position: (_, ordinal), status, mut item } in rows {
         if status.work_state().is_terminal() {
-            (item.source_key, item.delivery_lane, item.projection) = (None, None, None);
+            (item.source_key, item.route_lane, item.projection) = (None, None, None);
             finished.push(Finished { item: item.ordinal, scope: scope.clone(), state: WorkState::Ready, status });
         } else {
             events.push(ordinal);
@@ -105,16 +105,16 @@ pub(super) async fn create(
 /// Returns `None` if another host has created the mirror.
 fn decode(columns: &mut Columns<'_>, scope: &Scope, env: &Env) -> Result<Option<Mirror>, sqlx::Error> {
     let (position, status, id): ((Timestamp, i64), _, String) = columns.next()?;
-    let (namespace, route, source_key, queue_class): (_, RouteName, _, _) = columns.next()?;
-    let (in_delivery_lane, coalesces, is_projected, is_missing): (bool, _, bool, bool) = columns.next()?;
+    let (tenant, route, source_key, queue_class): (_, RouteName, _, _) = columns.next()?;
+    let (in_route_lane, coalesces, is_projected, is_missing): (bool, _, bool, bool) = columns.next()?;
     let item = PlannedWorkItem {
         ordinal: item_ordinal(position.1, WORK_TYPE),
         id: WorkItemId::new(env.now(), env.id_entropy()),
         event_id: id.parse().map_err(|_| corrupt("id", &id))?,
-        namespace,
+        tenant,
         scope: scope.clone(),
         source_key,
-        delivery_lane: in_delivery_lane.then(|| route.clone()),
+        route_lane: in_route_lane.then(|| route.clone()),
         queue_class,
         coalesces,
         projection: is_projected.then_some(Projection { route, role: ProjectionRole::Generation }),

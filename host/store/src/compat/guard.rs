@@ -16,13 +16,13 @@ pub(super) const UNFINISHED: &str = "event.status IN ('pending', 'processing', '
 
 const NO_WORK_ITEM: &str = sql!("NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.ordinal = {original_item})");
 
-const LANE: &str = "SELECT 1 FROM lane WHERE lane.namespace = event.namespace AND lane.pack = event.pack";
+const LANE: &str = "SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack";
 const PROJECTION_LANE: &str = sql!("lane.kind = {projection_lane} AND lane.`key` = event.projection_lane");
 const SOURCE_LANE: &str = sql!("lane.kind = {source_lane} AND lane.`key` = event.source_key");
-const DELIVERY_LANE: &str = sql!("lane.kind = {delivery_lane} AND lane.`key` = event.route");
+const ROUTE_LANE: &str = sql!("lane.kind = {route_lane} AND lane.`key` = event.route");
 
 const EARLIER: &str = "SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack \
-    AND earlier.namespace = event.namespace AND earlier.status IN ('pending', 'processing', 'failed') \
+    AND earlier.tenant = event.tenant AND earlier.status IN ('pending', 'processing', 'failed') \
     AND earlier.received_at <= event.received_at \
     AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)";
 
@@ -69,10 +69,10 @@ impl SchemaStage {
     pub(super) fn is_head(self) -> String {
         let mut sql = format!(
             "NOT EXISTS ({EARLIER} AND earlier.source_key = event.source_key) \
-             AND (event.delivery_lane = 0 OR NOT EXISTS ({EARLIER} AND earlier.route = event.route))"
+             AND (event.route_lane = 0 OR NOT EXISTS ({EARLIER} AND earlier.route = event.route))"
         );
         if self != Self::NoWorkItems {
-            for lane in [SOURCE_LANE, DELIVERY_LANE, PROJECTION_LANE] {
+            for lane in [SOURCE_LANE, ROUTE_LANE, PROJECTION_LANE] {
                 sql += &format!(" AND NOT EXISTS ({LANE} AND {lane} AND lane.head <> {})", sql!("{original_item}"));
             }
         }

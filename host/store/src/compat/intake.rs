@@ -15,7 +15,7 @@ use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement};
 use crate::engine::values::{Values, values};
 use crate::work::materialize::{coalesces, projection};
 use crate::work::projection::lane_key;
-use crate::{Delivery, NewEvent};
+use crate::{NewEvent, Webhook};
 
 static LOCK_MODES: Statement = Statement::lock(
     "(pack)",
@@ -25,8 +25,8 @@ static LOCK_MODES: Statement = Statement::lock(
 );
 
 static INSERT: Statement = Statement::insert(
-    "legacy_event (ordinal, id, pack, namespace, route, delivery_key, source_key, event_type, received_at, mirror, \
-     queue_class, delivery_lane, coalesces, projection_lane, content_type, headers, body)",
+    "legacy_event (ordinal, id, pack, tenant, route, dedup_key, source_key, event_type, received_at, mirror, \
+     queue_class, route_lane, coalesces, projection_lane, content_type, headers, body)",
     Conflict::Fail,
 );
 
@@ -41,8 +41,8 @@ impl Offers {
     /// Adds a query that share-locks the modes of packs in a cutover, so that no Event slips in behind a step.
     ///
     /// It must precede the lane locks, which is the order in which a backfill takes them.
-    pub(crate) fn look_up(reads: &mut ReadBatch, deliveries: &[&Delivery]) -> ReadHandle {
-        let packs: BTreeSet<&PackName> = deliveries.iter().map(|delivery| &delivery.pack).collect();
+    pub(crate) fn look_up(reads: &mut ReadBatch, webhooks: &[&Webhook]) -> ReadHandle {
+        let packs: BTreeSet<&PackName> = webhooks.iter().map(|webhook| &webhook.pack).collect();
         reads.push(&LOCK_MODES, Vec::from_iter(packs), Values::bind_one)
     }
 
@@ -50,24 +50,24 @@ impl Offers {
         Ok(Self { modes: results.decode(lookup, FromColumns::read)?.into_iter().collect(), rows: Vec::new() })
     }
 
-    pub(crate) fn mode(&self, delivery: &Delivery) -> ExecutionMode {
-        self.modes.get(&delivery.pack).filter(|_| !delivery.is_tick).copied().unwrap_or_default()
+    pub(crate) fn mode(&self, webhook: &Webhook) -> ExecutionMode {
+        self.modes.get(&webhook.pack).filter(|_| !webhook.is_tick).copied().unwrap_or_default()
     }
 
     /// Offers a new Event to legacy workers if its pack's mode calls for that.
-    pub(crate) fn add(&mut self, ordinal: i64, delivery: &Delivery, event: &NewEvent) {
-        let Delivery { pack, namespace, route, coalescing, .. } = delivery;
-        let (mode, source) = (self.mode(delivery), event.source_key.as_deref());
+    pub(crate) fn add(&mut self, ordinal: i64, webhook: &Webhook, event: &NewEvent) {
+        let Webhook { pack, tenant, route, coalescing, .. } = webhook;
+        let (mode, source) = (self.mode(webhook), event.source_key.as_deref());
         if !mode.offers_to_legacy() {
             return;
         }
         let projected = projection(*coalescing, route, source).and(source);
-        let mut row = values![ordinal, event.id.to_string(), pack, namespace, route, event.delivery_key.as_str()];
-        row.push(source).push(event.event_type.as_deref()).push(delivery.received_at);
+        let mut row = values![ordinal, event.id.to_string(), pack, tenant, route, event.dedup_key.as_str()];
+        row.push(source).push(event.event_type.as_deref()).push(webhook.received_at);
         row.push(if mode.creates_work_items() { "open" } else { "none" }).push(event.queue_class);
-        row.push(delivery.ordering == Ordering::Delivery).push(coalesces(*coalescing, route).as_ref());
-        row.push(projected.map(|source| lane_key(namespace, pack, route, source).key));
-        row.push(delivery.content_type.as_str()).push(to_json(&delivery.headers)).push(Bytes::clone(&event.body));
+        row.push(webhook.ordering == Ordering::Route).push(coalesces(*coalescing, route).as_ref());
+        row.push(projected.map(|source| lane_key(tenant, pack, route, source).key));
+        row.push(webhook.content_type.as_str()).push(to_json(&webhook.headers)).push(Bytes::clone(&event.body));
         self.rows.push(row);
     }
 

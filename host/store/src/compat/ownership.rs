@@ -53,14 +53,14 @@ static POSTPONE: Statement = Statement::update(
 
 static LANES: Statement = Statement::select(
     "(ordinal)",
-    "SELECT work_item.ordinal, work_item.delivery_lane_id, work_item.source_lane_id FROM requested \
+    "SELECT work_item.ordinal, work_item.route_lane_id, work_item.source_lane_id FROM requested \
      {join} work_item ON work_item.ordinal = requested.ordinal",
 );
 
 static CONVERGE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     "state = ended.outcome, ignored = ended.is_ignored, finished_at = ended.ended_at, note = ended.remark, \
-     failure_class = ended.class, failure_message = ended.message, turn = lane_ordinal, delivery_lane_id = NULL, \
+     failure_class = ended.class, failure_message = ended.message, turn = lane_ordinal, route_lane_id = NULL, \
      source_lane_id = NULL, projection_active_key = NULL",
     "ended (ordinal, seen_state, outcome, is_ignored, ended_at, remark, class, message)",
     "work_item.ordinal = ended.ordinal AND work_item.state = ended.seen_state AND work_item.epoch = 0",

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
@@ -34,7 +34,7 @@ pub struct SchedulerLease {
     /// The leased pack.
     pub pack: PackName,
     /// The holder.
-    pub owner: NodeId,
+    pub owner: HostId,
     /// Incremented by every acquisition.
     pub fence: u64,
 }
@@ -44,7 +44,7 @@ impl Store {
     pub async fn acquire_scheduler_lease(
         &self,
         pack: &PackName,
-        owner: NodeId,
+        owner: HostId,
         duration: Duration,
         now: Timestamp,
     ) -> Result<Option<SchedulerLease>, StoreError> {
@@ -74,7 +74,7 @@ impl Store {
 
 async fn acquire(
     tx: &mut Transaction<'_>,
-    (pack, owner, duration, now): (PackName, NodeId, Duration, Timestamp),
+    (pack, owner, duration, now): (PackName, HostId, Duration, Timestamp),
 ) -> Result<Option<SchedulerLease>, sqlx::Error> {
     CREATE.write(&mut tx.connection, vec![values![&pack, owner, 0_u32, 0_u32]], Values::append).await?;
     let fence: u64 = tx.connection.read_one(LOCK, values![&pack]).await?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::EventId;
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::guard::{DUE, SchemaStage, UNFINISHED};
@@ -24,7 +24,7 @@ const CANDIDATES_MAX: u32 = 8;
 /// Events that one handoff coalesces.
 const RUN_MAX: u32 = 64;
 
-const SUMMARY: &str = "event.id, event.namespace, event.route, event.delivery_key, event.source_key, \
+const SUMMARY: &str = "event.id, event.tenant, event.route, event.dedup_key, event.source_key, \
     event.event_type, event.received_at, event.status, event.attempts";
 const IN_ORDER: &str = "ORDER BY event.received_at, event.ordinal {limit}";
 
@@ -54,12 +54,12 @@ pub enum LegacyScan {
 pub struct LegacySummary {
     /// The Event's id.
     pub id: String,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Route that received the Event.
     pub route: RouteName,
     /// Deduplication key.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Ordering key, if the route has one.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event.
@@ -275,8 +275,8 @@ impl Claimer {
             "SELECT event.pack, event.ordinal, \
              CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END \
              FROM legacy_event AS head JOIN legacy_event AS event ON event.pack = head.pack AND {UNFINISHED} \
-             AND event.namespace = head.namespace \
-             AND (event.source_key = head.source_key OR head.delivery_lane = 1 AND event.route = head.route) \
+             AND event.tenant = head.tenant \
+             AND (event.source_key = head.source_key OR head.route_lane = 1 AND event.route = head.route) \
              WHERE head.ordinal = ? AND head.coalesces IS NOT NULL {IN_ORDER}"
         );
         let waiting: Vec<(PackName, i64, bool)> = tx.connection.read_all(&sql, values![completed, RUN_MAX]).await?;
@@ -296,9 +296,9 @@ impl Claimer {
 
 impl FromColumns for LegacySummary {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (id, namespace, route) = columns.next()?;
-        let (delivery_key, source_key, event_type) = columns.next()?;
+        let (id, tenant, route) = columns.next()?;
+        let (dedup_key, source_key, event_type) = columns.next()?;
         let (received_at, status, attempts) = columns.next()?;
-        Ok(Self { id, namespace, route, delivery_key, source_key, event_type, received_at, status, attempts })
+        Ok(Self { id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts })
     }
 }

@@ -77,7 +77,7 @@ codes! {
     }
     LaneKind, "lane kind" {
         Source, "source_lane" = 1;
-        Delivery, "delivery_lane" = 2;
+        Route, "route_lane" = 2;
         Projection, "projection_lane" = 3;
     }
     MessageState, "message state" {

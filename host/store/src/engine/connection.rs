@@ -239,7 +239,7 @@ pub(crate) async fn database_now(
     lease_clock: LeaseClock,
 ) -> Result<Option<Timestamp>, sqlx::Error> {
     match (connection.engine(), lease_clock) {
-        (Engine::Sqlite, _) | (_, LeaseClock::Node) => Ok(None),
+        (Engine::Sqlite, _) | (_, LeaseClock::Host) => Ok(None),
         (_, LeaseClock::Database) => connection.read_one(SELECT_NOW, values![]).await.map(Some),
     }
 }

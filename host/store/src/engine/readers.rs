@@ -23,7 +23,7 @@ use super::session::{Session, SessionOptions};
 /// Age at which a server connection is replaced, so that the pool follows changes in DNS or a load balancer.
 const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
+/// Number of additional connections for the reads that webhook depends on, which queries cannot use (WRK-2).
 pub(crate) const RESERVED_CONNECTIONS: u32 = 2;
 
 /// Pool of read connections.

@@ -9,9 +9,9 @@ use std::str::FromStr;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{AuditId, EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::lane::Blockers;
-use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -251,11 +251,11 @@ columns! {
     WorkItemId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     MessageId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     LeaseToken as &'r [u8]: |stored| bytes(stored, "lease token").map(Self::from_bytes);
-    NodeId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
+    HostId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     AuditId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     [u8; 16] as &'r [u8]: |stored| bytes(stored, "id");
     [u8; 32] as &'r [u8]: |stored| bytes(stored, "digest");
-    Namespace as &'r str: |stored| name(stored);
+    TenantName as &'r str: |stored| name(stored);
     PackName as &'r str: |stored| name(stored);
     RouteName as &'r str: |stored| name(stored);
     DestinationName as &'r str: |stored| name(stored);
@@ -327,7 +327,7 @@ mod tests {
         let row = row("SELECT 7, NULL, 'acme', x'0102', 1, 'x', -5").await;
         let result = row.decode(|columns| {
             let (number, null): (u16, Option<Timestamp>) = columns.next()?;
-            let (name, blob): (Namespace, Bytes) = columns.next()?;
+            let (name, blob): (TenantName, Bytes) = columns.next()?;
             let (state, text, Sum(sum)): (WorkState, Option<String>, Sum) = columns.next()?;
             Ok((number, null, name.to_string(), blob, state, text, sum))
         });

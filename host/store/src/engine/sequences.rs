@@ -17,7 +17,7 @@ use super::values::values;
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
 
-/// A row can create up to two lanes: its source lane and its route's delivery lane.
+/// A row can create up to two lanes: its source lane and its route's route lane.
 const LANES_PER_ROW: i64 = 2;
 
 /// Row names in the `sequence` table.

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{AuditId, EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::lane::Blockers;
-use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -75,7 +75,7 @@ impl_into_value! {
     Timestamp as Integer: |time| time.as_millis();
     &str as Text: |text| text.to_owned();
     String as Text: |text| text;
-    &Namespace as Text: |name| name.as_str().to_owned();
+    &TenantName as Text: |name| name.as_str().to_owned();
     &PackName as Text: |name| name.as_str().to_owned();
     &RouteName as Text: |name| name.as_str().to_owned();
     &DestinationName as Text: |name| name.as_str().to_owned();
@@ -91,7 +91,7 @@ impl_into_value! {
     WorkItemId as Blob: |id| id.as_bytes().to_vec();
     MessageId as Blob: |id| id.as_bytes().to_vec();
     LeaseToken as Blob: |token| token.as_bytes().to_vec();
-    NodeId as Blob: |id| id.as_bytes().to_vec();
+    HostId as Blob: |id| id.as_bytes().to_vec();
     AuditId as Blob: |id| id.as_bytes().to_vec();
     &[Header] as Blob: |list| headers::encode(list);
 }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::codes::sql;
@@ -17,11 +17,11 @@ use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
 
-/// Identifies a pack's schedule in one namespace.
+/// Identifies a pack's schedule in one tenant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScheduleId {
-    /// Namespace that receives the ticks.
-    pub namespace: Namespace,
+    /// Tenant that receives the ticks.
+    pub tenant: TenantName,
     /// Pack that declares the schedule.
     pub pack: PackName,
     /// Name in the manifest.
@@ -49,23 +49,23 @@ pub struct ScheduleStatus {
 }
 
 static SELECT: Statement = Statement::select(
-    "(namespace, pack, name)",
+    "(tenant, pack, name)",
     sql!(
-        "SELECT saved.namespace, saved.pack, saved.name, saved.tick, saved.cadence, \
+        "SELECT saved.tenant, saved.pack, saved.name, saved.tick, saved.cadence, \
          (SELECT generation.activated_at FROM pack {join} generation \
           ON generation.pack = pack.name AND generation.number = pack.active_generation WHERE pack.name = saved.pack), \
          (SELECT blocked.ordinal FROM lane {join} work_item AS blocked {index:work_item_waiting_source} \
           ON blocked.waiting_source = lane.id \
-          WHERE lane.namespace = saved.namespace AND lane.pack = saved.pack AND lane.kind = {source_lane} \
+          WHERE lane.tenant = saved.tenant AND lane.pack = saved.pack AND lane.kind = {source_lane} \
           AND lane.`key` = saved.name AND blocked.coalesces = saved.name LIMIT 1) \
          FROM requested {join} schedule_tick AS saved \
-         ON saved.namespace = requested.namespace AND saved.pack = requested.pack AND saved.name = requested.name"
+         ON saved.tenant = requested.tenant AND saved.pack = requested.pack AND saved.name = requested.name"
     ),
 );
 
 static SET: Statement = Statement::insert(
-    "schedule_tick (namespace, pack, name, tick, cadence)",
-    Conflict::Set("namespace, pack, name", "tick, cadence"),
+    "schedule_tick (tenant, pack, name, tick, cadence)",
+    Conflict::Set("tenant, pack, name", "tick, cadence"),
 );
 
 impl Store {
@@ -85,7 +85,7 @@ impl Store {
 }
 
 async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), sqlx::Error> {
-    retain_existing(&mut tx.connection, &mut ticks, |(id, _)| &id.namespace).await?;
+    retain_existing(&mut tx.connection, &mut ticks, |(id, _)| &id.tenant).await?;
     SET.write(&mut tx.connection, ticks, |values, (id, tick)| {
         ScheduleId::bind(values, id);
         values.push(tick.at).push(tick.cadence);
@@ -95,7 +95,7 @@ async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTi
 
 impl ScheduleId {
     fn bind(values: &mut Values, id: Self) {
-        values.push(&id.namespace).push(&id.pack).push(&id.name);
+        values.push(&id.tenant).push(&id.pack).push(&id.name);
     }
 }
 
@@ -108,6 +108,6 @@ impl FromColumns for ScheduleStatus {
 
 impl FromColumns for ScheduleId {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        columns.next().map(|(namespace, pack, name)| Self { namespace, pack, name })
+        columns.next().map(|(tenant, pack, name)| Self { tenant, pack, name })
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::flow::{SourceId, SourceState};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::FlowQuery;
@@ -29,24 +29,24 @@ pub struct StateSummary {
 }
 
 pub(super) static SELECT: Statement = Statement::select(
-    "(namespace, pack, source_key)",
-    "SELECT saved.namespace, saved.pack, saved.source_key, saved.document, saved.updated_at, saved.expire_at \
-     FROM requested {join} source_state AS saved ON saved.namespace = requested.namespace \
+    "(tenant, pack, source_key)",
+    "SELECT saved.tenant, saved.pack, saved.source_key, saved.document, saved.updated_at, saved.expire_at \
+     FROM requested {join} source_state AS saved ON saved.tenant = requested.tenant \
      AND saved.pack = requested.pack AND saved.source_key = requested.source_key",
 );
 
 static SET: Statement = Statement::insert(
-    "source_state (namespace, pack, source_key, updated_at, expire_at, document)",
-    Conflict::Set("namespace, pack, source_key", "updated_at, expire_at, document"),
+    "source_state (tenant, pack, source_key, updated_at, expire_at, document)",
+    Conflict::Set("tenant, pack, source_key", "updated_at, expire_at, document"),
 );
 
 const LIST: &str = "SELECT source_key, length(document), updated_at, expire_at FROM source_state \
-    WHERE namespace = ? AND pack = ? AND source_key > ? ORDER BY source_key {limit}";
+    WHERE tenant = ? AND pack = ? AND source_key > ? ORDER BY source_key {limit}";
 const EXPIRED: &str =
-    "SELECT namespace, pack, source_key FROM source_state WHERE expire_at <= ? ORDER BY expire_at {limit}";
-const DELETE: &str = "DELETE FROM source_state WHERE namespace = ? AND pack = ? AND source_key = ?";
+    "SELECT tenant, pack, source_key FROM source_state WHERE expire_at <= ? ORDER BY expire_at {limit}";
+const DELETE: &str = "DELETE FROM source_state WHERE tenant = ? AND pack = ? AND source_key = ?";
 const DELETE_IF_EXPIRED: &str =
-    "DELETE FROM source_state WHERE namespace = ? AND pack = ? AND source_key = ? AND expire_at <= ?";
+    "DELETE FROM source_state WHERE tenant = ? AND pack = ? AND source_key = ? AND expire_at <= ?";
 
 impl Store {
     /// Returns the state of a source, unless it has expired at `now`.
@@ -55,15 +55,15 @@ impl Store {
         Ok(self.load_flows(query, now).await?.states.into_values().next())
     }
 
-    /// Lists a pack's state in one namespace, ordered by source key. Expired documents make a page shorter.
+    /// Lists a pack's state in one tenant, ordered by source key. Expired documents make a page shorter.
     pub async fn list_states(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         pack: &PackName,
         page: PageRequest<String>,
         now: Timestamp,
     ) -> Result<Page<StateSummary, String>, StoreError> {
-        let values = values![namespace, pack, page.after.unwrap_or_default(), page.limit];
+        let values = values![tenant, pack, page.after.unwrap_or_default(), page.limit];
         let mut items: Vec<StateSummary> = self.reader().await?.connection().read_all(LIST, values).await?;
         let next = items.last().filter(|_| items.len() == page.limit as usize).map(|last| last.key.clone());
         items.retain(|state| state.expire_at.is_none_or(|expire_at| now < expire_at));
@@ -97,8 +97,8 @@ async fn delete_expired(
     now: Timestamp,
 ) -> Result<(), sqlx::Error> {
     sources.sort_unstable();
-    for SourceId { namespace, pack, key } in sources {
-        tx.connection.write(DELETE_IF_EXPIRED, values![&namespace, &pack, key, now]).await?;
+    for SourceId { tenant, pack, key } in sources {
+        tx.connection.write(DELETE_IF_EXPIRED, values![&tenant, &pack, key, now]).await?;
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ pub(crate) async fn write(
     for (source, state) in states {
         match state {
             Some(state) => rows.push((source, state)),
-            None => tx.connection.write(DELETE, values![&source.namespace, &source.pack, source.key]).await?,
+            None => tx.connection.write(DELETE, values![&source.tenant, &source.pack, source.key]).await?,
         }
     }
     SET.write(&mut tx.connection, rows, |values, (source, state)| {
@@ -123,12 +123,12 @@ pub(crate) async fn write(
 }
 
 pub(super) fn bind_source(values: &mut Values, source: SourceId) {
-    values.push(&source.namespace).push(&source.pack).push(source.key);
+    values.push(&source.tenant).push(&source.pack).push(source.key);
 }
 
 impl FromColumns for SourceId {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        columns.next().map(|(namespace, pack, key)| Self { namespace, pack, key })
+        columns.next().map(|(tenant, pack, key)| Self { tenant, pack, key })
     }
 }
 

@@ -55,11 +55,11 @@ const MISMATCHES: &str = sql!(
     SELECT state, count AS counted, 0 AS actual FROM message_counter \
     UNION ALL SELECT state, 0, count(*) FROM message GROUP BY state) AS compared_messages \
     GROUP BY state HAVING sum(counted) <> sum(actual) \
-    UNION ALL SELECT 2, namespace, 0, 0, 0, sum(counted), sum(actual) FROM (\
-    SELECT namespace, count AS counted, 0 AS actual FROM send_counter \
+    UNION ALL SELECT 2, tenant, 0, 0, 0, sum(counted), sum(actual) FROM (\
+    SELECT tenant, count AS counted, 0 AS actual FROM send_counter \
     UNION ALL SELECT '', 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
-    UNION ALL SELECT namespace, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
-    GROUP BY namespace) AS compared_sends GROUP BY namespace HAVING sum(counted) <> sum(actual)"
+    UNION ALL SELECT tenant, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
+    GROUP BY tenant) AS compared_sends GROUP BY tenant HAVING sum(counted) <> sum(actual)"
 );
 
 /// Makes repairs take turns. Hosts never lock this row.
@@ -127,7 +127,7 @@ async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>,
 enum Counter {
     WorkItems(Scope, WorkState),
     Messages(MessageState),
-    /// The backlog of a namespace, or the total if the name is empty.
+    /// The backlog of a tenant, or the total if the name is empty.
     Sent(String),
 }
 
@@ -140,9 +140,9 @@ impl FromColumns for Counter {
                 Ok(Self::Messages(columns.next()?))
             }
             _ => {
-                let namespace = columns.next()?;
+                let tenant = columns.next()?;
                 columns.skip(3);
-                Ok(Self::Sent(namespace))
+                Ok(Self::Sent(tenant))
             }
         }
     }
@@ -183,7 +183,7 @@ impl CounterMismatch {
             ),
             Counter::Messages(state) => format!("{} messages", state.as_str()),
             Counter::Sent(name) if name.is_empty() => "unfinished sent messages".to_owned(),
-            Counter::Sent(name) => format!("unfinished sent messages of namespace `{name}`"),
+            Counter::Sent(name) => format!("unfinished sent messages of tenant `{name}`"),
         };
         Self { name, value, rows }
     }

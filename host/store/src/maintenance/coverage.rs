@@ -1,13 +1,13 @@
 //! Detects and repairs coverage gaps: Events that have no WorkItem, for example because they predate WorkItems. Such
 //! Events are invisible to claims.
 //!
-//! A repair locks the same namespace, generation and Event rows as materialization and acts on their latest versions,
+//! A repair locks the same tenant, generation and Event rows as materialization and acts on their latest versions,
 //! so it is safe to run while hosts are using the database.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -68,7 +68,7 @@ pub struct CoverageGap {
 pub struct CoverageRepair {
     /// Number of Events for which a WorkItem was created.
     pub repaired: u64,
-    /// Number of Events skipped because their namespace or generation does not exist.
+    /// Number of Events skipped because their tenant or generation does not exist.
     pub skipped: u64,
 }
 
@@ -84,8 +84,8 @@ const GAP: &str = sql!(
 );
 
 const UNCOVERED: &str = sql!(
-    "SELECT event.ordinal, event.id, event.namespace, event.source_key, receipt.pack, receipt.generation, \
-     event.route, receipt.delivery_lane, \
+    "SELECT event.ordinal, event.id, event.tenant, event.source_key, receipt.pack, receipt.generation, \
+     event.route, receipt.route_lane, \
     EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) FROM requested \
      {join} event ON event.ordinal = requested.ordinal {join} receipt ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item ON work_item.ordinal = {original_item} WHERE work_item.ordinal IS NULL"
@@ -101,10 +101,10 @@ static LOCK_UNCOVERED: Statement = Statement::lock("(ordinal)", UNCOVERED, Lock:
 pub(crate) struct UncoveredEvent {
     pub(crate) ordinal: i64,
     pub(crate) id: EventId,
-    namespace: Namespace,
+    tenant: TenantName,
     route: RouteName,
     source_key: Option<String>,
-    delivery_lane: Option<RouteName>,
+    route_lane: Option<RouteName>,
     pub(crate) scope: Scope,
     is_mirror: bool,
 }
@@ -188,17 +188,17 @@ async fn repair_batch(
     rules: &RulesCache<'_>,
 ) -> Result<CoverageRepair, sqlx::Error> {
     let snapshot = SELECT_UNCOVERED.fetch(&mut tx.connection, ordinals, Values::bind_one, UncoveredEvent::read).await?;
-    let namespaces: HashSet<_> = snapshot.iter().map(|event| event.namespace.clone()).collect();
+    let tenants: HashSet<_> = snapshot.iter().map(|event| event.tenant.clone()).collect();
     let generations: HashSet<_> =
         snapshot.iter().map(|event| (event.scope.pack.clone(), event.scope.generation)).collect();
-    let authority = Authority::load(&mut tx.connection, namespaces, generations).await?;
+    let authority = Authority::load(&mut tx.connection, tenants, generations).await?;
     let mut ordinals: Vec<i64> = snapshot.iter().map(|event| event.ordinal).collect();
     ordinals.sort_unstable();
     let mut current =
         LOCK_UNCOVERED.fetch(&mut tx.connection, ordinals, Values::bind_one, UncoveredEvent::read).await?;
     current.sort_unstable_by_key(|event| event.ordinal);
     let total = current.len();
-    current.retain(|event| authority.check(&event.namespace, &event.scope.pack, event.scope.generation).is_ok());
+    current.retain(|event| authority.check(&event.tenant, &event.scope.pack, event.scope.generation).is_ok());
     let repaired = current.len();
     let now = database_now(&mut tx.connection, crate::LeaseClock::Database).await?.unwrap_or(env.now());
     let to_work_item = |event: UncoveredEvent| {
@@ -213,11 +213,11 @@ async fn repair_batch(
 
 impl FromColumns for UncoveredEvent {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (ordinal, id, namespace, source_key) = columns.next()?;
+        let (ordinal, id, tenant, source_key) = columns.next()?;
         let scope = Scope { pack: columns.next()?, work_type: WORK_TYPE, generation: columns.next()? };
-        let (route, in_delivery_lane): (RouteName, bool) = columns.next()?;
-        let delivery_lane = in_delivery_lane.then(|| route.clone());
-        Ok(Self { ordinal, id, namespace, route, source_key, delivery_lane, scope, is_mirror: columns.next()? })
+        let (route, in_route_lane): (RouteName, bool) = columns.next()?;
+        let route_lane = in_route_lane.then(|| route.clone());
+        Ok(Self { ordinal, id, tenant, route, source_key, route_lane, scope, is_mirror: columns.next()? })
     }
 }
 
@@ -249,10 +249,10 @@ impl UncoveredEvent {
             ordinal: item_ordinal(self.ordinal, WORK_TYPE),
             id: WorkItemId::new(now, env.id_entropy()),
             event_id: self.id,
-            namespace: self.namespace,
+            tenant: self.tenant,
             scope: self.scope,
             source_key: self.source_key,
-            delivery_lane: self.delivery_lane,
+            route_lane: self.route_lane,
             queue_class: rules.map_or(QueueClass::Default, |rules| rules.queue_class),
             coalesces: coalesces(coalescing, &self.route),
             projection,

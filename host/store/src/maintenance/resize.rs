@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use sqlx::Connection as _;
 
 use super::transaction::in_transaction;
@@ -26,12 +26,12 @@ use crate::{DatabaseUrl, ShardId, StoreError};
 
 const PAGE_ROWS: u32 = 1_024;
 
-const LIVE_HOSTS: &str = "SELECT count(*) FROM (SELECT id FROM node WHERE live_until > {now} \
+const LIVE_HOSTS: &str = "SELECT count(*) FROM (SELECT id FROM host WHERE live_until > {now} \
      UNION SELECT owner FROM shard WHERE owner IS NOT NULL AND lease_until > {now}) AS live";
 
 /// The messages that can still be sent. The shard of any other no longer matters.
 const PAGE: &str = sql!(
-    "SELECT ordinal, seq, coalesce(lane_seq, seq), namespace, destination FROM message WHERE shard = ? AND seq > ? \
+    "SELECT ordinal, seq, coalesce(lane_seq, seq), tenant, destination FROM message WHERE shard = ? AND seq > ? \
      AND (state < {message_published} OR state IN ({message_needs_attention})) ORDER BY seq {limit}"
 );
 
@@ -162,11 +162,11 @@ async fn move_page(
 ) -> Result<Option<(u64, u64)>, sqlx::Error> {
     let mut set = ShardSet::default();
     let (results, page) = set.load_with(tx, |reads| reads.push_sql(PAGE, values![source, after, PAGE_ROWS])).await?;
-    let page: Vec<((i64, u64, u64), Namespace, DestinationName)> = results.decode(page, |columns| columns.next())?;
+    let page: Vec<((i64, u64, u64), TenantName, DestinationName)> = results.decode(page, |columns| columns.next())?;
     let (mut last, mut moves) = (None, Vec::new());
-    for ((ordinal, seq, position), namespace, destination) in page {
+    for ((ordinal, seq, position), tenant, destination) in page {
         last = Some(seq);
-        let target = ShardId(shard_of(&namespace, &destination, shards));
+        let target = ShardId(shard_of(&tenant, &destination, shards));
         if target != source {
             moves.push((ordinal, target, set.next_seq(target), position));
         }

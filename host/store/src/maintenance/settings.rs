@@ -81,14 +81,14 @@ const RULES: &[Rule] = &[
         names: &["innodb_page_size"],
         is_violated: |value, _| value.parse().is_ok_and(|bytes: u64| bytes < 16_384),
         risk: Unusable,
-        consequence: "delivery keys do not fit in an index",
+        consequence: "dedup keys do not fit in an index",
         remedy: "use a server with the default page size of 16 KiB",
     },
     Rule {
         names: &["innodb_default_row_format"],
         is_violated: |value, _| ["compact", "redundant"].contains(&value),
         risk: Unusable,
-        consequence: "delivery keys do not fit in an index",
+        consequence: "dedup keys do not fit in an index",
         remedy: "set it to DYNAMIC",
     },
     Rule {

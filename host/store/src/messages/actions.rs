@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::names::{Namespace, RouteName};
+use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
@@ -45,7 +45,7 @@ struct ActionRow {
     id: MessageId,
     generation: u32,
     event_id: EventId,
-    namespace: Namespace,
+    tenant: TenantName,
     scope: Scope,
     event: Option<i64>,
     queue_class: QueueClass,
@@ -59,7 +59,7 @@ struct ActionRow {
 static LOAD: Statement = Statement::select(
     "(ordinal)",
     sql!(
-        "SELECT message.ordinal, message.id, message.generation, message.event_id, message.namespace, message.action_pack, \
+        "SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant, message.action_pack, \
      message.action_generation, event.ordinal, message.queue_class, event.source_key, \
      CASE WHEN origin.projection_key IS NOT NULL THEN event.route END, message.due_at FROM requested \
      {join} message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
@@ -133,10 +133,10 @@ impl ActionRow {
             ordinal: replay::ordinal(number, WorkType::WorkflowActionApply),
             id: self.work_item_id(at),
             event_id: self.event_id,
-            namespace: self.namespace,
+            tenant: self.tenant,
             scope: self.scope,
             source_key: self.source_key,
-            delivery_lane: None,
+            route_lane: None,
             queue_class: self.queue_class,
             coalesces: None,
             projection: self.projected_route.map(|route| Projection { route, role: ProjectionRole::Replay }),
@@ -164,7 +164,7 @@ impl FromColumns for ActionRow {
             id: columns.next()?,
             generation: columns.next()?,
             event_id: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             scope: Scope {
                 pack: columns.next()?,
                 work_type: WorkType::WorkflowActionApply,

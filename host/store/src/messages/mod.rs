@@ -209,7 +209,7 @@ impl Store {
 /// The columns of a [`MessageEntry`].
 macro_rules! entry_columns {
     () => {
-        "message.id, message.seq, message.event_id, message.work_item_id, message.namespace, message.destination, \
+        "message.id, message.seq, message.event_id, message.work_item_id, message.tenant, message.destination, \
          message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
          message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq), message.step"
     };
@@ -255,7 +255,7 @@ impl FromColumns for MessageEntry {
             seq: feed_position(columns.next()?),
             event_id: columns.next()?,
             work_item_id: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             destination: columns.next()?,
             state: columns.next()?,
             generation: columns.next()?,

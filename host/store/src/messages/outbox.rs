@@ -31,7 +31,7 @@ static SELECT_EXISTING: Statement =
     Statement::select("(id)", "SELECT message.id FROM requested {join} message ON message.id = requested.id");
 
 static INSERT: Statement = Statement::insert(
-    "message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, ordering_key, due_at, eligible_at, \
+    "message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at, eligible_at, \
      expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation, queue_class, \
      step, event_type)",
     Conflict::Fail,
@@ -69,7 +69,7 @@ pub(crate) async fn emit(
         let shard = tx.partitions.spread(emitted.shard(shard_count), &emitted.message, shard_count);
         tx.count_message(None, MessageState::Scheduled);
         if emitted.event_id.is_none() {
-            tx.send_backlog.add(&emitted.namespace, 1);
+            tx.send_backlog.add(&emitted.tenant, 1);
         }
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
@@ -100,7 +100,7 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
         seq,
         event_id: emitted.event_id,
         work_item_id: emitted.work_item_id,
-        namespace: emitted.namespace.clone(),
+        tenant: emitted.tenant.clone(),
         destination: message.destination.clone(),
         state: MessageState::Scheduled,
         generation: 1,
@@ -122,8 +122,8 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         let message = &mut sequenced.emitted.message;
         let key = match message.idempotency_key.take() {
             Some(key) if message.action.is_some() => key,
-            // Neither a namespace nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
-            Some(key) => format!("{}:{key}", sequenced.emitted.namespace),
+            // Neither a tenant nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
+            Some(key) => format!("{}:{key}", sequenced.emitted.tenant),
             None => message.id.to_string(),
         };
         let bytes = u32::try_from(message.bytes()).unwrap_or(u32::MAX);
@@ -149,10 +149,10 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
     }
     INSERT
         .write(&mut tx.connection, rows, |values, (sequenced, bytes, event_type)| {
-            let EmittedMessage { event_id, work_item_id, namespace, queue_class, message, now, .. } = sequenced.emitted;
+            let EmittedMessage { event_id, work_item_id, tenant, queue_class, message, now, .. } = sequenced.emitted;
             values.push(sequenced.ordinal).push(message.id).push(sequenced.shard).push(sequenced.seq);
             values.push(event_id).push(work_item_id);
-            values.push(&namespace).push(&message.destination).push(message.ordering_key);
+            values.push(&tenant).push(&message.destination).push(message.ordering_key);
             values.push(message.due_at).push(message.due_at).push(message.expire_at);
             values.push(bytes).push(now).push(MessageState::Scheduled).push(1_u32).push(0_u32);
             match message.action {

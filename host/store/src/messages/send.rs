@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::NewMessage;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
@@ -25,11 +25,11 @@ use crate::work::finalize::EmittedMessage;
 /// A request to [`Store::send`](crate::Store::send).
 #[derive(Debug, Clone)]
 pub struct SendRequest {
-    /// Namespace that owns the messages.
-    pub namespace: Namespace,
+    /// Tenant that owns the messages.
+    pub tenant: TenantName,
     /// Items to send, in order.
     pub items: Vec<SendItem>,
-    /// Limit on the unfinished messages that all namespaces have sent. Each gets only a share of it.
+    /// Limit on the unfinished messages that all tenants have sent. Each gets only a share of it.
     pub backlog_max: Option<u64>,
     /// The current time.
     pub now: Timestamp,
@@ -52,10 +52,10 @@ pub struct SendKey {
 }
 
 impl SendKey {
-    /// Creates a key within `namespace`. Reusing it with another `fingerprint` is a conflict.
-    pub fn new(namespace: &Namespace, key: &str, fingerprint: [u8; 32]) -> Self {
-        // A namespace contains no colon.
-        Self { id: Sha256::digest(format!("{namespace}:{key}")).into(), fingerprint }
+    /// Creates a key within `tenant`. Reusing it with another `fingerprint` is a conflict.
+    pub fn new(tenant: &TenantName, key: &str, fingerprint: [u8; 32]) -> Self {
+        // A tenant contains no colon.
+        Self { id: Sha256::digest(format!("{tenant}:{key}")).into(), fingerprint }
     }
 }
 
@@ -69,7 +69,7 @@ pub enum SendOutcome {
         /// Position of the first such item.
         index: usize,
     },
-    /// The request's new messages exceed the namespace's share of the backlog. Nothing was stored.
+    /// The request's new messages exceed the tenant's share of the backlog. Nothing was stored.
     BacklogFull,
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn apply(
     }
     let mut state = SendState::load(tx, &requests).await?;
     let decide = |request: SendRequest| {
-        tx.authority.check_namespace(&request.namespace)?;
+        tx.authority.check_tenant(&request.tenant)?;
         Ok(state.decide(request, &mut tx.sent_messages))
     };
     Ok(requests.into_iter().map(decide).collect())
@@ -151,11 +151,11 @@ impl SendState {
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
         let mut reads = ReadBatch::new(tx.connection.engine());
         let rows = reads.push(&SELECT_KEYS, ids.into_iter().collect(), Values::bind_one);
-        let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.namespace));
-        let namespaces =
-            tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.namespace));
+        let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
+        let tenants =
+            tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.tenant));
         let results = reads.fetch(&mut tx.connection).await?;
-        tx.authority.receive(&results, namespaces)?;
+        tx.authority.receive(&results, tenants)?;
         let mut rows: Vec<(u32, _, _, _)> = results.decode(rows, FromColumns::read)?;
         rows.sort_unstable_by_key(|(number, ..)| *number);
         let mut keys = HashMap::new();
@@ -166,7 +166,7 @@ impl SendState {
     }
 
     fn decide(&mut self, request: SendRequest, emitted: &mut Vec<EmittedMessage>) -> SendOutcome {
-        let SendRequest { namespace, items, backlog_max, now } = request;
+        let SendRequest { tenant, items, backlog_max, now } = request;
         let (mut results, mut new_keys, mut new_messages) = (Vec::new(), HashMap::new(), Vec::new());
         for (index, SendItem { key, messages }) in items.into_iter().enumerate() {
             if let Some(key) = key
@@ -187,17 +187,17 @@ impl SendState {
                 event_id: None,
                 work_item_id: None,
                 key: key.map(|key| (key, number)),
-                namespace: namespace.clone(),
+                tenant: tenant.clone(),
                 queue_class: QueueClass::Default,
                 message,
                 now,
             }));
         }
         let added = new_messages.len() as i64;
-        if added > 0 && backlog_max.is_some_and(|limit| !self.backlog.has_room(&namespace, added, limit)) {
+        if added > 0 && backlog_max.is_some_and(|limit| !self.backlog.has_room(&tenant, added, limit)) {
             return SendOutcome::BacklogFull;
         }
-        self.backlog.add(&namespace, added);
+        self.backlog.add(&tenant, added);
         self.keys.extend(new_keys);
         emitted.append(&mut new_messages);
         SendOutcome::Accepted(results)

@@ -10,7 +10,7 @@
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
-//! | any that is not terminal | `cancelled` | erasure of the namespace |
+//! | any that is not terminal | `cancelled` | erasure of the tenant |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
@@ -22,7 +22,7 @@ use std::time::Duration;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
 use forebay_core::model::message::{AttemptCompletion, Lifecycle, MessageState, RedriveRejection, Resolution};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 
@@ -58,7 +58,7 @@ pub(crate) struct Cancel {
     pub(crate) now: Timestamp,
 }
 
-/// A request to cancel messages of a deleted namespace, even if they have been admitted.
+/// A request to cancel messages of a deleted tenant, even if they have been admitted.
 #[derive(Debug, Clone)]
 pub(crate) struct Discard {
     /// Ordinals and ids.
@@ -103,7 +103,7 @@ static LOAD: Statement = Statement::lock(
      message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
      coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
      message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END, \
-     CASE WHEN message.event_id IS NULL THEN message.namespace END \
+     CASE WHEN message.event_id IS NULL THEN message.tenant END \
      FROM requested {join} message {index:message_id} ON message.id = requested.id",
     Lock::Update,
 );
@@ -173,8 +173,8 @@ struct Entry {
     step: Option<(StepTag, WorkItemId)>,
     /// For a step, the response that this transaction records.
     step_outcome: Option<StepOutcome>,
-    /// The namespace, if the message was sent directly.
-    sender: Option<Namespace>,
+    /// The tenant, if the message was sent directly.
+    sender: Option<TenantName>,
     change: Change,
 }
 
@@ -252,7 +252,7 @@ pub(crate) struct MessageSet<'s> {
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_now: Option<Timestamp>,
-    /// Whether other nodes may own shards.
+    /// Whether other hosts may own shards.
     is_shared: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Write path for namespaces, component chunks, generations and activation.
+//! Write path for tenants, component chunks, generations and activation.
 //!
 //! Invariants:
 //! - A generation is only inserted once its whole component is stored, which the inserting transaction verifies.
@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 
@@ -78,7 +78,7 @@ const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = ? WHERE pac
 
 const EXISTS: &str = "SELECT 1 FROM generation WHERE pack = ? AND number = ?";
 
-static INSERT_NAMESPACES: Statement = Statement::insert("namespace (name, created_at)", Conflict::Ignore("name"));
+static INSERT_TENANTS: Statement = Statement::insert("tenant (name, created_at)", Conflict::Ignore("name"));
 
 /// Chunks are content-addressed, so an existing one only has its timestamp refreshed.
 static STORE_CHUNK: Statement = Statement::insert(
@@ -94,14 +94,14 @@ static LOCK_PACK: Statement = Statement::lock(
 
 static CREATE_PACK: Statement = Statement::insert("pack (name, active_generation)", Conflict::Ignore("name"));
 
-/// Inserts the namespaces that do not exist yet.
-pub(crate) async fn ensure_namespaces(
+/// Inserts the tenants that do not exist yet.
+pub(crate) async fn ensure_tenants(
     tx: &mut Transaction<'_>,
-    requests: Vec<(Vec<Namespace>, Timestamp)>,
+    requests: Vec<(Vec<TenantName>, Timestamp)>,
 ) -> Result<Results<()>, sqlx::Error> {
     let results = requests.iter().map(|_| Ok(())).collect();
     let names = requests.into_iter().flat_map(|(names, now)| names.into_iter().map(move |name| (name, now))).collect();
-    INSERT_NAMESPACES
+    INSERT_TENANTS
         .execute(&mut tx.connection, names, |values, (name, now)| {
             values.push(&name).push(now);
         })

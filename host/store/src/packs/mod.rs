@@ -1,4 +1,4 @@
-//! Installed packs, their generations, and namespaces. The write path is in `install`.
+//! Installed packs, their generations, and tenants. The write path is in `install`.
 
 pub(super) mod install;
 

@@ -5,15 +5,15 @@ use std::str::FromStr;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
-use forebay_core::model::names::{DestinationName, Namespace, PackName, RouteName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 /// Filter for [`Store::list_events`](crate::Store::list_events).
 #[derive(Debug, Clone, Default)]
 pub struct EventFilter {
-    /// Matches events in this namespace.
-    pub namespace: Option<Namespace>,
+    /// Matches events in this tenant.
+    pub tenant: Option<TenantName>,
     /// Matches events of this pack.
     pub pack: Option<PackName>,
     /// Matches events received on this route.
@@ -24,7 +24,7 @@ pub struct EventFilter {
     pub until: Option<Timestamp>,
     /// Matches events of this type.
     pub event_type: Option<String>,
-    /// Matches the delivery key or the source key.
+    /// Matches the dedup key or the source key.
     pub key: Option<String>,
     /// Matches the state of the event's latest WorkItem. `Dead` also matches a dead action that has not been replayed.
     pub state: Option<WorkState>,
@@ -35,8 +35,8 @@ pub struct EventFilter {
 /// Filter for [`Store::list_messages`](crate::Store::list_messages).
 #[derive(Debug, Clone, Default)]
 pub struct MessageFilter {
-    /// Matches messages in this namespace.
-    pub namespace: Option<Namespace>,
+    /// Matches messages in this tenant.
+    pub tenant: Option<TenantName>,
     /// Matches messages to this destination.
     pub destination: Option<DestinationName>,
     /// Matches messages emitted for this event.
@@ -47,7 +47,7 @@ pub struct MessageFilter {
     pub until: Option<Timestamp>,
     /// Matches messages emitted for a retained event of this type.
     pub event_type: Option<String>,
-    /// Matches the ordering key or the idempotency key, with or without its namespace prefix.
+    /// Matches the ordering key or the idempotency key, with or without its tenant prefix.
     pub key: Option<String>,
     /// Matches messages in this state.
     pub state: Option<MessageState>,
@@ -55,7 +55,7 @@ pub struct MessageFilter {
     pub failure: Option<AttemptFailure>,
 }
 
-/// How a delivery attempt failed.
+/// How a webhook attempt failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptFailure {
     /// The destination returned a status in this inclusive range. Parsed from `404` or `4xx`.

@@ -7,7 +7,7 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageEntry;
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::RecordedReads;
@@ -55,19 +55,19 @@ pub struct Page<T, Id> {
 pub struct EventSummary {
     /// Event id.
     pub id: EventId,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Pack that handles the event.
     pub pack: PackName,
     /// Route on which the event was received.
     pub route: RouteName,
     /// Deduplication key.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Key of the source that the event is ordered by.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event.
     pub event_type: Option<String>,
-    /// Anomalies found in the delivery.
+    /// Anomalies found in the webhook.
     pub anomalies: Anomalies,
     /// Admission time.
     pub received_at: Timestamp,
@@ -92,7 +92,7 @@ pub struct EventSummary {
 pub struct EventDetail {
     /// The Event.
     pub event: Event,
-    /// Anomalies found in the delivery.
+    /// Anomalies found in the webhook.
     pub anomalies: Anomalies,
     /// Number of redeliveries, including variants.
     pub duplicates: u64,
@@ -113,8 +113,8 @@ pub struct WorkItemDetail {
     pub event_id: EventId,
     /// Type of work.
     pub work_type: WorkType,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Pack that runs the item.
     pub pack: PackName,
     /// Generation that runs the item.
@@ -288,7 +288,7 @@ macro_rules! work_item_query {
     ($predicate:literal) => {
         concat!(
             "SELECT work_item.state, (SELECT message.id FROM message WHERE message.ordinal = work_item.action), \
-             work_item.id, work_item.event_id, work_item.work_type, work_item.namespace, work_item.pack, \
+             work_item.id, work_item.event_id, work_item.work_type, work_item.tenant, work_item.pack, \
              work_item.generation, work_item.attempt, work_item.failures, work_item.run_after, work_item.turn, \
              work_item.note, work_item.ignored, work_item.failure_class, work_item.failure_message, \
              work_item.created_at, work_item.finished_at, event.source_key, work_item.queue_class, \
@@ -350,7 +350,7 @@ impl FromColumns for WorkItemDetail {
             id: columns.next()?,
             event_id: columns.next()?,
             work_type: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             pack: columns.next()?,
             generation: columns.next()?,
             state,

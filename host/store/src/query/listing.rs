@@ -62,8 +62,8 @@ static EVENTS_BY_TIME: Index = Index {
 };
 
 /// The MySQL family lacks this index.
-static EVENTS_BY_NAMESPACE: Index =
-    Index { sqlite: "event INDEXED BY event_by_namespace", kind: KeyKind::SomeOrdinals, ..EVENTS };
+static EVENTS_BY_TENANT: Index =
+    Index { sqlite: "event INDEXED BY event_by_tenant", kind: KeyKind::SomeOrdinals, ..EVENTS };
 
 /// Dead WorkItems that have not been replayed.
 static DEAD_EVENTS: Index = Index {
@@ -76,7 +76,7 @@ static DEAD_EVENTS: Index = Index {
 
 /// An Event without a WorkItem is shown as blocked.
 const EVENT_COLUMNS: &str = sql!(
-    "event.id, event.namespace, receipt.pack, event.route, event.delivery_key, event.source_key, event.event_type, \
+    "event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key, event.event_type, \
      event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}), \
      coalesce(work_item.attempt, 0), original.replayed_at, work_item.failure_class, work_item.id, \
      coalesce(original.lane_ordinal, 0)"
@@ -141,8 +141,8 @@ fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
         let lower = filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at);
         let upper = filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at);
         Scan::between(&EVENTS_BY_TIME, lower, upper)
-    } else if let (Some(namespace), Engine::Sqlite | Engine::Postgres) = (&filter.namespace, engine) {
-        Scan::new(&EVENTS_BY_NAMESPACE).with_prefix("event.namespace = ?", namespace)
+    } else if let (Some(tenant), Engine::Sqlite | Engine::Postgres) = (&filter.tenant, engine) {
+        Scan::new(&EVENTS_BY_TENANT).with_prefix("event.tenant = ?", tenant)
     } else {
         Scan::new(&EVENTS)
     };
@@ -156,13 +156,13 @@ fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
 
 fn event_conditions(filter: &EventFilter) -> Conditions {
     Conditions::default()
-        .and("event.namespace = ?", filter.namespace.as_ref())
+        .and("event.tenant = ?", filter.tenant.as_ref())
         .and("receipt.pack = ?", filter.pack.as_ref())
         .and("event.route = ?", filter.route.as_ref())
         .and("receipt.received_at >= ?", filter.since)
         .and("receipt.received_at < ?", filter.until)
         .and("event.event_type = ?", filter.event_type.as_deref())
-        .and("(event.delivery_key = ? OR event.source_key = ?)", filter.key.as_deref())
+        .and("(event.dedup_key = ? OR event.source_key = ?)", filter.key.as_deref())
         // `coalesce` keeps the join an outer one, which the planner cannot move ahead of the scan.
         .and(sql!("coalesce(work_item.state, {blocked}) = ?"), filter.state.filter(|state| *state != WorkState::Dead))
         .and("coalesce(work_item.failure_class, '') = ?", filter.failure)
@@ -172,10 +172,10 @@ impl FromColumns for EventSummary {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self {
             id: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             pack: columns.next()?,
             route: columns.next()?,
-            delivery_key: columns.next()?,
+            dedup_key: columns.next()?,
             source_key: columns.next()?,
             event_type: columns.next()?,
             anomalies: Anomalies(columns.next()?),
@@ -249,7 +249,7 @@ fn message_scan(engine: Engine, filter: &MessageFilter) -> Scan {
 
 fn message_conditions(filter: &MessageFilter) -> Conditions {
     let conditions = Conditions::default()
-        .and("message.namespace = ?", filter.namespace.as_ref())
+        .and("message.tenant = ?", filter.tenant.as_ref())
         .and("message.destination = ?", filter.destination.as_ref())
         .and("message.state = ?", filter.state)
         .and("message.created_at >= ?", filter.since)
@@ -258,7 +258,7 @@ fn message_conditions(filter: &MessageFilter) -> Conditions {
         .and(
             "(message.ordering_key = ? \
              OR (SELECT idempotency_key FROM message_payload WHERE message_payload.ordinal = message.ordinal) \
-             IN (?, concat(message.namespace, ':', ?)))",
+             IN (?, concat(message.tenant, ':', ?)))",
             filter.key.as_deref(),
         );
     match filter.failure {

@@ -74,7 +74,7 @@ const EXACT: &str = sql!(
     "SELECT 0 AS tag, state, claimable, count(*) AS total FROM (\
     SELECT state, CASE WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND turn > ? THEN 0 WHEN state = {processing} AND turn >= ? THEN 0 \
     WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0 \
-    WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.delivery_lane_id) \
+    WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) \
     AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack)) AS classified GROUP BY state, claimable \
     UNION ALL SELECT 1, state, 0, count(*) FROM message GROUP BY state \
     UNION ALL SELECT 2, state, 0, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) \
@@ -99,7 +99,7 @@ macro_rules! overdue {
             $state,
             ") AS scope {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
              AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = scope.state \
-             AND work_item.queue_class = scope.code AND work_item.ready_namespace = '' AND work_item.turn < ? LIMIT 10000) AS overdue"
+             AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.turn < ? LIMIT 10000) AS overdue"
         )
     };
 }

@@ -1,13 +1,13 @@
-//! Looks up the namespaces of rows, for authorization.
+//! Looks up the tenants of rows, for authorization.
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 
 use crate::engine::statement::ReadBatch;
 use crate::engine::values::values;
 use crate::{Store, StoreError};
 
-/// Identifies a row that belongs to a namespace.
+/// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
 pub enum RowId {
     /// An Event.
@@ -19,15 +19,15 @@ pub enum RowId {
 }
 
 impl Store {
-    /// Returns the namespace of each row, or `None` if the row does not exist.
-    pub async fn owners(&self, rows: &[RowId]) -> Result<Vec<Option<Namespace>>, StoreError> {
+    /// Returns the tenant of each row, or `None` if the row does not exist.
+    pub async fn owners(&self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let mut reads = ReadBatch::new(connection.engine());
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
-            RowId::Event(id) => reads.push_sql("SELECT namespace FROM event WHERE id = ?", values![id]),
-            RowId::WorkItem(id) => reads.push_sql("SELECT namespace FROM work_item WHERE id = ?", values![id]),
-            RowId::Message(id) => reads.push_sql("SELECT namespace FROM message WHERE id = ?", values![id]),
+            RowId::Event(id) => reads.push_sql("SELECT tenant FROM event WHERE id = ?", values![id]),
+            RowId::WorkItem(id) => reads.push_sql("SELECT tenant FROM work_item WHERE id = ?", values![id]),
+            RowId::Message(id) => reads.push_sql("SELECT tenant FROM message WHERE id = ?", values![id]),
         }));
         let results = reads.fetch(&mut connection).await?;
         handles.into_iter().map(|handle| Ok(results.decode(handle, |columns| columns.next())?.pop())).collect()

@@ -3,7 +3,7 @@
 use strum::IntoStaticStr;
 
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -36,7 +36,7 @@ pub struct PeekRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueuePreview {
     /// Heads in claim order, ignoring class preference. Claimable items come before delayed and leased ones.
-    /// Ready items are grouped by namespace, because each host decides for itself which namespace is next.
+    /// Ready items are grouped by tenant, because each host decides for itself which tenant is next.
     pub next: Vec<PeekedItem>,
     /// Number of items blocked behind a lane head, including dead heads.
     pub blocked: u64,
@@ -49,8 +49,8 @@ pub struct PeekedItem {
     pub id: WorkItemId,
     /// Id of the Event being processed.
     pub event_id: EventId,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Generation that runs the item.
     pub generation: GenerationNumber,
     /// Type of work.
@@ -101,9 +101,9 @@ const SCOPES: &str = sql!(
 
 /// Reads one short range of the claim index.
 const RANGE: &str = sql!(
-    "SELECT id, event_id, namespace, turn, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
+    "SELECT id, event_id, tenant, turn, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ? AND queue_class = ? \
-    ORDER BY ready_namespace, turn, run_after, created_at, id {limit}"
+    ORDER BY ready_tenant, turn, run_after, created_at, id {limit}"
 );
 
 /// Counts the blocked rows of one work type.
@@ -131,17 +131,15 @@ impl Store {
                     let values = values![pack, work_type, generation, state, queue_class, limit];
                     for row in connection.fetch_all(RANGE, values).await? {
                         items.push(row.decode(|columns| {
-                            let (id, event_id, namespace): (_, _, Namespace) = columns.next()?;
+                            let (id, event_id, tenant): (_, _, TenantName) = columns.next()?;
                             let status = claim_status(state, columns.next()?, now);
-                            let sort_key = (
-                                status.sort_key(&namespace, columns.next()?),
-                                columns.next::<(Timestamp, Timestamp)>()?,
-                            );
+                            let sort_key =
+                                (status.sort_key(&tenant, columns.next()?), columns.next::<(Timestamp, Timestamp)>()?);
                             let (attempt, failures) = columns.next()?;
                             let item = PeekedItem {
                                 id,
                                 event_id,
-                                namespace,
+                                tenant,
                                 generation,
                                 work_type,
                                 queue_class,
@@ -188,10 +186,10 @@ impl PeekedItem {
 
 impl ClaimStatus {
     /// Returns the tier and the position within it. A due row sorts by lane ordinal, as if it had never been delayed.
-    fn sort_key(self, namespace: &Namespace, lane_ordinal: i64) -> (u8, Option<Namespace>, i64) {
+    fn sort_key(self, tenant: &TenantName, lane_ordinal: i64) -> (u8, Option<TenantName>, i64) {
         match self {
             ClaimStatus::Stale { since } => (0, None, since.as_millis()),
-            ClaimStatus::Ready | ClaimStatus::Due { .. } => (1, Some(namespace.clone()), lane_ordinal),
+            ClaimStatus::Ready | ClaimStatus::Due { .. } => (1, Some(tenant.clone()), lane_ordinal),
             ClaimStatus::Delayed { until } => (2, None, until.as_millis()),
             ClaimStatus::Leased { until } => (3, None, until.as_millis()),
         }

@@ -122,7 +122,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     Ok(DeletedRows { events, work_items, messages: 0 })
 }
 
-/// Deletes receipts that have no Events left. The locking read serializes this with another node that is deleting a
+/// Deletes receipts that have no Events left. The locking read serializes this with another host that is deleting a
 /// sibling Event.
 async fn remove_receipts(tx: &mut Transaction<'_>, mut receipts: BTreeSet<i64>) -> Result<(), sqlx::Error> {
     let keys = receipts.iter().copied().collect();

@@ -15,7 +15,7 @@ macro_rules! item_columns {
     () => {
         "work_item.ordinal, work_item.id, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
          work_item.finished_at, work_item.replayed_at IS NOT NULL, \
-         coalesce(work_item.source_lane_id, work_item.delivery_lane_id) IS NOT NULL, work_item.replay_event, \
+         coalesce(work_item.source_lane_id, work_item.route_lane_id) IS NOT NULL, work_item.replay_event, \
          work_item.action"
     };
 }

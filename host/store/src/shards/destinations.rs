@@ -1,7 +1,7 @@
 //! Destinations managed at run time, which are stored as resources. Removing one does not delete its messages.
 
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::codes::sql;
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Returns the destinations of `owner`, or the shared ones, including tombstones.
-    pub async fn destinations(&self, owner: Option<&Namespace>) -> Result<Vec<DestinationRow>, StoreError> {
+    pub async fn destinations(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationRow>, StoreError> {
         // These settings cause external side effects, so they must be durable before they are used.
         self.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
@@ -111,8 +111,8 @@ impl Store {
     }
 }
 
-const ALL: &str = "SELECT kind, namespace, name, document, version, removed, created_at, changed_at FROM resource \
-    WHERE kind = ? AND namespace = ? ORDER BY name";
+const ALL: &str = "SELECT kind, tenant, name, document, version, removed, created_at, changed_at FROM resource \
+    WHERE kind = ? AND tenant = ? ORDER BY name";
 
 /// The `state` predicate must match the partial index `message_open`.
 const OPEN_SQLITE: &str = sql!(
@@ -125,17 +125,16 @@ const OPEN_MYSQL: &str =
 /// Loads the destinations of `owner`, or the shared ones, including tombstones. Their number is limited on insert.
 pub(crate) async fn load_all(
     connection: &mut Connection<'_>,
-    owner: Option<&Namespace>,
+    owner: Option<&TenantName>,
 ) -> Result<Vec<DestinationRow>, sqlx::Error> {
-    connection.read_all(ALL, values![DESTINATION_KIND, owner.map_or("", Namespace::as_str)]).await
+    connection.read_all(ALL, values![DESTINATION_KIND, owner.map_or("", TenantName::as_str)]).await
 }
 
 impl FromColumns for DestinationRow {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let ResourceKey { namespace, name, .. } = columns.next()?;
+        let ResourceKey { tenant, name, .. } = columns.next()?;
         Ok(Self {
-            name: DestinationName::within(namespace.as_ref(), &name)
-                .map_err(|error| sqlx::Error::Decode(error.into()))?,
+            name: DestinationName::within(tenant.as_ref(), &name).map_err(|error| sqlx::Error::Decode(error.into()))?,
             document: columns.next()?,
             version: columns.next()?,
             removed: columns.next::<i64>()? != 0,

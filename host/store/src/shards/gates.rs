@@ -1,7 +1,7 @@
 //! Destination Lane gates. Only paused and closed gates have a row, and every host reads all of them.
 
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::dialect::Conflict;
@@ -12,7 +12,7 @@ use crate::transaction::authority::retain_existing;
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
-/// Row limit when reading gates. Exceeds the number of namespace and destination pairs.
+/// Row limit when reading gates. Exceeds the number of tenant and destination pairs.
 const GATES_MAX: u32 = 1 << 20;
 
 /// A paused or closed gate.
@@ -20,8 +20,8 @@ const GATES_MAX: u32 = 1 << 20;
 pub struct GateRow {
     /// The destination.
     pub destination: DestinationName,
-    /// The namespace; `None` for the whole destination.
-    pub namespace: Option<Namespace>,
+    /// The tenant; `None` for the whole destination.
+    pub tenant: Option<TenantName>,
     /// The state of the gate.
     pub gate: Gate,
     /// The reason, if one was given.
@@ -33,7 +33,7 @@ pub struct GateRow {
 /// Originator of a gate change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateOrigin {
-    /// An operator. Opening a whole destination also opens the gates of all its namespaces.
+    /// An operator. Opening a whole destination also opens the gates of all its tenants.
     Operator,
     /// A response from the destination. Never overrides a gate set by an operator.
     Destination,
@@ -44,8 +44,8 @@ pub enum GateOrigin {
 pub struct GateChange {
     /// The destination.
     pub destination: DestinationName,
-    /// The namespace; `None` for the whole destination.
-    pub namespace: Option<Namespace>,
+    /// The tenant; `None` for the whole destination.
+    pub tenant: Option<TenantName>,
     /// The new state.
     pub gate: Gate,
     /// The reason, if one is given.
@@ -72,23 +72,23 @@ impl Store {
 const VERSION: &str = "SELECT version FROM gate_head WHERE id = 1";
 const INCREMENT_VERSION: &str = "UPDATE gate_head SET version = version + 1 WHERE id = 1";
 
-const GATES: &str = "SELECT destination, namespace, gate, reason, changed_at FROM destination_gate \
-                     ORDER BY destination, namespace {limit}";
+const GATES: &str = "SELECT destination, tenant, gate, reason, changed_at FROM destination_gate \
+                     ORDER BY destination, tenant {limit}";
 
-const OPEN: &str = "DELETE FROM destination_gate WHERE destination = ? AND namespace = ?";
+const OPEN: &str = "DELETE FROM destination_gate WHERE destination = ? AND tenant = ?";
 
 const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = ?";
 
 static INSERT: Statement = Statement::insert(
-    "destination_gate (destination, namespace, gate, reason, changed_at)",
-    Conflict::Ignore("destination, namespace"),
+    "destination_gate (destination, tenant, gate, reason, changed_at)",
+    Conflict::Ignore("destination, tenant"),
 );
 
 impl FromColumns for GateRow {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self {
             destination: columns.next()?,
-            namespace: columns.next::<GateNamespace>()?.0,
+            tenant: columns.next::<GateTenant>()?.0,
             gate: columns.next()?,
             reason: columns.next()?,
             changed_at: columns.next()?,
@@ -96,14 +96,14 @@ impl FromColumns for GateRow {
     }
 }
 
-/// Decodes a gate's namespace column, where the empty string means the whole destination.
-struct GateNamespace(Option<Namespace>);
+/// Decodes a gate's tenant column, where the empty string means the whole destination.
+struct GateTenant(Option<TenantName>);
 
-impl Column for GateNamespace {
+impl Column for GateTenant {
     type Stored<'r> = &'r str;
 
     fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
-        Ok(Self(if stored.is_empty() { None } else { Some(Namespace::from_stored(stored)?) }))
+        Ok(Self(if stored.is_empty() { None } else { Some(TenantName::from_stored(stored)?) }))
     }
 }
 
@@ -147,8 +147,8 @@ pub(crate) async fn begin_change(tx: &mut Transaction<'_>) -> Result<(), sqlx::E
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::Error> {
-    if let (GateOrigin::Destination, Some(namespace)) = (change.origin, &change.namespace) {
-        let mut senders = vec![namespace.clone()];
+    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
+        let mut senders = vec![tenant.clone()];
         retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
         if senders.is_empty() {
             return Ok(());
@@ -156,20 +156,20 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::E
     }
     begin_change(tx).await?;
     let destination = &change.destination;
-    let namespace = change.namespace.as_ref().map_or("", |namespace| namespace.as_str());
-    match (change.origin, change.gate, namespace) {
+    let tenant = change.tenant.as_ref().map_or("", |tenant| tenant.as_str());
+    match (change.origin, change.gate, tenant) {
         (GateOrigin::Destination, _, _) => {}
         (GateOrigin::Operator, Gate::Open, "") => {
             tx.connection.execute(OPEN_ALL, values![destination]).await.map(drop)?
         }
-        (GateOrigin::Operator, _, _) => tx.connection.execute(OPEN, values![destination, namespace]).await.map(drop)?,
+        (GateOrigin::Operator, _, _) => tx.connection.execute(OPEN, values![destination, tenant]).await.map(drop)?,
     }
     if change.gate == Gate::Open {
         return Ok(());
     }
     let bind = |values: &mut Values, change: GateChange| {
         values.push(&change.destination);
-        values.push(change.namespace.as_ref().map_or("", |namespace| namespace.as_str()));
+        values.push(change.tenant.as_ref().map_or("", |tenant| tenant.as_str()));
         values.push(change.gate).push(change.reason).push(change.now);
     };
     INSERT.write(&mut tx.connection, vec![change], bind).await?;

@@ -7,8 +7,8 @@ pub(super) mod checkpoints;
 pub(super) mod database_time;
 pub(super) mod destinations;
 pub(super) mod gates;
+pub(super) mod hosts;
 pub(super) mod layout;
-pub(super) mod nodes;
 pub(super) mod service_windows;
 pub(super) mod withdrawals;
 
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::hash::fnv1a;
-use forebay_core::model::ids::{MessageId, NodeId};
+use forebay_core::model::ids::{HostId, MessageId};
 use forebay_core::model::message::NewMessage;
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::row::{Column, Columns, FromColumns};
@@ -58,7 +58,7 @@ pub struct ShardRow {
     /// The shard.
     pub shard: ShardId,
     /// The last owner, unless the shard was released.
-    pub owner: Option<NodeId>,
+    pub owner: Option<HostId>,
     /// Ownership epoch, incremented on every acquisition.
     pub epoch: u64,
     /// Lease expiry, unless renewed.
@@ -96,9 +96,9 @@ impl Store {
         self.shards
     }
 
-    /// Returns the shard for messages from `namespace` to `destination`, or the first one if it is partitioned.
-    pub fn shard_of(&self, namespace: &Namespace, destination: &DestinationName) -> ShardId {
-        ShardId(shard_of(namespace, destination, self.shards))
+    /// Returns the shard for messages from `tenant` to `destination`, or the first one if it is partitioned.
+    pub fn shard_of(&self, tenant: &TenantName, destination: &DestinationName) -> ShardId {
+        ShardId(shard_of(tenant, destination, self.shards))
     }
 
     /// Returns the shard that a stored message belongs to.
@@ -123,10 +123,10 @@ impl Store {
     }
 }
 
-/// Computes the 64-bit FNV-1a hash of the namespace, a zero byte and the destination name, modulo the shard count.
+/// Computes the 64-bit FNV-1a hash of the tenant, a zero byte and the destination name, modulo the shard count.
 /// Stored messages depend on this mapping, so it must never change.
-pub(super) fn shard_of(namespace: &Namespace, destination: &DestinationName, shards: u16) -> u16 {
-    let name = namespace.as_str().bytes().chain([0]).chain(destination.as_str().bytes());
+pub(super) fn shard_of(tenant: &TenantName, destination: &DestinationName, shards: u16) -> u16 {
+    let name = tenant.as_str().bytes().chain([0]).chain(destination.as_str().bytes());
     u16::try_from(fnv1a(name) % u64::from(shards)).expect("a remainder is smaller than its divisor")
 }
 
@@ -135,7 +135,7 @@ pub(super) fn shard_of(namespace: &Namespace, destination: &DestinationName, sha
 pub(crate) struct Partitions(Arc<BTreeMap<DestinationName, u16>>);
 
 impl Partitions {
-    /// Returns the shard of a new message, given the `first` shard of its namespace and destination.
+    /// Returns the shard of a new message, given the `first` shard of its tenant and destination.
     pub(crate) fn spread(&self, first: ShardId, message: &NewMessage, shards: u16) -> ShardId {
         let Some(partitions) = self.0.get(&message.destination) else { return first };
         let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(*partitions));
@@ -146,7 +146,7 @@ impl Partitions {
 /// A shard lease operation.
 #[derive(Debug, Clone)]
 pub(super) enum ShardRequest {
-    Acquire { shard: ShardId, node: NodeId, lease_duration: Duration, now: Timestamp },
+    Acquire { shard: ShardId, node: HostId, lease_duration: Duration, now: Timestamp },
     Renew { lease: ShardLease, lease_duration: Duration, now: Timestamp },
     Release { lease: ShardLease },
 }
@@ -154,7 +154,7 @@ pub(super) enum ShardRequest {
 /// Current owner and lease of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ownership {
-    owner: Option<NodeId>,
+    owner: Option<HostId>,
     epoch: u64,
     until: Timestamp,
 }
@@ -177,7 +177,7 @@ impl Ownership {
 
     /// Returns `true` if `lease` is current and unexpired at `shared_now`.
     ///
-    /// `shared_now` is `None` if the store is not shared. No other node can take over then, so a jump of the local
+    /// `shared_now` is `None` if the store is not shared. No other host can take over then, so a jump of the local
     /// clock must not expire the lease.
     pub(super) fn can_admit(&self, lease: &ShardLease, shared_now: Option<Timestamp>) -> bool {
         self.is_held_by(lease) && shared_now.is_none_or(|now| self.until > now)
@@ -190,12 +190,12 @@ impl Ownership {
     fn apply(&mut self, request: ShardRequest, tx: &Transaction<'_>) -> Option<ShardLease> {
         let shard = request.shard();
         let until = match request {
-            ShardRequest::Acquire { node, lease_duration, now, .. } => {
-                if self.owner.is_some_and(|owner| owner != node && self.until > tx.time(now)) {
+            ShardRequest::Acquire { host, lease_duration, now, .. } => {
+                if self.owner.is_some_and(|owner| owner != host && self.until > tx.time(now)) {
                     return None;
                 }
                 let until = tx.time(now) + lease_duration;
-                *self = Ownership { owner: Some(node), epoch: self.epoch + 1, until };
+                *self = Ownership { owner: Some(host), epoch: self.epoch + 1, until };
                 now + lease_duration
             }
             ShardRequest::Renew { lease, lease_duration, now } => {

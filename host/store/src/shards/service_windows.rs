@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::ShardId;
@@ -30,21 +30,21 @@ pub struct ServiceWindow {
     pub claims: u64,
     /// Longest time that a ready lane waited for one of them, in milliseconds.
     pub gap_max_ms: u64,
-    /// Namespace of that lane.
-    pub namespace: Namespace,
+    /// Tenant of that lane.
+    pub tenant: TenantName,
     /// Destination of that lane.
     pub destination: DestinationName,
 }
 
 /// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
 static INSERT: Statement = Statement::insert(
-    "service_window (shard, started_at, ended_at, claims, gap_max_ms, namespace, destination)",
+    "service_window (shard, started_at, ended_at, claims, gap_max_ms, tenant, destination)",
     Conflict::Ignore("shard, started_at"),
 );
 
 const PRUNE: &str = "DELETE FROM service_window WHERE shard = ? AND started_at < ?";
 
-const WORST: &str = "SELECT shard, started_at, ended_at, claims, gap_max_ms, namespace, destination FROM service_window \
+const WORST: &str = "SELECT shard, started_at, ended_at, claims, gap_max_ms, tenant, destination FROM service_window \
      WHERE ended_at >= ? ORDER BY gap_max_ms DESC, started_at DESC, shard {limit}";
 
 impl Store {
@@ -55,14 +55,14 @@ impl Store {
 }
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
-    retain_existing(&mut tx.connection, &mut windows, |window| &window.namespace).await?;
+    retain_existing(&mut tx.connection, &mut windows, |window| &window.tenant).await?;
     for window in &windows {
         tx.connection.write(PRUNE, values![window.shard, window.started_at - RETENTION]).await?;
     }
     INSERT
         .write(&mut tx.connection, windows, |values, window| {
             values.push(window.shard).push(window.started_at).push(window.ended_at).push(window.claims);
-            values.push(window.gap_max_ms).push(&window.namespace).push(&window.destination);
+            values.push(window.gap_max_ms).push(&window.tenant).push(&window.destination);
         })
         .await
 }
@@ -70,7 +70,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWind
 impl FromColumns for ServiceWindow {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (shard, started_at, ended_at, claims) = columns.next()?;
-        let (gap_max_ms, namespace, destination) = columns.next()?;
-        Ok(Self { shard, started_at, ended_at, claims, gap_max_ms, namespace, destination })
+        let (gap_max_ms, tenant, destination) = columns.next()?;
+        Ok(Self { shard, started_at, ended_at, claims, gap_max_ms, tenant, destination })
     }
 }

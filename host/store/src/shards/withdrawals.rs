@@ -1,10 +1,10 @@
-//! Withdrawals: a node that cannot open a shard temporarily leaves it to other nodes.
+//! Withdrawals: a host that cannot open a shard temporarily leaves it to other hosts.
 //!
-//! A withdrawal neither grants nor revokes a lease. It is visible to all nodes and only affects shard placement.
+//! A withdrawal neither grants nor revokes a lease. It is visible to all hosts and only affects shard placement.
 
 use std::time::Duration;
 
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
 
 use super::ShardId;
@@ -15,16 +15,16 @@ use crate::engine::values::values;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
-/// Row limit when reading withdrawals. Exceeds the number of shards times the plausible number of faulty nodes.
+/// Row limit when reading withdrawals. Exceeds the number of shards times the plausible number of faulty hosts.
 const WITHDRAWALS_MAX: u32 = 4_096;
 
-/// A node's temporary withdrawal from a shard.
+/// A host's temporary withdrawal from a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Withdrawal {
     /// Shard that could not be opened.
     pub shard: ShardId,
-    /// Node that withdrew.
-    pub node: NodeId,
+    /// Host that withdrew.
+    pub node: HostId,
     /// Expiry of the withdrawal.
     pub until: Timestamp,
     /// Description of the failure.
@@ -35,7 +35,7 @@ pub struct Withdrawal {
 #[derive(Debug, Clone)]
 pub(crate) struct Withdraw {
     pub(crate) shard: ShardId,
-    pub(crate) node: NodeId,
+    pub(crate) node: HostId,
     pub(crate) duration: Duration,
     pub(crate) reason: String,
     pub(crate) now: Timestamp,
@@ -49,39 +49,39 @@ impl Store {
     }
 }
 
-static INSERT: Statement = Statement::insert("shard_withdrawal (shard, node, until_time, reason)", Conflict::Fail);
+static INSERT: Statement = Statement::insert("shard_withdrawal (shard, host, until_time, reason)", Conflict::Fail);
 
-const SELECT_ALL: &str = "SELECT shard, node, until_time, reason FROM shard_withdrawal ORDER BY shard, node {limit}";
+const SELECT_ALL: &str = "SELECT shard, host, until_time, reason FROM shard_withdrawal ORDER BY shard, host {limit}";
 
-const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND node = ?";
+const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND host = ?";
 
 /// Stores a withdrawal.
 pub(crate) async fn apply(tx: &mut Transaction<'_>, request: Withdraw) -> Result<(), sqlx::Error> {
     let until = tx.time(request.now) + request.duration;
-    delete(tx, request.shard, request.node).await?;
+    delete(tx, request.shard, request.host).await?;
     INSERT
         .write(&mut tx.connection, vec![request], |values, request| {
-            values.push(request.shard).push(request.node).push(until).push(request.reason);
+            values.push(request.shard).push(request.host).push(until).push(request.reason);
         })
         .await
 }
 
 /// Returns the withdrawals in effect at `now` and deletes the expired ones.
-pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, NodeId)>, sqlx::Error> {
+pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, HostId)>, sqlx::Error> {
     let rows = tx.connection.read_all(SELECT_ALL, values![WITHDRAWALS_MAX]).await?;
     let mut current = Vec::with_capacity(rows.len());
-    for Withdrawal { shard, node, until, .. } in rows {
+    for Withdrawal { shard, host, until, .. } in rows {
         if until > now {
-            current.push((shard, node));
+            current.push((shard, host));
         } else {
-            delete(tx, shard, node).await?;
+            delete(tx, shard, host).await?;
         }
     }
     Ok(current)
 }
 
-async fn delete(tx: &mut Transaction<'_>, shard: ShardId, node: NodeId) -> Result<(), sqlx::Error> {
-    tx.connection.write(DELETE, values![shard, node]).await
+async fn delete(tx: &mut Transaction<'_>, shard: ShardId, node: HostId) -> Result<(), sqlx::Error> {
+    tx.connection.write(DELETE, values![shard, host]).await
 }
 
 impl FromColumns for Withdrawal {

@@ -1,4 +1,4 @@
-//! Test fixture: a real store in a temporary directory, with the namespace `acme`, the pack `github` and a manual
+//! Test fixture: a real store in a temporary directory, with the tenant `acme`, the pack `github` and a manual
 //! clock.
 
 mod raw_connection;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Header;
-use forebay_core::model::ids::{EventId, LeaseToken, MessageId, NodeId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{NewAction, NewMessage};
-use forebay_core::model::names::{DestinationName, Namespace, PackName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::{self, GenerationNumber};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::RunRecord;
@@ -27,21 +27,21 @@ use tempfile::TempDir;
 use super::engine::readers::Reader;
 pub use super::writer::faults::CommitFault;
 use super::{
-    ClaimRequest, Delivery, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome,
-    LeaseClock, NamespaceShares, NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome,
-    Store, StoreOptions, TENANT_KIND, TransactionTimeouts,
+    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome, LeaseClock,
+    NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions, TENANT_KIND,
+    TenantShares, TransactionTimeouts, Webhook,
 };
 
 /// Initial time of the manual clock.
 pub const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 /// Lease duration for claims and shards.
 pub const LEASE: Duration = Duration::from_secs(30);
-/// Route of test deliveries.
+/// Route of test webhooks.
 pub const ROUTE: &str = "push";
 /// First generation of the test pack.
 pub const GENERATION: GenerationNumber = GenerationNumber(1);
 
-/// A store with one namespace and one installed pack generation.
+/// A store with one tenant and one installed pack generation.
 pub struct Fixture {
     pub store: Store,
     pub env: Env,
@@ -49,12 +49,12 @@ pub struct Fixture {
     pub clock: Arc<ManualClock>,
     pub directory: TempDir,
     pub(super) options: StoreOptions,
-    /// Number of nodes opened on this database so far. Gives each node its own seed and id range.
+    /// Number of hosts opened on this database so far. Gives each host its own seed and id range.
     nodes: Arc<AtomicU64>,
     ids: AtomicU64,
 }
 
-pub fn namespace() -> Namespace {
+pub fn tenant() -> TenantName {
     "acme".parse().unwrap()
 }
 
@@ -75,7 +75,7 @@ pub fn options(directory: &TempDir) -> StoreOptions {
     StoreOptions {
         data: directory.path().join("data"),
         database_url: None,
-        lease_clock: LeaseClock::Node,
+        lease_clock: LeaseClock::Host,
         shards: Some(2),
         queue_requests_max: 4_096,
         queue_bytes_max: 64 * 1024 * 1024,
@@ -105,12 +105,12 @@ pub fn create_database_url() -> String {
 
 /// Returns an environment with the given clock and deterministic entropy.
 pub fn env(clock: &Arc<ManualClock>) -> Env {
-    node_env(clock, 1)
+    host_env(clock, 1)
 }
 
-/// Like [`env()`], but with a separate seed for each node.
-fn node_env(clock: &Arc<ManualClock>, node: u64) -> Env {
-    Env { clock: Arc::clone(clock) as _, entropy: Arc::new(SeededEntropy::new(node)) }
+/// Like [`env()`], but with a separate seed for each host.
+fn host_env(clock: &Arc<ManualClock>, node: u64) -> Env {
+    Env { clock: Arc::clone(clock) as _, entropy: Arc::new(SeededEntropy::new(host)) }
 }
 
 /// Returns a successful disposition that emits `messages`.
@@ -141,7 +141,7 @@ impl Fixture {
         Self::in_env(Env::system(), clock, |options| options.shards = Some(1)).await
     }
 
-    /// Creates a fixture on a database server, which other nodes can share.
+    /// Creates a fixture on a database server, which other hosts can share.
     pub async fn on_server() -> Self {
         Self::with(|options| options.database_url = Some(create_database())).await
     }
@@ -151,14 +151,14 @@ impl Fixture {
         let mut options = options(&directory);
         adjust(&mut options);
         let store = Store::open(options.clone(), env.clone()).await.unwrap();
-        store.ensure_namespaces(&[namespace()], env.now()).await.unwrap();
-        let (nodes, ids) = (Arc::new(AtomicU64::new(1)), AtomicU64::new(1));
-        let fixture = Self { store, env, clock, directory, options, nodes, ids };
+        store.ensure_tenants(&[tenant()], env.now()).await.unwrap();
+        let (hosts, ids) = (Arc::new(AtomicU64::new(1)), AtomicU64::new(1));
+        let fixture = Self { store, env, clock, directory, options, hosts, ids };
         assert_eq!(fixture.install(1).await, InstallOutcome { number: GENERATION, is_new: true });
         fixture
     }
 
-    /// Opens another node on the same database, with its clock offset by `skew_ms`.
+    /// Opens another host on the same database, with its clock offset by `skew_ms`.
     pub async fn peer(&self, skew_ms: i64) -> Self {
         self.peer_with(skew_ms, |_| {}).await
     }
@@ -169,20 +169,20 @@ impl Fixture {
         let mut options = StoreOptions { data: directory.path().join("data"), ..self.options.clone() };
         adjust(&mut options);
         let clock = Arc::new(ManualClock::at(Timestamp::from_millis(self.now().as_millis() + skew_ms)));
-        let node = self.next_node();
-        let env = node_env(&clock, node);
+        let host = self.next_host();
+        let env = host_env(&clock, host);
         let store = Store::open(options.clone(), env.clone()).await.unwrap();
-        let (nodes, ids) = (Arc::clone(&self.nodes), AtomicU64::new(node << 40));
-        Self { store, env, clock, directory, options, nodes, ids }
+        let (hosts, ids) = (Arc::clone(&self.hosts), AtomicU64::new(host << 40));
+        Self { store, env, clock, directory, options, hosts, ids }
     }
 
-    fn next_node(&self) -> u64 {
-        self.nodes.fetch_add(1, Ordering::Relaxed) + 1
+    fn next_host(&self) -> u64 {
+        self.hosts.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Reopens a closed store as a new node with the same clock, simulating a restart.
+    /// Reopens a closed store as a new host with the same clock, simulating a restart.
     pub async fn reopen(&mut self) {
-        self.env = node_env(&self.clock, self.next_node());
+        self.env = host_env(&self.clock, self.next_host());
         self.store = Store::open(self.options.clone(), self.env.clone()).await.unwrap();
     }
 
@@ -208,15 +208,15 @@ impl Fixture {
         entropy
     }
 
-    pub fn node_id(&self) -> NodeId {
-        NodeId::new(self.now(), self.entropy())
+    pub fn host_id(&self) -> HostId {
+        HostId::new(self.now(), self.entropy())
     }
 
     pub fn event(&self, key: &str, source: Option<&str>, body: impl AsRef<[u8]>) -> NewEvent {
         NewEvent {
             id: EventId::new(self.now(), self.entropy()),
             work_item_id: WorkItemId::new(self.now(), self.entropy()),
-            delivery_key: key.to_owned(),
+            dedup_key: key.to_owned(),
             source_key: source.map(str::to_owned),
             queue_class: QueueClass::Default,
             event_type: None,
@@ -226,10 +226,10 @@ impl Fixture {
         }
     }
 
-    pub fn delivery(&self, events: Vec<NewEvent>) -> Delivery {
-        Delivery {
+    pub fn webhook(&self, events: Vec<NewEvent>) -> Webhook {
+        Webhook {
             receipt_id: ReceiptId::new(self.now(), self.entropy()),
-            namespace: namespace(),
+            tenant: tenant(),
             pack: pack(),
             generation: GENERATION,
             route: ROUTE.parse().unwrap(),
@@ -248,7 +248,7 @@ impl Fixture {
     /// Enqueues `events` and asserts that they are new.
     pub async fn enqueue(&self, events: Vec<NewEvent>) {
         let ids: Vec<_> = events.iter().map(|event| event.id).collect();
-        let result = self.store.enqueue(self.delivery(events)).await.unwrap();
+        let result = self.store.enqueue(self.webhook(events)).await.unwrap();
         assert!(matches!(&result, EnqueueOutcome::Stored { events, .. } if *events == ids), "{result:?}");
     }
 
@@ -260,20 +260,20 @@ impl Fixture {
         ids
     }
 
-    /// Enqueues `count` unordered events for `namespace`, which is created if necessary.
-    pub async fn enqueue_for(&self, namespace: &str, queue_class: QueueClass, count: usize) -> Vec<WorkItemId> {
-        let namespace = namespace.parse().unwrap();
-        self.store.ensure_namespaces(std::slice::from_ref(&namespace), self.now()).await.unwrap();
+    /// Enqueues `count` unordered events for `tenant`, which is created if necessary.
+    pub async fn enqueue_for(&self, tenant: &str, queue_class: QueueClass, count: usize) -> Vec<WorkItemId> {
+        let tenant = tenant.parse().unwrap();
+        self.store.ensure_tenants(std::slice::from_ref(&tenant), self.now()).await.unwrap();
         let event = |_| NewEvent { queue_class, ..self.event(&format!("{:?}", self.entropy()), None, "{}") };
         let events: Vec<NewEvent> = (0..count).map(event).collect();
         let ids = events.iter().map(|event| event.work_item_id).collect();
-        self.store.enqueue(Delivery { namespace, ..self.delivery(events) }).await.unwrap();
+        self.store.enqueue(Webhook { tenant, ..self.webhook(events) }).await.unwrap();
         ids
     }
 
-    /// Applies `op` to the tenant `acme`. Removing it marks the namespace as deleted.
+    /// Applies `op` to the tenant `acme`. Removing it marks the tenant as deleted.
     pub async fn change_tenant(&self, op: ResourceOp) -> ResourceOutcome {
-        let key = ResourceKey::new(TENANT_KIND, Some(&namespace()), namespace().as_str());
+        let key = ResourceKey::new(TENANT_KIND, Some(&tenant()), tenant().as_str());
         self.store
             .change_resource(ResourceChange { key, op, expected: None, count_max: None, now: self.now() })
             .await
@@ -287,7 +287,7 @@ impl Fixture {
             work_types: vec![WorkType::ConnectorEvent],
             classes: QueueClasses::ALL,
             preference: QueueClasses::NONE,
-            shares: NamespaceShares::default(),
+            shares: TenantShares::default(),
             only: None,
             rows_max,
             budget: None,
@@ -374,9 +374,9 @@ impl Store {
         assert_eq!(self.counter_mismatches().await.unwrap(), []);
     }
 
-    /// Returns the number of deliveries in the writer's queue.
-    pub fn queued_deliveries(&self) -> usize {
-        self.writer.queued_deliveries()
+    /// Returns the number of webhooks in the writer's queue.
+    pub fn queued_webhooks(&self) -> usize {
+        self.writer.queued_webhooks()
     }
 
     /// Waits until the writer has started more than `attempts` transactions.

@@ -67,8 +67,8 @@ impl RawConnection {
         self.connection().read_one(query, Values::default()).await.unwrap()
     }
 
-    /// Blocks all deliveries until [`RawConnection::unlock`] is called.
-    pub async fn block_deliveries(&mut self) {
+    /// Blocks all webhooks until [`RawConnection::unlock`] is called.
+    pub async fn block_webhooks(&mut self) {
         let mut connection = self.connection();
         let lock_sql = connection.engine().select(
             "SELECT 1",

@@ -59,8 +59,8 @@ impl RawConnection {
         self.add_backlog_in("'acme'", shape, rows).await;
     }
 
-    /// Like [`Self::add_backlog`], where `namespace` is an SQL expression of the row number `n`.
-    pub(super) async fn add_backlog_in(&mut self, namespace: &str, shape: BacklogShape, rows: u32) {
+    /// Like [`Self::add_backlog`], where `tenant` is an SQL expression of the row number `n`.
+    pub(super) async fn add_backlog_in(&mut self, tenant: &str, shape: BacklogShape, rows: u32) {
         // Sort after all rows enqueued at the start of the test.
         let position = format!("{} + n", (START + Duration::from_secs(10)).as_millis() * 1_000);
         let run_after = (START + Duration::from_secs(3_600)).as_millis();
@@ -77,9 +77,9 @@ impl RawConnection {
         let item = format!("({FIRST_ORDINAL} + n) * {WORK_TYPES_PER_EVENT} + 1");
         let mut statements = vec![
             format!(
-                "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, \
+                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, \
                  source_lane_id, lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored, queue_class, \
-                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {namespace}, 'github', 1, {state}, {turn}, {lane}, {position}, \
+                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {tenant}, 'github', 1, {state}, {turn}, {lane}, {position}, \
                  0, 0, 0, 0, 0, 0, 1, {blockers} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 99, {rows})"),
@@ -92,8 +92,8 @@ impl RawConnection {
                 );
             }
             BacklogShape::ManyLanes => statements.push(format!(
-                "INSERT INTO lane (id, namespace, pack, kind, `key`, head, last_ordinal) {numbers} \
-                 SELECT {FIRST_ORDINAL} + n, {namespace}, 'github', 1, {key}, {item}, {position} FROM number WHERE n < {rows} ORDER BY n",
+                "INSERT INTO lane (id, tenant, pack, kind, `key`, head, last_ordinal) {numbers} \
+                 SELECT {FIRST_ORDINAL} + n, {tenant}, 'github', 1, {key}, {item}, {position} FROM number WHERE n < {rows} ORDER BY n",
                 key = engine.pick("'backlog-' || n", "CONCAT('backlog-', n)"),
             )),
             BacklogShape::ManyDelayed | BacklogShape::ManyFinished => {}
@@ -122,17 +122,17 @@ impl RawConnection {
                  SELECT n + 1, {blob}, 'github', 1, {start} + n, '', {blob} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!(
-                "INSERT INTO event (ordinal, id, receipt, namespace, route, delivery_key, payload_digest, body_bytes) \
+                "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes) \
                  SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, 0 FROM receipt"
             ),
             format!(
-                "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, \
+                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, \
                  lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored) \
                  SELECT ordinal * {WORK_TYPES_PER_EVENT} + 1, id, id, 1, 'acme', 'github', 1, 5, ordinal, ordinal, \
                  0, 0, 0, 0, 0, 0 FROM event"
             ),
             format!(
-                "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, state, \
+                "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, state, \
                  generation, attempt, due_at, eligible_at, bytes, created_at) \
                  SELECT ordinal, id, 0, ordinal, id, id, 'acme', 'sink', 7, 1, 1, 0, 0, 2, {start} + ordinal - 1 FROM event"
             ),
@@ -150,7 +150,7 @@ impl RawConnection {
         let statements = [
             format!("UPDATE work_item SET finished_at = {at} + ordinal % 1000 WHERE ordinal >= {FIRST_ORDINAL} * 16"),
             format!(
-                "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, namespace, destination, state, \
+                "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, state, \
                  generation, attempt, due_at, eligible_at, bytes, created_at, finished_at) {numbers} \
                  SELECT {FIRST_ORDINAL} + n, {id}, 0, {FIRST_ORDINAL} + n, {id}, {id}, 'acme', 'sink', 4, 1, 1, 0, 0, 2, 0, {at} + n % 1000 \
                  FROM number WHERE n < {rows} ORDER BY n"

@@ -1,4 +1,4 @@
-//! Stress test: eight nodes run every kind of work transaction on the same lanes. The store must retry all conflicts
+//! Stress test: eight hosts run every kind of work transaction on the same lanes. The store must retry all conflicts
 //! without surfacing an error.
 //!
 //! Set `FOREBAY_CONTENTION_SECONDS` to run for a fixed time instead of a few rounds.
@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio_util::sync::CancellationToken;
 
-use super::multi_node::start_node;
+use super::multi_host::start_host;
 use super::*;
 
 const WRITERS: u32 = 8;
@@ -24,7 +24,7 @@ const FEED_PAGE_ROWS: u32 = 64;
 /// Number of source lanes shared by the writers.
 const SOURCES: u32 = 9;
 
-/// Operation counts and errors of one node.
+/// Operation counts and errors of one host.
 #[derive(Default)]
 struct Tally {
     operations: BTreeMap<&'static str, u64>,
@@ -58,7 +58,7 @@ enum StopAfter {
     Time(Duration),
 }
 
-/// The workload of one node.
+/// The workload of one host.
 struct Worker {
     node: Arc<Fixture>,
     writer: u32,
@@ -70,7 +70,7 @@ struct Worker {
 impl Worker {
     fn new(node: Arc<Fixture>, writer: u32) -> Self {
         let rng = StdRng::seed_from_u64(u64::from(writer));
-        Self { node, writer, rng, tally: Tally::default(), dead: Vec::new() }
+        Self { host, writer, rng, tally: Tally::default(), dead: Vec::new() }
     }
 
     async fn run(mut self, stop_after: &StopAfter) -> Tally {
@@ -86,18 +86,18 @@ impl Worker {
     }
 
     async fn round(&mut self, round: u32) {
-        let store = self.node.store.clone();
-        let claim = store.claim(self.node.claim_request(16));
+        let store = self.host.store.clone();
+        let claim = store.claim(self.host.claim_request(16));
         let (stored, strict, claimed) =
-            tokio::join!(store.enqueue(self.delivery(round)), store.enqueue(self.strict_delivery(round)), claim);
+            tokio::join!(store.enqueue(self.webhook(round)), store.enqueue(self.strict_webhook(round)), claim);
         for (stored, events) in [(stored, 12), (strict, 2)] {
-            if let Some(EnqueueOutcome::Stored { .. }) = self.tally.count("delivery", stored) {
+            if let Some(EnqueueOutcome::Stored { .. }) = self.tally.count("webhook", stored) {
                 self.tally.stored += events;
             }
         }
         let items = self.tally.count("claim", claimed).unwrap_or_default();
         let rows = items.iter().map(|item| (item.id, item.lease, item.epoch)).collect();
-        let renewal = Renewal { rows, lease_duration: LEASE, now: self.node.now() };
+        let renewal = Renewal { rows, lease_duration: LEASE, now: self.host.now() };
         let renewed = store.renew(renewal).await;
         if let Some(renewed) = self.tally.count("renewal", renewed) {
             assert_eq!(renewed.len(), items.len(), "no lease should expire");
@@ -120,23 +120,23 @@ impl Worker {
         }
     }
 
-    /// Builds a delivery of twelve events from the shared sources.
-    fn delivery(&self, round: u32) -> Delivery {
+    /// Builds a webhook of twelve events from the shared sources.
+    fn webhook(&self, round: u32) -> Webhook {
         let events = (0..12).map(|n| {
             let source = format!("repo-{}", (n * 5 + self.writer + round) % SOURCES);
-            self.node.event(&format!("d-{}-{round}-{n}", self.writer), Some(&source), "body")
+            self.host.event(&format!("d-{}-{round}-{n}", self.writer), Some(&source), "body")
         });
-        self.node.delivery(events.collect())
+        self.host.webhook(events.collect())
     }
 
-    /// Builds a delivery of two events that are each in a delivery lane and a source lane.
-    fn strict_delivery(&self, round: u32) -> Delivery {
+    /// Builds a webhook of two events that are each in a route lane and a source lane.
+    fn strict_webhook(&self, round: u32) -> Webhook {
         let event = |n: u32| {
             let source = format!("repo-{}", (round + n) % SOURCES);
-            self.node.event(&format!("s-{}-{round}-{n}", self.writer), Some(&source), "body")
+            self.host.event(&format!("s-{}-{round}-{n}", self.writer), Some(&source), "body")
         };
-        let delivery = self.node.delivery(vec![event(0), event(1)]);
-        Delivery { route: "strict".parse().unwrap(), ordering: Ordering::Delivery, ..delivery }
+        let webhook = self.host.webhook(vec![event(0), event(1)]);
+        Webhook { route: "strict".parse().unwrap(), ordering: Ordering::Route, ..webhook }
     }
 
     fn finish(&mut self, item: &ClaimedWorkItem) -> Finish {
@@ -145,16 +145,16 @@ impl Worker {
             0 => Disposition::Release,
             1 => Disposition::Retry { failure: failure(), run_after: START, leaves_lane },
             2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
-            sink => done(vec![self.node.message(&format!("sink-{}", sink % 3), START)]),
+            sink => done(vec![self.host.message(&format!("sink-{}", sink % 3), START)]),
         };
-        self.node.finish_request(item, disposition)
+        self.host.finish_request(item, disposition)
     }
 
     /// Skips and replays each dead item concurrently.
     async fn replay_dead(&mut self) {
-        let store = self.node.store.clone();
+        let store = self.host.store.clone();
         for id in std::mem::take(&mut self.dead) {
-            let batch = vec![self.node.replay_request(id)];
+            let batch = vec![self.host.replay_request(id)];
             let (skipped, replayed) = tokio::join!(store.skip_dead(id), store.replay(batch));
             self.tally.count("skip", skipped);
             let replayed = self.tally.count("replay", replayed.map(|outcomes| outcomes[0]));
@@ -173,12 +173,12 @@ async fn tail_feed(node: &Fixture, shard: ShardId, writers_done: &CancellationTo
     let mut after = 0;
     loop {
         let is_done = writers_done.is_cancelled();
-        let page = node.store.feed(shard, after, false, FEED_PAGE_ROWS).await.unwrap();
+        let page = host.store.feed(shard, after, false, FEED_PAGE_ROWS).await.unwrap();
         let is_full = page.entries.len() as u64 == u64::from(FEED_PAGE_ROWS);
         after = page.entries.last().filter(|_| is_full).map_or(page.end, |entry| entry.seq);
         seen.extend(page.entries.iter().map(|entry| entry.id));
-        node.store.stats().await.unwrap();
-        node.store.list_generations(None).await.unwrap();
+        host.store.stats().await.unwrap();
+        host.store.list_generations(None).await.unwrap();
         if is_done && page.entries.is_empty() {
             return seen;
         }
@@ -198,10 +198,10 @@ fn conflicts() -> u64 {
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contending_writers_never_fail() {
-    let first = Arc::new(start_node(LeaseClock::Node).await);
-    let mut nodes = vec![Arc::clone(&first)];
+    let first = Arc::new(start_host(LeaseClock::Host).await);
+    let mut hosts = vec![Arc::clone(&first)];
     for n in 1..WRITERS {
-        nodes.push(Arc::new(first.peer_with(i64::from(n) * 1_000, |options| options.writers = 2).await));
+        hosts.push(Arc::new(first.peer_with(i64::from(n) * 1_000, |options| options.writers = 2).await));
     }
     let stop_after = match std::env::var("FOREBAY_CONTENTION_SECONDS") {
         Err(_) => StopAfter::Rounds(ROUNDS),
@@ -211,7 +211,7 @@ async fn contending_writers_never_fail() {
         }
     };
     let before = conflicts();
-    let workers = nodes.iter().zip(0..).map(|(node, n)| Worker::new(Arc::clone(node), n).run(&stop_after));
+    let workers = hosts.iter().zip(0..).map(|(host, n)| Worker::new(Arc::clone(host), n).run(&stop_after));
     let finished = CancellationToken::new();
     let writers = async {
         let tallies = join_all(workers).await;
@@ -240,7 +240,7 @@ async fn contending_writers_never_fail() {
     first.assert_counters_match().await;
     let finished = stats.work_items[&WorkState::Done] + stats.work_items[&WorkState::Dead];
     assert_eq!(stats.work_items.values().sum::<u64>(), finished, "a lane was left without a head");
-    for node in &nodes {
-        node.store.close().await;
+    for host in &hosts {
+        host.store.close().await;
     }
 }

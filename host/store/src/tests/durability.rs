@@ -6,8 +6,8 @@ use futures_util::poll;
 
 use super::*;
 
-fn new_delivery(fixture: &Fixture, key: &str) -> Delivery {
-    fixture.delivery(vec![fixture.event(key, None, key)])
+fn new_webhook(fixture: &Fixture, key: &str) -> Webhook {
+    fixture.webhook(vec![fixture.event(key, None, key)])
 }
 
 async fn ready_count(store: &Store) -> u64 {
@@ -27,10 +27,10 @@ async fn commit_is_not_acknowledged_before_sync() {
     let fixture = Fixture::new().await;
     let work = fixture.store.subscribe_work();
     let disk = fixture.store.pause_sync().await;
-    let mut first = std::pin::pin!(fixture.store.enqueue(new_delivery(&fixture, "d-1")));
+    let mut first = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut first).is_pending());
     wait_until_visible(&fixture, 1).await;
-    let mut second = std::pin::pin!(fixture.store.enqueue(new_delivery(&fixture, "d-2")));
+    let mut second = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-2")));
     assert!(poll!(&mut second).is_pending());
     wait_until_visible(&fixture, 2).await;
 
@@ -49,7 +49,7 @@ async fn feed_reads_wait_for_sync() {
     fixture.deliver("d-1", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let message = fixture.message("sink", START);
-    let shard = fixture.store.shard_of(&namespace(), &message.destination);
+    let shard = fixture.store.shard_of(&tenant(), &message.destination);
     let disk = fixture.store.pause_sync().await;
     let mut finish = std::pin::pin!(fixture.finish(&item, done(vec![message.clone()])));
     assert!(poll!(&mut finish).is_pending());
@@ -80,24 +80,24 @@ async fn sync_failure_poisons_store_until_reopen() {
     let fixture = Fixture::new().await;
     fixture.deliver("d-1", None).await;
     fixture.store.fail_sync();
-    let unconfirmed = fixture.store.enqueue(new_delivery(&fixture, "d-2")).await;
+    let unconfirmed = fixture.store.enqueue(new_webhook(&fixture, "d-2")).await;
     assert!(matches!(&unconfirmed, Err(StoreError::Unknown(reason)) if reason.contains("restart")), "{unconfirmed:?}");
     for key in ["d-3", "d-4"] {
-        let rejected = fixture.store.enqueue(new_delivery(&fixture, key)).await;
+        let rejected = fixture.store.enqueue(new_webhook(&fixture, key)).await;
         assert!(
             matches!(&rejected, Err(StoreError::Unavailable(reason)) if reason.contains("restart")),
             "{rejected:?}"
         );
     }
     assert!(matches!(fixture.store.probe().await, Err(StoreError::Unavailable(_))), "the probe should fail");
-    let shard = fixture.store.shard_of(&namespace(), &"sink".parse().unwrap());
+    let shard = fixture.store.shard_of(&tenant(), &"sink".parse().unwrap());
     assert!(fixture.store.feed(shard, 0, false, 1).await.is_err(), "feed reads should fail");
 
     fixture.store.close().await;
     let store = Store::open(options(&fixture.directory), fixture.env.clone()).await.unwrap();
-    assert_eq!(ready_count(&store).await, 2, "expected the acknowledged and the unconfirmed delivery");
-    assert!(matches!(store.enqueue(new_delivery(&fixture, "d-2")).await, Ok(EnqueueOutcome::Duplicate { .. })));
-    assert!(matches!(store.enqueue(new_delivery(&fixture, "d-3")).await, Ok(EnqueueOutcome::Stored { .. })));
+    assert_eq!(ready_count(&store).await, 2, "expected the acknowledged and the unconfirmed webhook");
+    assert!(matches!(store.enqueue(new_webhook(&fixture, "d-2")).await, Ok(EnqueueOutcome::Duplicate { .. })));
+    assert!(matches!(store.enqueue(new_webhook(&fixture, "d-3")).await, Ok(EnqueueOutcome::Stored { .. })));
 }
 
 // ADM-3
@@ -105,12 +105,12 @@ async fn sync_failure_poisons_store_until_reopen() {
 async fn close_waits_for_pending_sync() {
     let fixture = Fixture::new().await;
     let disk = fixture.store.pause_sync().await;
-    let mut delivery = std::pin::pin!(fixture.store.enqueue(new_delivery(&fixture, "d-1")));
-    assert!(poll!(&mut delivery).is_pending());
+    let mut webhook = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
+    assert!(poll!(&mut webhook).is_pending());
     let mut close = std::pin::pin!(fixture.store.close());
     assert!(poll!(&mut close).is_pending());
     wait_until_visible(&fixture, 1).await;
     drop(disk);
-    assert!(matches!(delivery.await, Ok(EnqueueOutcome::Stored { .. })));
+    assert!(matches!(webhook.await, Ok(EnqueueOutcome::Stored { .. })));
     close.await;
 }

@@ -1,4 +1,4 @@
-//! Deterministic races between two nodes on a database server.
+//! Deterministic races between two hosts on a database server.
 //!
 //! A third connection locks the contended rows until both transactions are waiting, which fixes their order. No order
 //! may leave an item blocked forever or let it overtake another.
@@ -30,13 +30,13 @@ static POLL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Long enough that a timeout never reorders the waiters, even on a loaded machine.
 const LOCK_WAIT: Duration = Duration::from_secs(120);
 
-/// Starts two nodes that share a database.
-async fn two_nodes() -> (Fixture, Fixture) {
-    two_nodes_with(LOCK_WAIT).await
+/// Starts two hosts that share a database.
+async fn two_hosts() -> (Fixture, Fixture) {
+    two_hosts_with(LOCK_WAIT).await
 }
 
-/// Like [`two_nodes`], with a custom lock timeout for the second node.
-async fn two_nodes_with(lock_wait: Duration) -> (Fixture, Fixture) {
+/// Like [`two_hosts`], with a custom lock timeout for the second host.
+async fn two_hosts_with(lock_wait: Duration) -> (Fixture, Fixture) {
     let first = Fixture::with(|options| {
         options.database_url = Some(create_database());
         let (attempt, total) = (LOCK_WAIT * 2, LOCK_WAIT * 4);
@@ -47,7 +47,7 @@ async fn two_nodes_with(lock_wait: Duration) -> (Fixture, Fixture) {
     (first, second)
 }
 
-/// Returns the total number of transaction conflicts on both nodes.
+/// Returns the total number of transaction conflicts on both hosts.
 fn conflicts(first: &Fixture, second: &Fixture) -> u64 {
     first.store.attempts_and_conflicts().1 + second.store.attempts_and_conflicts().1
 }
@@ -117,12 +117,12 @@ async fn run_in_order<A, B>(
 #[tokio::test]
 async fn enqueue_races_finish_on_same_lane() {
     for enqueue_first in [true, false] {
-        let (first, second) = two_nodes().await;
+        let (first, second) = two_hosts().await;
         first.deliver("d-1", Some("repo")).await;
         let item = first.claim(1).await.pop().unwrap();
         let event = second.event("d-2", Some("repo"), "d-2");
         let next = event.work_item_id;
-        let enqueue = second.store.enqueue(second.delivery(vec![event]));
+        let enqueue = second.store.enqueue(second.webhook(vec![event]));
         let finish = first.finish(&item, done(vec![]));
         let query = "SELECT id FROM lane";
         let finished = if enqueue_first {
@@ -136,11 +136,11 @@ async fn enqueue_races_finish_on_same_lane() {
     }
 }
 
-// CLM-3: the successor waits in two lanes, and a different node advances each.
+// CLM-3: the successor waits in two lanes, and a different host advances each.
 #[apply(local_servers)]
 #[tokio::test]
 async fn two_finishes_race_on_common_successor() {
-    let (first, second) = two_nodes().await;
+    let (first, second) = two_hosts().await;
     first.deliver("d-1", Some("repo")).await;
     first.deliver_strict("strict", "d-2", None).await;
     let both = first.deliver_strict("strict", "d-3", Some("repo")).await;
@@ -159,7 +159,7 @@ async fn two_finishes_race_on_common_successor() {
 #[tokio::test]
 async fn finish_races_reclaim() {
     for finish_first in [true, false] {
-        let (first, second) = two_nodes().await;
+        let (first, second) = two_hosts().await;
         let (_, head) = first.deliver("d-1", Some("repo")).await;
         let (_, next) = first.deliver("d-2", Some("repo")).await;
         let item = first.claim(1).await.pop().unwrap();
@@ -195,12 +195,12 @@ async fn finish_races_reclaim() {
 #[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_have_one_winner() {
-    let (first, second) = two_nodes().await;
+    let (first, second) = two_hosts().await;
     let (_, id) = first.deliver("d-1", None).await;
     let lease = first.claim_request(1).lease;
     let query = "SELECT ordinal FROM work_item";
     let [first_request, second_request] =
-        [&first, &second].map(|node| ClaimRequest { lease, only: Some(id), ..node.claim_request(1) });
+        [&first, &second].map(|host| ClaimRequest { lease, only: Some(id), ..host.claim_request(1) });
     let (winner, loser) =
         run_in_order(&first, query, first.store.claim(first_request), second.store.claim(second_request)).await;
     assert_eq!((winner.unwrap().len(), loser.unwrap().len()), (1, 0));
@@ -211,12 +211,12 @@ async fn claims_sharing_a_token_have_one_winner() {
 #[apply(local_servers)]
 #[tokio::test]
 async fn claims_sharing_a_token_get_different_rows() {
-    let (first, second) = two_nodes().await;
+    let (first, second) = two_hosts().await;
     for key in ["d-1", "d-2"] {
         first.deliver(key, None).await;
     }
     let lease = first.claim_request(1).lease;
-    let [left, right] = [&first, &second].map(|node| node.store.claim(ClaimRequest { lease, ..node.claim_request(1) }));
+    let [left, right] = [&first, &second].map(|host| host.store.claim(ClaimRequest { lease, ..host.claim_request(1) }));
     let (left, right) = join(left, right).await;
     let claimed = [left.unwrap(), right.unwrap(), second.claim(2).await].concat();
     assert!(claimed.len() == 2 && claimed[0].id != claimed[1].id, "{claimed:?}");
@@ -227,13 +227,13 @@ async fn claims_sharing_a_token_get_different_rows() {
 #[apply(local_servers)]
 #[tokio::test]
 async fn racing_enqueues_produce_one_head() {
-    let (first, second) = two_nodes().await;
+    let (first, second) = two_hosts().await;
     first.deliver("d-0", Some("repo")).await;
     first.finish_next(done(vec![])).await;
     let deliver = |node: &Fixture, key: &str| {
-        let delivery = node.delivery(vec![node.event(key, Some("repo"), key)]);
-        let store = node.store.clone();
-        async move { store.enqueue(delivery).await.unwrap() }
+        let webhook = host.webhook(vec![host.event(key, Some("repo"), key)]);
+        let store = host.store.clone();
+        async move { store.enqueue(webhook).await.unwrap() }
     };
     run_in_order(&first, "SELECT id FROM lane", deliver(&first, "d-1"), deliver(&second, "d-2")).await;
     let claimed = first.claim(10).await;
@@ -243,13 +243,13 @@ async fn racing_enqueues_produce_one_head() {
     first.assert_counters_match().await;
 }
 
-/// Builds a delivery of one projected event. Also returns its WorkItem ID.
-fn projected_delivery(fixture: &Fixture, key: &str) -> (WorkItemId, Delivery) {
+/// Builds a webhook of one projected event. Also returns its WorkItem ID.
+fn projected_webhook(fixture: &Fixture, key: &str) -> (WorkItemId, Webhook) {
     let event = fixture.event(key, Some("repo"), key);
     let id = event.work_item_id;
-    let delivery = fixture.delivery(vec![event]);
+    let webhook = fixture.webhook(vec![event]);
     let (route, ordering) = ("projected".parse().unwrap(), Ordering::None);
-    (id, Delivery { route, ordering, coalescing: Coalescing::SourceProjection, ..delivery })
+    (id, Webhook { route, ordering, coalescing: Coalescing::SourceProjection, ..webhook })
 }
 
 async fn projection(fixture: &Fixture, id: WorkItemId) -> ProjectionStatus {
@@ -262,18 +262,18 @@ async fn projection(fixture: &Fixture, id: WorkItemId) -> ProjectionStatus {
 async fn projection_enqueue_races_finish() {
     for enqueue_first in [true, false] {
         for queued_before in [true, false] {
-            let (first, second) = two_nodes().await;
-            let (active, delivery) = projected_delivery(&first, "d-1");
-            first.store.enqueue(delivery).await.unwrap();
+            let (first, second) = two_hosts().await;
+            let (active, webhook) = projected_webhook(&first, "d-1");
+            first.store.enqueue(webhook).await.unwrap();
             let item = first.claim(1).await.pop().unwrap();
             let mut queued = None;
             if queued_before {
-                let (id, delivery) = projected_delivery(&first, "d-2");
-                first.store.enqueue(delivery).await.unwrap();
+                let (id, webhook) = projected_webhook(&first, "d-2");
+                first.store.enqueue(webhook).await.unwrap();
                 queued = Some(id);
             }
-            let (last, delivery) = projected_delivery(&second, "d-3");
-            let (enqueue, finish) = (second.store.enqueue(delivery), first.finish(&item, done(vec![])));
+            let (last, webhook) = projected_webhook(&second, "d-3");
+            let (enqueue, finish) = (second.store.enqueue(webhook), first.finish(&item, done(vec![])));
             let query = "SELECT id FROM lane";
             let finished = if enqueue_first {
                 run_in_order(&first, query, enqueue, finish).await.1
@@ -299,16 +299,16 @@ async fn projection_enqueue_races_finish() {
 #[apply(local_servers)]
 #[tokio::test]
 async fn timed_out_projection_enqueue_retries_after_finish() {
-    let (first, second) = two_nodes_with(Duration::from_secs(1)).await;
-    let (active, delivery) = projected_delivery(&first, "d-1");
-    first.store.enqueue(delivery).await.unwrap();
+    let (first, second) = two_hosts_with(Duration::from_secs(1)).await;
+    let (active, webhook) = projected_webhook(&first, "d-1");
+    first.store.enqueue(webhook).await.unwrap();
     let item = first.claim(1).await.pop().unwrap();
-    let (queued, delivery) = projected_delivery(&first, "d-2");
-    first.store.enqueue(delivery).await.unwrap();
-    let (last, delivery) = projected_delivery(&second, "d-3");
+    let (queued, webhook) = projected_webhook(&first, "d-2");
+    first.store.enqueue(webhook).await.unwrap();
+    let (last, webhook) = projected_webhook(&second, "d-3");
     let mut holder = RawConnection::open(&first).await;
     lock_rows(&mut holder, "SELECT id FROM lane").await;
-    let both = join(second.store.enqueue(delivery), first.finish(&item, done(vec![])));
+    let both = join(second.store.enqueue(webhook), first.finish(&item, done(vec![])));
     let unlock_after_timeouts = async {
         // By the second timeout, the finish is certain to be waiting for the lock.
         while second.store.attempts_and_conflicts().1 < 2 {
@@ -324,13 +324,13 @@ async fn timed_out_projection_enqueue_retries_after_finish() {
     first.assert_counters_match().await;
 }
 
-// MAT-7: deliveries read from one snapshot, although other transactions use READ COMMITTED.
+// MAT-7: webhooks read from one snapshot, although other transactions use READ COMMITTED.
 #[tokio::test]
-async fn deliveries_use_repeatable_read() {
-    let (first, second) = two_nodes().await;
+async fn webhooks_use_repeatable_read() {
+    let (first, second) = two_hosts().await;
     let (_, head) = first.deliver("d-1", Some("repo")).await;
-    let delivery = second.delivery(vec![second.event("d-2", Some("repo"), "d-2")]);
-    let (stored, isolation) = assert_blocks_on(&first, "SELECT id FROM lane", second.store.enqueue(delivery)).await;
+    let webhook = second.webhook(vec![second.event("d-2", Some("repo"), "d-2")]);
+    let (stored, isolation) = assert_blocks_on(&first, "SELECT id FROM lane", second.store.enqueue(webhook)).await;
     assert!(stored.is_ok(), "{stored:?}");
     assert_eq!(isolation, "REPEATABLE READ");
     let claim = second.store.claim(ClaimRequest { only: Some(head), ..second.claim_request(1) });
@@ -344,15 +344,15 @@ async fn deliveries_use_repeatable_read() {
 #[tokio::test]
 async fn projection_enqueues_race() {
     for idle in [true, false] {
-        let (first, second) = two_nodes().await;
-        let (earlier, delivery) = projected_delivery(&first, "d-0");
-        first.store.enqueue(delivery).await.unwrap();
+        let (first, second) = two_hosts().await;
+        let (earlier, webhook) = projected_webhook(&first, "d-0");
+        first.store.enqueue(webhook).await.unwrap();
         let item = first.claim(1).await.pop().unwrap();
         if idle {
             first.finish(&item, done(vec![])).await;
         }
         let ((first_id, left), (second_id, right)) =
-            (projected_delivery(&first, "d-1"), projected_delivery(&second, "d-2"));
+            (projected_webhook(&first, "d-1"), projected_webhook(&second, "d-2"));
         let enqueues = (first.store.enqueue(left), second.store.enqueue(right));
         let stored = run_in_order(&first, "SELECT id FROM lane", enqueues.0, enqueues.1).await;
         assert!(stored.0.is_ok() && stored.1.is_ok(), "{stored:?}");
@@ -375,7 +375,7 @@ async fn projection_enqueues_race() {
 #[tokio::test]
 async fn skip_races_replay_on_dead_head() {
     for skip_first in [true, false] {
-        let (first, second) = two_nodes().await;
+        let (first, second) = two_hosts().await;
         let head = first.deliver_strict("strict", "d-1", Some("repo")).await;
         let next = first.deliver_strict("strict", "d-2", Some("repo")).await;
         first.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;

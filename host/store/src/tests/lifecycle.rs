@@ -69,7 +69,7 @@ async fn acknowledged_writes_survive_crash() {
     assert_eq!(store.work_item(second).await.unwrap().unwrap().state, WorkState::Ready);
     assert_eq!(store.payloads(&[message.id]).await.unwrap()[0].body, message.body);
     store.assert_counters_match().await;
-    let redelivery = store.enqueue(fixture.delivery(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
+    let redelivery = store.enqueue(fixture.webhook(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
     assert!(matches!(redelivery, EnqueueOutcome::Duplicate { .. }));
 }
 
@@ -77,7 +77,7 @@ async fn acknowledged_writes_survive_crash() {
 async fn closed_store_rejects_calls_and_reopens() {
     let fixture = Fixture::new().await;
     fixture.deliver("d-1", None).await;
-    let late = fixture.delivery(vec![fixture.event("d-2", None, "body")]);
+    let late = fixture.webhook(vec![fixture.event("d-2", None, "body")]);
     let store = fixture.store.clone();
     store.close().await;
     store.close().await;
@@ -97,9 +97,9 @@ async fn closed_store_rejects_calls_and_reopens() {
 #[tokio::test]
 async fn close_flushes_queued_writes() {
     let fixture = Fixture::new().await;
-    let deliveries: Vec<_> =
-        (0..100).map(|n| fixture.delivery(vec![fixture.event(&format!("d-{n}"), None, "body")])).collect();
-    let calls = futures_util::future::join_all(deliveries.into_iter().map(|delivery| fixture.store.enqueue(delivery)));
+    let webhooks: Vec<_> =
+        (0..100).map(|n| fixture.webhook(vec![fixture.event(&format!("d-{n}"), None, "body")])).collect();
+    let calls = futures_util::future::join_all(webhooks.into_iter().map(|webhook| fixture.store.enqueue(webhook)));
     let (results, ()) = futures_util::future::join(calls, fixture.store.close()).await;
     assert!(results.iter().all(|result| matches!(result, Ok(EnqueueOutcome::Stored { .. }))));
     let fixture = fixture.into_reopened().await;
@@ -265,7 +265,7 @@ async fn locked_database_is_unavailable_until_unlocked() {
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("BEGIN IMMEDIATE").await;
-    let result = fixture.store.enqueue(fixture.delivery(vec![fixture.event("d-2", None, "body")])).await;
+    let result = fixture.store.enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
     assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
     raw.execute("ROLLBACK").await;
     fixture.deliver("d-2", None).await;
@@ -279,7 +279,7 @@ async fn moved_database_is_unavailable_until_restored() {
     let path = database_path(&fixture.directory);
     let moved_path = path.with_extension("away");
     std::fs::rename(&path, &moved_path).unwrap();
-    let result = fixture.store.enqueue(fixture.delivery(vec![fixture.event("d-2", None, "body")])).await;
+    let result = fixture.store.enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
     assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
     assert!(!path.exists(), "the store must not create an empty database");
     std::fs::rename(&moved_path, &path).unwrap();

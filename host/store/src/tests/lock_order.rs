@@ -2,7 +2,7 @@
 
 use forebay_core::model::pack::Coalescing;
 
-use super::multi_node::start_node;
+use super::multi_host::start_host;
 use super::*;
 use crate::engine::codes::sql;
 use crate::engine::sequences::Sequences;
@@ -10,7 +10,7 @@ use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::Attempt;
 use crate::work::finalize;
 
-const DELIVERY_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {delivery_lane}");
+const ROUTE_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {route_lane}");
 const SOURCE_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {source_lane}");
 
 /// Builds a finish that requests a successor.
@@ -22,18 +22,18 @@ fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> Finish {
 
 #[apply(local_servers)]
 #[tokio::test]
-async fn finish_locks_delivery_lanes_before_source_lanes() {
-    let fixture = start_node(LeaseClock::Node).await;
-    let coalescing = |key: &str| Delivery {
+async fn finish_locks_route_lanes_before_source_lanes() {
+    let fixture = start_host(LeaseClock::Host).await;
+    let coalescing = |key: &str| Webhook {
         coalescing: Coalescing::LatestBySource,
-        ..fixture.delivery(vec![fixture.event(key, Some("repo"), key)])
+        ..fixture.webhook(vec![fixture.event(key, Some("repo"), key)])
     };
     fixture.deliver_strict("strict", "s-1", None).await;
     fixture.store.enqueue(coalescing("c-1")).await.unwrap();
     let items = fixture.claim(2).await;
     fixture.store.enqueue(coalescing("c-2")).await.unwrap();
     let mut holder = RawConnection::open(&fixture).await;
-    let (route, source) = (holder.count(DELIVERY_LANE_ID).await, holder.count(SOURCE_LANE_ID).await);
+    let (route, source) = (holder.count(ROUTE_LANE_ID).await, holder.count(SOURCE_LANE_ID).await);
 
     holder.connection().begin().await.unwrap();
     holder.count(&format!("SELECT id FROM lane WHERE id = {route} FOR UPDATE")).await;
@@ -50,7 +50,7 @@ async fn finish_locks_delivery_lanes_before_source_lanes() {
         holder.count(&format!("SELECT id FROM lane WHERE id = {source} FOR UPDATE NOWAIT")).await;
     };
     tokio::select! {
-    _ = finalize::finish(&mut tx, finishes) => panic!("the delivery lane is locked"),
+    _ = finalize::finish(&mut tx, finishes) => panic!("the route lane is locked"),
     () = check => assert_eq!(items.len(), 2),
     }
 }

@@ -108,7 +108,7 @@ impl Fixture {
             // Exclude the cost of loading the schema.
             self.claim_in(tx, QueueClasses::ALL, 32).await;
             meter.lap(tx).await;
-            let (shares, mut highest) = (NamespaceShares::default(), 0);
+            let (shares, mut highest) = (TenantShares::default(), 0);
             for _ in 0..claims {
                 let request = ClaimRequest { shares: shares.clone(), ..self.claim_request(32) };
                 assert_eq!(claiming::apply(tx, vec![request]).await.unwrap().remove(0).unwrap().len(), 32);

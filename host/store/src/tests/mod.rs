@@ -13,7 +13,7 @@ mod lifecycle;
 mod lock_order;
 mod measure;
 mod migrations;
-mod multi_node;
+mod multi_host;
 mod plans;
 mod protocol;
 mod rollout;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::{EventId, LeaseToken, MessageId, NodeId, WorkItemId};
+use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::{GenerationNumber, Ordering};
@@ -44,7 +44,7 @@ use super::engine::codes::Coded as _;
 use super::engine::dialect::Engine;
 use super::maintenance::{counters, coverage};
 use super::testing::{
-    CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, namespace, options, pack,
+    CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, options, pack, tenant,
 };
 use super::*;
 
@@ -109,18 +109,18 @@ impl Fixture {
         item
     }
 
-    /// Builds a single-event delivery ordered by the delivery lane of `route` and, if given, the lane of `source`.
-    fn strict_delivery(&self, route: &str, key: &str, source: Option<&str>) -> (WorkItemId, Delivery) {
+    /// Builds a single-event webhook ordered by the route lane of `route` and, if given, the lane of `source`.
+    fn strict_webhook(&self, route: &str, key: &str, source: Option<&str>) -> (WorkItemId, Webhook) {
         let event = self.event(key, source, key);
         let id = event.work_item_id;
-        let delivery = self.delivery(vec![event]);
-        (id, Delivery { route: route.parse().unwrap(), ordering: Ordering::Delivery, ..delivery })
+        let webhook = self.webhook(vec![event]);
+        (id, Webhook { route: route.parse().unwrap(), ordering: Ordering::Route, ..webhook })
     }
 
-    /// Enqueues a [`Fixture::strict_delivery`].
+    /// Enqueues a [`Fixture::strict_webhook`].
     async fn deliver_strict(&self, route: &str, key: &str, source: Option<&str>) -> WorkItemId {
-        let (id, delivery) = self.strict_delivery(route, key, source);
-        assert!(matches!(self.store.enqueue(delivery).await.unwrap(), EnqueueOutcome::Stored { .. }));
+        let (id, webhook) = self.strict_webhook(route, key, source);
+        assert!(matches!(self.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
         id
     }
 

@@ -39,7 +39,7 @@ async fn queue_statements_use_indexes() {
             "claim: due",
             claiming::DUE,
             expect![[r#"
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=? AND turn<?)
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND turn<?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
@@ -51,7 +51,7 @@ async fn queue_statements_use_indexes() {
             "claim: bounds",
             claiming::BOUNDS,
             expect![[r#"
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=?)
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],
         ),
         (
@@ -77,11 +77,11 @@ async fn queue_statements_use_indexes() {
             expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"],
         ),
         (
-            "promote: delivery lanes",
-            batch_sql(&promotion::DELIVERY_SUCCESSORS),
+            "promote: route lanes",
+            batch_sql(&promotion::ROUTE_SUCCESSORS),
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
-            SEARCH waiting USING INDEX work_item_waiting_delivery (waiting_delivery=? AND lane_ordinal>?)"#]],
+            SEARCH waiting USING INDEX work_item_waiting_route (waiting_route=? AND lane_ordinal>?)"#]],
         ),
         (
             "promote: source lanes",
@@ -142,13 +142,13 @@ async fn handoff_projection_and_drain_use_indexes() {
 
 // CLM-9, CLM-10
 #[tokio::test]
-async fn namespace_reads_use_claim_index() {
+async fn tenant_reads_use_claim_index() {
     let search = expect![[r#"
-        SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace>?)"#]];
+        SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant>?)"#]];
     let rows = expect![[r#"
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_namespace=?)
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]];
-    let statements = [("search", fairness::NAMESPACES_AFTER, search), ("rows", fairness::NAMESPACE_ROWS, rows)];
+    let statements = [("search", fairness::TENANTS_AFTER, search), ("rows", fairness::TENANT_ROWS, rows)];
     assert_plans(statements).await;
 }
 

@@ -12,15 +12,15 @@ use crate::engine::row::FromColumns;
 use crate::engine::statement::{ReadBatch, Statement};
 use crate::engine::values::{Values, values};
 
-const INSERT: &str = "INSERT INTO namespace (name, created_at) VALUES (?, ?)";
+const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES (?, ?)";
 
-static INSERT_ALL: Statement = Statement::insert("namespace (name, created_at)", Conflict::Fail);
+static INSERT_ALL: Statement = Statement::insert("tenant (name, created_at)", Conflict::Fail);
 
 static SWAP: Statement = Statement::update(
-    "namespace",
+    "tenant",
     "created_at = swapped.seen + 1",
     "swapped (name, seen)",
-    "namespace.name = swapped.name AND namespace.created_at = swapped.seen",
+    "tenant.name = swapped.name AND tenant.created_at = swapped.seen",
 );
 
 static ECHO: Statement = Statement::select("(n, a, b, c)", "SELECT n, a, b, c FROM requested WHERE n IS NOT NULL");
@@ -100,9 +100,9 @@ async fn values_round_trip_under_any_quoting_rules() {
 async fn similar_keys_stay_distinct() {
     let fixture = start().await;
     let keys = ["a", "A", "á", "a\0", "a\x01", "a\x01\x01", "a\x01\x02", "a'", "a\\", "🦀", "🦞"];
-    let delivery = || fixture.delivery(keys.map(|key| fixture.event(key, Some(key), key)).into());
-    assert!(matches!(fixture.store.enqueue(delivery()).await.unwrap(), EnqueueOutcome::Stored { .. }));
-    assert!(matches!(fixture.store.enqueue(delivery()).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+    let webhook = || fixture.webhook(keys.map(|key| fixture.event(key, Some(key), key)).into());
+    assert!(matches!(fixture.store.enqueue(webhook()).await.unwrap(), EnqueueOutcome::Stored { .. }));
+    assert!(matches!(fixture.store.enqueue(webhook()).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
     assert_eq!(fixture.claim(100).await.len(), keys.len(), "each key has its own lane");
 }
 
@@ -120,9 +120,9 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     INSERT_ALL.write(&mut connection, rows.clone(), bind_name).await.unwrap();
     SWAP.write_exact(&mut connection, rows, bind_name).await.unwrap();
     let mut batch = ReadBatch::new(connection.engine());
-    let empty = batch.push_sql("SELECT 1 FROM namespace WHERE created_at = ?", values![-1_i64]);
+    let empty = batch.push_sql("SELECT 1 FROM tenant WHERE created_at = ?", values![-1_i64]);
     let swapped = batch.push(&SWAP, vec![(0, 1), (1, 1), (2, 7)], bind_name);
-    let sum = batch.push_sql("SELECT sum(created_at) FROM namespace WHERE name LIKE 'n-%'", values![]);
+    let sum = batch.push_sql("SELECT sum(created_at) FROM tenant WHERE name LIKE 'n-%'", values![]);
     let results = batch.fetch(&mut connection).await.unwrap();
     assert!(results.decode(empty, i64::read).unwrap().is_empty());
     assert_eq!((results.affected(swapped), results.decode(sum, i64::read).unwrap()), (2, vec![302]));
@@ -130,7 +130,7 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     SWAP.write_exact(&mut connection, vec![(0, 2)], bind_name).await.unwrap();
     connection.commit().await.unwrap();
     assert_eq!(requests(), before.map(|before| before + 2));
-    assert_eq!(raw.count("SELECT created_at FROM namespace WHERE name = 'n-0'").await, 3);
+    assert_eq!(raw.count("SELECT created_at FROM tenant WHERE name = 'n-0'").await, 3);
 }
 
 // SQL-2
@@ -143,7 +143,7 @@ async fn wrong_row_count_stops_the_commit() {
         let mut connection = raw.connection();
         connection.begin().await.unwrap();
         connection.write(INSERT, values!["kept", 0_i64]).await.unwrap();
-        connection.write_expecting("DELETE FROM namespace WHERE name = 'acme'", values![], expected).await.unwrap();
+        connection.write_expecting("DELETE FROM tenant WHERE name = 'acme'", values![], expected).await.unwrap();
         let Err(CommitError::BeforeCommit(error)) = connection.commit().await else { panic!("expected a mismatch") };
         if connection.engine().is_server() {
             assert!(is_conflict(&error), "{error}");
@@ -152,7 +152,7 @@ async fn wrong_row_count_stops_the_commit() {
             assert!(is_request_error(&error), "{error}");
         }
         connection.rollback().await.unwrap();
-        assert_eq!(raw.count("SELECT count(*) FROM namespace WHERE name = 'kept'").await, 0);
+        assert_eq!(raw.count("SELECT count(*) FROM tenant WHERE name = 'kept'").await, 0);
     }
 }
 
@@ -245,8 +245,8 @@ async fn body_larger_than_a_packet_is_stored() {
     let mut part = vec![0_u8; 1 << 20];
     StdRng::seed_from_u64(14).fill(&mut part[..]);
     let body = Bytes::from(part.repeat(17));
-    let delivery = fixture.delivery(vec![NewEvent { body: body.clone(), ..fixture.event("d-1", None, "") }]);
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = fixture.webhook(vec![NewEvent { body: body.clone(), ..fixture.event("d-1", None, "") }]);
+    fixture.store.enqueue(webhook).await.unwrap();
     let item = fixture.claim(1).await.pop().unwrap();
     assert!(fixture.store.event(item.event_id).await.unwrap().unwrap().event.body == body);
 }

@@ -1,12 +1,12 @@
 //! The inbound write path on a shared database: its round trips, and what concurrent hosts do not wait for.
 
-use super::multi_node::start_node;
+use super::multi_host::start_host;
 use super::*;
 use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::{Attempt, Attempted, OnBusy};
-use crate::work::enqueue::EncodedDelivery;
+use crate::work::enqueue::EncodedWebhook;
 use crate::work::promotion::{Departure, LockedLanes};
 use crate::work::{claiming, finalize, materialize};
 
@@ -23,8 +23,8 @@ async fn commit(mut tx: Transaction<'_>) {
     tx.connection.commit().await.unwrap();
 }
 
-fn attempt(delivery: Delivery) -> Attempt<EncodedDelivery> {
-    Attempt::first(EncodedDelivery::new(delivery))
+fn attempt(webhook: Webhook) -> Attempt<EncodedWebhook> {
+    Attempt::first(EncodedWebhook::new(webhook))
 }
 
 // STP-9, OWN-11
@@ -59,7 +59,7 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn concurrent_claims_take_consecutive_rows() {
-    let fixture = start_node(LeaseClock::Node).await;
+    let fixture = start_host(LeaseClock::Host).await;
     let queue = fixture.enqueue_for("acme", QueueClass::Default, 200).await;
     let mut peer = RawConnection::open_read_committed(&fixture).await;
     let mut tx = begin(&mut peer).await;
@@ -82,8 +82,8 @@ async fn concurrent_claims_take_consecutive_rows() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn busy_lane_defers_only_its_own_requests() {
-    let fixture = start_node(LeaseClock::Node).await;
-    let delivery = |key: &str, source| attempt(fixture.delivery(vec![fixture.event(key, Some(source), key)]));
+    let fixture = start_host(LeaseClock::Host).await;
+    let webhook = |key: &str, source| attempt(fixture.webhook(vec![fixture.event(key, Some(source), key)]));
     fixture.deliver("d-1", Some("busy")).await;
     fixture.deliver("d-2", Some("free")).await;
     let heads = fixture.claim(2).await;
@@ -92,10 +92,10 @@ async fn busy_lane_defers_only_its_own_requests() {
     if !holder.connection.engine().skips_locked() {
         return;
     }
-    materialize::enqueue(&mut holder, vec![delivery("d-3", "busy"), delivery("d-4", "new-1")]).await.unwrap();
+    materialize::enqueue(&mut holder, vec![webhook("d-3", "busy"), webhook("d-4", "new-1")]).await.unwrap();
 
     let mut tx = begin(&mut raw).await;
-    let group = vec![delivery("d-5", "free"), delivery("d-6", "busy"), delivery("d-7", "new-2")];
+    let group = vec![webhook("d-5", "free"), webhook("d-6", "busy"), webhook("d-7", "new-2")];
     let results = materialize::enqueue(&mut tx, group).await.unwrap();
     assert!(
         matches!(results[..], [Ok(Attempted::Done(_)), Ok(Attempted::Deferred(_)), Ok(Attempted::Done(_))]),
@@ -122,14 +122,14 @@ async fn busy_lane_defers_only_its_own_requests() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn lost_keys_do_not_roll_back_their_neighbours() {
-    let fixture = start_node(LeaseClock::Node).await;
+    let fixture = start_host(LeaseClock::Host).await;
     let mut raw = RawConnection::open(&fixture).await;
     let mut tx = begin(&mut raw).await;
     tx.connection.execute_raw("SELECT count(*) FROM event").await.unwrap();
     let (same, _) = fixture.deliver("d-45", Some("repo")).await;
     let (other_source, _) = fixture.deliver("d-46", Some("other")).await;
     let events = (0..89).map(|n| fixture.event(&format!("d-{n}"), Some("repo"), format!("d-{n}")));
-    let results = materialize::enqueue(&mut tx, vec![attempt(fixture.delivery(events.collect()))]).await.unwrap();
+    let results = materialize::enqueue(&mut tx, vec![attempt(fixture.webhook(events.collect()))]).await.unwrap();
     commit(tx).await;
     let [Ok(Attempted::Done(EnqueueOutcome::Stored { events, counts }))] = &results[..] else { panic!("{results:?}") };
     assert!(events[45] == same && events[46] != other_source && counts.duplicates == 1);
@@ -143,7 +143,7 @@ async fn lost_keys_do_not_roll_back_their_neighbours() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn stale_snapshot_converges_after_concurrent_repair() {
-    let winner = start_node(LeaseClock::Node).await;
+    let winner = start_host(LeaseClock::Host).await;
     winner.deliver("d-45", Some("repo-0")).await;
     let mut waiter = RawConnection::open(&winner).await;
     for table in ["work_item", "lane", "work_item_counter"] {
@@ -153,11 +153,11 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
     let mut tx = begin(&mut waiter).await;
     tx.connection.execute_raw("SELECT count(*) FROM work_item").await.unwrap();
     let event = |n| winner.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("d-{n}"));
-    let repaired = winner.store.enqueue(winner.delivery(vec![event(45)])).await.unwrap();
+    let repaired = winner.store.enqueue(winner.webhook(vec![event(45)])).await.unwrap();
     assert!(matches!(repaired, EnqueueOutcome::Duplicate { .. }));
 
-    let delivery = winner.delivery((0..89).map(event).collect());
-    let result = materialize::enqueue(&mut tx, vec![attempt(delivery)]).await.unwrap().remove(0);
+    let webhook = winner.webhook((0..89).map(event).collect());
+    let result = materialize::enqueue(&mut tx, vec![attempt(webhook)]).await.unwrap().remove(0);
     assert!(matches!(result, Ok(Attempted::Done(EnqueueOutcome::Stored { events, .. })) if events.len() == 89));
     commit(tx).await;
     assert_eq!(waiter.count("SELECT count(*) FROM event").await, 89);
@@ -167,12 +167,12 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
 // MAT-2, GST-6
 #[apply(server_engines)]
 #[tokio::test]
-async fn delivery_that_commits_after_an_activation_is_served() {
-    let fixture = start_node(LeaseClock::Node).await;
+async fn webhook_that_commits_after_an_activation_is_served() {
+    let fixture = start_host(LeaseClock::Host).await;
     let mut raw = RawConnection::open(&fixture).await;
     let mut tx = begin(&mut raw).await;
-    let delivery = fixture.delivery(vec![fixture.event("d-1", Some("repo"), "{}")]);
-    materialize::enqueue(&mut tx, vec![attempt(delivery)]).await.unwrap();
+    let webhook = fixture.webhook(vec![fixture.event("d-1", Some("repo"), "{}")]);
+    materialize::enqueue(&mut tx, vec![attempt(webhook)]).await.unwrap();
     fixture.install(2).await;
     assert_eq!(fixture.store.serving_generations().await.unwrap().len(), 1);
     commit(tx).await;
@@ -184,7 +184,7 @@ async fn delivery_that_commits_after_an_activation_is_served() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn lane_write_fails_if_the_row_changed() {
-    let fixture = start_node(LeaseClock::Node).await;
+    let fixture = start_host(LeaseClock::Host).await;
     fixture.deliver("d-1", Some("repo")).await;
     fixture.deliver("d-2", Some("repo")).await;
     let departure = Departure::of_head(fixture.claim(1).await[0].backlog.unwrap().lanes);

@@ -1,4 +1,4 @@
-//! Unresponsive nodes and database servers. Waits must be bounded, and errors must say whether a commit may have
+//! Unresponsive hosts and database servers. Waits must be bounded, and errors must say whether a commit may have
 //! happened.
 
 use super::*;
@@ -13,7 +13,7 @@ async fn start_with_timeouts(timeouts: TransactionTimeouts) -> Fixture {
     .await
 }
 
-// CLM-6, WRK-2: simulates a node that hangs while holding lane locks.
+// CLM-6, WRK-2: simulates a host that hangs while holding lane locks.
 #[apply(server_engines)]
 #[tokio::test]
 async fn locked_lanes_do_not_block_lease_renewal() {
@@ -50,7 +50,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: simulates a node that disappears in the middle of a transaction.
+// CLM-3: simulates a host that disappears in the middle of a transaction.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn server_aborts_idle_transaction() {
@@ -84,10 +84,10 @@ async fn unresponsive_server_times_out_and_recovers() {
     })
     .await;
     let store = &fixture.store;
-    let delivery = |key: &str| fixture.delivery(vec![fixture.event(key, None, key)]);
+    let webhook = |key: &str| fixture.webhook(vec![fixture.event(key, None, key)]);
     let enqueue_with_retry = async |key: &str| {
         loop {
-            match store.enqueue(delivery(key)).await {
+            match store.enqueue(webhook(key)).await {
                 Err(StoreError::Unavailable(_)) => tokio::task::yield_now().await,
                 result => break result.unwrap(),
             }
@@ -96,11 +96,11 @@ async fn unresponsive_server_times_out_and_recovers() {
     fixture.deliver("d-1", None).await;
 
     proxy.freeze();
-    let (stored, claimed) = tokio::join!(store.enqueue(delivery("d-2")), store.claim(fixture.claim_request(1)));
+    let (stored, claimed) = tokio::join!(store.enqueue(webhook("d-2")), store.claim(fixture.claim_request(1)));
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
     assert!(matches!(&claimed, Err(StoreError::Unavailable(_))), "{claimed:?}");
     // Reconnecting fails too, which must not be reported as a full queue.
-    let stored = store.enqueue(delivery("d-2")).await;
+    let stored = store.enqueue(webhook("d-2")).await;
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
     proxy.thaw();
     assert!(
@@ -109,7 +109,7 @@ async fn unresponsive_server_times_out_and_recovers() {
     );
 
     proxy.freeze_after(b"COMMIT;");
-    let stored = store.enqueue(delivery("d-3")).await;
+    let stored = store.enqueue(webhook("d-3")).await;
     assert!(matches!(&stored, Err(StoreError::Unknown(_))), "{stored:?}");
     proxy.thaw();
     assert!(
@@ -167,32 +167,32 @@ async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
 async fn work_of_peer_frozen_in_a_finish_is_taken_over() {
     let url = create_database_url();
     let (proxy, proxied) = Proxy::for_url(&url).unwrap();
-    let node = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
-    let peer = node
+    let host = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    let peer = host
         .peer_with(0, |options| {
             options.database_url = Some(proxied.parse().unwrap());
             options.timeouts.idle = Some(Duration::from_secs(1));
         })
         .await;
-    node.deliver("d-1", Some("repo")).await;
-    node.deliver("d-2", Some("repo")).await;
+    host.deliver("d-1", Some("repo")).await;
+    host.deliver("d-2", Some("repo")).await;
     let item = peer.claim(1).await.pop().unwrap();
     proxy.freeze_after(b"work_item");
     let finish = peer.store.finish(peer.finish_request(&item, done(vec![peer.message("sink", START)])));
     let take_over = async {
         proxy.wait_until_frozen().await;
-        node.advance(2 * LEASE);
+        host.advance(2 * LEASE);
         // A claim may skip the row for as long as it is locked.
         let mut finished = 0;
         while finished < 2 {
-            finished += node.drain().await.len();
+            finished += host.drain().await.len();
             forebay_platform::env::sleep(Duration::from_millis(20)).await;
         }
         proxy.thaw();
     };
     let (late, ()) = tokio::join!(finish, take_over);
     assert!(matches!(late, Ok(FinishOutcome::LeaseLost) | Err(_)), "{late:?}");
-    assert_eq!(RawConnection::open(&node).await.count("SELECT count(*) FROM message").await, 0);
+    assert_eq!(RawConnection::open(&host).await.count("SELECT count(*) FROM message").await, 0);
     peer.emit(vec![]).await;
-    node.assert_counters_match().await;
+    host.assert_counters_match().await;
 }

@@ -1,8 +1,8 @@
-//! Checks that a delivery's namespace and generation exist (its authority rows).
+//! Checks that a webhook's tenant and generation exist (its authority rows).
 
 use std::collections::HashSet;
 
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 
 use crate::engine::connection::Connection;
@@ -13,10 +13,10 @@ use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement};
 use crate::engine::values::Values;
 use crate::error::StoreError;
 
-static NAMESPACES: Statement = Statement::select(
+static TENANTS: Statement = Statement::select(
     "(name)",
-    "SELECT namespace.name FROM requested {join} namespace ON namespace.name = requested.name \
-     AND namespace.deleted_at IS NULL",
+    "SELECT tenant.name FROM requested {join} tenant ON tenant.name = requested.name \
+     AND tenant.deleted_at IS NULL",
 );
 
 static GENERATIONS: Statement = Statement::select(
@@ -25,16 +25,16 @@ static GENERATIONS: Statement = Statement::select(
      {join} generation ON generation.pack = requested.pack AND generation.number = requested.number",
 );
 
-/// Namespaces and generations known to exist.
+/// Tenants and generations known to exist.
 ///
-/// Generations are never deleted, so they are cached and never locked. An activation need not wait for deliveries either:
+/// Generations are never deleted, so they are cached and never locked. An activation need not wait for webhooks either:
 /// a generation is served for as long as it has unfinished work, whenever that work commits.
 ///
-/// Namespaces are cached only by SQLite's single writer, which sees every deletion. On a server they are read with the
+/// Tenants are cached only by SQLite's single writer, which sees every deletion. On a server they are read with the
 /// transaction's first query. They are not locked: erasure waits until such transactions have ended.
 #[derive(Default)]
 pub(crate) struct Authority {
-    namespaces: HashSet<Namespace>,
+    tenants: HashSet<TenantName>,
     generations: HashSet<(PackName, GenerationNumber)>,
 }
 
@@ -51,45 +51,45 @@ impl Authority {
         Ok(())
     }
 
-    /// Adds the query for `namespaces` to `reads`. Pass its results to [`Self::receive`].
+    /// Adds the query for `tenants` to `reads`. Pass its results to [`Self::receive`].
     pub(crate) fn look_up<'a>(
         &mut self,
         engine: Engine,
         reads: &mut ReadBatch,
-        namespaces: impl Iterator<Item = &'a Namespace>,
+        tenants: impl Iterator<Item = &'a TenantName>,
     ) -> ReadHandle {
         if engine.is_server() {
-            self.namespaces.clear();
+            self.tenants.clear();
         }
-        let unknown = namespaces.filter(|namespace| !self.namespaces.contains(*namespace)).collect();
-        reads.push(&NAMESPACES, sorted(unknown), Values::bind_one)
+        let unknown = tenants.filter(|tenant| !self.tenants.contains(*tenant)).collect();
+        reads.push(&TENANTS, sorted(unknown), Values::bind_one)
     }
 
     pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), sqlx::Error> {
-        self.namespaces.extend(results.decode(handle, Namespace::read)?);
+        self.tenants.extend(results.decode(handle, TenantName::read)?);
         Ok(())
     }
 
-    /// Evicts a namespace that this transaction deletes.
-    pub(crate) fn forget(&mut self, namespace: &Namespace) {
-        self.namespaces.remove(namespace);
+    /// Evicts a tenant that this transaction deletes.
+    pub(crate) fn forget(&mut self, tenant: &TenantName) {
+        self.tenants.remove(tenant);
     }
 
-    pub(crate) fn check_namespace(&self, namespace: &Namespace) -> Result<(), StoreError> {
-        if self.namespaces.contains(namespace) {
+    pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), StoreError> {
+        if self.tenants.contains(tenant) {
             Ok(())
         } else {
-            Err(StoreError::Rejected(format!("namespace `{namespace}` not found")))
+            Err(StoreError::Rejected(format!("tenant `{tenant}` not found")))
         }
     }
 
     pub(crate) async fn load(
         connection: &mut Connection<'_>,
-        namespaces: HashSet<Namespace>,
+        tenants: HashSet<TenantName>,
         generations: HashSet<(PackName, GenerationNumber)>,
     ) -> Result<Self, sqlx::Error> {
         let mut reads = ReadBatch::new(connection.engine());
-        let namespaces = reads.push(&NAMESPACES, sorted(namespaces), |values, name| {
+        let tenants = reads.push(&TENANTS, sorted(tenants), |values, name| {
             values.push(&name);
         });
         let generations = reads.push(&GENERATIONS, sorted(generations), |values, (pack, number)| {
@@ -97,18 +97,18 @@ impl Authority {
         });
         let results = reads.fetch(connection).await?;
         Ok(Self {
-            namespaces: results.decode(namespaces, FromColumns::read)?.into_iter().collect(),
+            tenants: results.decode(tenants, FromColumns::read)?.into_iter().collect(),
             generations: results.decode(generations, FromColumns::read)?.into_iter().collect(),
         })
     }
 
     pub(crate) fn check(
         &self,
-        namespace: &Namespace,
+        tenant: &TenantName,
         pack: &PackName,
         generation: GenerationNumber,
     ) -> Result<(), StoreError> {
-        self.check_namespace(namespace)?;
+        self.check_tenant(tenant)?;
         if !self.generations.contains(&(pack.clone(), generation)) {
             return Err(StoreError::Rejected(format!("pack `{pack}` has no generation {generation}")));
         }
@@ -116,14 +116,14 @@ impl Authority {
     }
 }
 
-/// Drops the rows whose namespace was deleted, for writes that can trail their cause by any length of time.
+/// Drops the rows whose tenant was deleted, for writes that can trail their cause by any length of time.
 pub(crate) async fn retain_existing<T>(
     connection: &mut Connection<'_>,
     rows: &mut Vec<T>,
-    namespace: fn(&T) -> &Namespace,
+    tenant: fn(&T) -> &TenantName,
 ) -> Result<(), sqlx::Error> {
-    let names = rows.iter().map(namespace).cloned().collect();
-    let existing = Authority::load(connection, names, HashSet::new()).await?.namespaces;
-    rows.retain(|row| existing.contains(namespace(row)));
+    let names = rows.iter().map(tenant).cloned().collect();
+    let existing = Authority::load(connection, names, HashSet::new()).await?.tenants;
+    rows.retain(|row| existing.contains(tenant(row)));
     Ok(())
 }

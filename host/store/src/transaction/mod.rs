@@ -74,7 +74,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) connection: Connection<'c>,
     /// Ordinal allocators. A rollback leaves gaps.
     pub(crate) sequences: Sequences,
-    /// Namespaces and generations known to exist. Discarded on rollback.
+    /// Tenants and generations known to exist. Discarded on rollback.
     pub(crate) authority: Authority,
     /// Number of earlier attempts that failed with a conflict.
     pub(crate) attempt: u32,

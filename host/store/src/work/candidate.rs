@@ -2,7 +2,7 @@
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -16,10 +16,10 @@ use crate::transaction::Scope;
 /// The columns of a [`Candidate`]. Requires `sql!`. The subquery does not lock the lane.
 macro_rules! candidate_columns {
     () => {
-        "delivery_lane_id, source_lane_id, (SELECT lane.last_ordinal - work_item.lane_ordinal FROM lane \
-         WHERE lane.id = coalesce(work_item.delivery_lane_id, work_item.source_lane_id) \
+        "route_lane_id, source_lane_id, (SELECT lane.last_ordinal - work_item.lane_ordinal FROM lane \
+         WHERE lane.id = coalesce(work_item.route_lane_id, work_item.source_lane_id) \
          AND lane.kind <> {projection_lane} AND work_item.coalesces IS NULL AND work_item.mirror = 0) AS distance_to_tail, mirror, \
-         ordinal, id, event_id, namespace, pack, work_type, generation, queue_class, state, turn, run_after, created_at, \
+         ordinal, id, event_id, tenant, pack, work_type, generation, queue_class, state, turn, run_after, created_at, \
          epoch, attempt, failures, journal_bytes"
     };
 }
@@ -98,7 +98,7 @@ pub(crate) struct Candidate {
     pub(crate) ordinal: i64,
     pub(crate) id: WorkItemId,
     pub(crate) event_id: EventId,
-    pub(crate) namespace: Namespace,
+    pub(crate) tenant: TenantName,
     pub(crate) scope: Scope,
     pub(crate) class: QueueClass,
     pub(crate) state: WorkState,
@@ -128,7 +128,7 @@ impl FromColumns for Candidate {
             ordinal: columns.next()?,
             id: columns.next()?,
             event_id: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             scope: columns.next()?,
             class: columns.next()?,
             state: columns.next()?,

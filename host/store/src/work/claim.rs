@@ -10,7 +10,7 @@ use forebay_core::model::queue::QueueClasses;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use super::shares::NamespaceShares;
+use super::shares::TenantShares;
 use crate::engine::codes::sql;
 use crate::engine::connection::database_now;
 use crate::engine::row::Sum;
@@ -34,8 +34,8 @@ pub struct ClaimRequest {
     pub classes: QueueClasses,
     /// Classes whose ready rows are claimed first. Does not override lane order or apply to expired leases.
     pub preference: QueueClasses,
-    /// Divides ready rows between namespaces. Pass the same one to all claims for the same executors.
-    pub shares: NamespaceShares,
+    /// Divides ready rows between tenants. Pass the same one to all claims for the same executors.
+    pub shares: TenantShares,
     /// Restricts the claim to this item. All other conditions still apply.
     pub only: Option<WorkItemId>,
     /// Maximum number of rows, capped at [`CLAIM_ROWS_MAX`].
@@ -138,7 +138,7 @@ const PROCESSING_ROWS: &str = sql!(
     "SELECT coalesce(sum(count), 0), (SELECT coalesce(sum((SELECT count(*) FROM work_item \
     WHERE work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
     AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = {processing} \
-    AND work_item.queue_class = class.code AND work_item.ready_namespace = '' AND work_item.turn < ?)), 0) \
+    AND work_item.queue_class = class.code AND work_item.ready_tenant = '' AND work_item.turn < ?)), 0) \
     FROM (SELECT pack, work_type, generation FROM work_item_counter WHERE pack = ? AND state = {processing} \
     GROUP BY pack, work_type, generation) AS scope \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) \
@@ -151,7 +151,7 @@ const NEXT_CLAIMABLE: &str = sql!(
     "SELECT min((SELECT {min}(work_item.turn) FROM work_item WHERE work_item.pack = counter.pack \
     AND work_item.work_type = counter.work_type AND work_item.generation = counter.generation \
     AND work_item.state = counter.state AND work_item.state IN ({claimable}) AND work_item.queue_class = class.code \
-    AND work_item.ready_namespace = '' AND work_item.turn >= ? {min_end})) FROM work_item_counter AS counter \
+    AND work_item.ready_tenant = '' AND work_item.turn >= ? {min_end})) FROM work_item_counter AS counter \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class WHERE counter.pack = ? AND counter.state IN ({delayed}, {processing})"
 );
 

@@ -2,18 +2,18 @@
 //!
 //! A claim reads short ranges of the `work_item_claim` index for each generation, work type and queue class: expired
 //! leases first, then ready rows, ordered by turn. The ranges only contain lane heads, so the cost is independent of
-//! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between namespaces.
+//! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between tenants.
 //!
 //! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
-//! namespaces add round trips only when there are some.
+//! tenants add round trips only when there are some.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
 use std::time::Duration;
 
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Backlog, ClaimedWorkItem, WorkState};
@@ -34,21 +34,21 @@ use crate::transaction::{Results, Transaction};
 /// many rows are due at once.
 const DUE_ROWS_MAX: u32 = 2 * CLAIM_ROWS_MAX;
 
-/// Selects a range's earliest lease expiry, its earliest due time, and its last namespace with ready rows.
+/// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
 pub(crate) const BOUNDS: &str = sql!(concat!(
     "SELECT (SELECT {min}(turn)",
     from_range!("{processing}"),
-    " AND ready_namespace = '' {min_end}), (SELECT {min}(turn)",
+    " AND ready_tenant = '' {min_end}), (SELECT {min}(turn)",
     from_range!("{delayed}"),
-    " AND ready_namespace = '' {min_end}), (SELECT {max}(ready_namespace)",
+    " AND ready_tenant = '' {min_end}), (SELECT {max}(ready_tenant)",
     from_range!("{ready}"),
     " {max_end})"
 ));
 
-pub(crate) const READY: &str = lock_candidates!("{ready}", first by "ready_namespace");
+pub(crate) const READY: &str = lock_candidates!("{ready}", first by "ready_tenant");
 /// A lease is valid through its last millisecond.
-pub(crate) const STALE: &str = lock_candidates!("{processing}", where "ready_namespace = '' AND turn < ?");
-pub(crate) const DUE: &str = lock_candidates!("{delayed}", where "ready_namespace = '' AND turn <= ?");
+pub(crate) const STALE: &str = lock_candidates!("{processing}", where "ready_tenant = '' AND turn < ?");
+pub(crate) const DUE: &str = lock_candidates!("{delayed}", where "ready_tenant = '' AND turn <= ?");
 
 /// Locks one row in any state.
 const BY_ID: &str = sql!(concat!(
@@ -204,13 +204,13 @@ impl Survey {
         }
         for (range, (page, bounds)) in ranges.into_iter().zip(handles) {
             let now = tx.time(request.now).as_millis();
-            let (expiry, due_at, last_namespace): (Option<i64>, Option<i64>, Option<Namespace>) =
+            let (expiry, due_at, last_tenant): (Option<i64>, Option<i64>, Option<TenantName>) =
                 results.decode(bounds, FromColumns::read)?.pop().unwrap_or_default();
             survey.stale.extend(expiry.is_some_and(|until| lease_expired(until, now)).then(|| range.clone()));
             survey.due.extend(due_at.is_some_and(|at| at <= now).then(|| range.clone()));
             let rows = results.decode(page, Candidate::read)?;
-            survey.has_locked_rows |= rows.is_empty() && last_namespace.is_some();
-            survey.ready.push(range, rows, last_namespace);
+            survey.has_locked_rows |= rows.is_empty() && last_tenant.is_some();
+            survey.ready.push(range, rows, last_tenant);
         }
         Ok(survey)
     }
@@ -277,7 +277,7 @@ impl Candidate {
             id: self.id,
             event_id: self.event_id,
             work_type: self.scope.work_type,
-            namespace: self.namespace,
+            tenant: self.tenant,
             generation: self.scope.generation,
             lease: grant.lease,
             epoch: self.epoch + 1,

@@ -1,6 +1,6 @@
 //! Keeps a busy lane from delaying the other requests of a transaction.
 //!
-//! A group of deliveries or finishes touches dozens of lanes, so almost any two groups overlap. If they waited for each
+//! A group of webhooks or finishes touches dozens of lanes, so almost any two groups overlap. If they waited for each
 //! other's locks, the whole cluster would commit one group at a time. A group therefore skips locked lanes. It
 //! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again.
 

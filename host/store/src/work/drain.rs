@@ -144,7 +144,7 @@ const PENDING_ACTIONS: &str = "\
 pub(crate) static LOAD: Statement = Statement::lock(
     "(ordinal)",
     "SELECT work_item.ordinal, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
-     work_item.turn, work_item.delivery_lane_id, work_item.source_lane_id, work_item.epoch, work_item.mirror FROM requested \
+     work_item.turn, work_item.route_lane_id, work_item.source_lane_id, work_item.epoch, work_item.mirror FROM requested \
      {join} work_item ON work_item.ordinal = requested.ordinal",
     Lock::Update,
 );
@@ -160,7 +160,7 @@ pub(crate) static MOVE: Statement = Statement::update(
 pub(crate) static MARK_DEAD: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     sql!(
-        "state = {dead}, turn = lane_ordinal, blockers = 0, delivery_lane_id = NULL, source_lane_id = NULL, \
+        "state = {dead}, turn = lane_ordinal, blockers = 0, route_lane_id = NULL, source_lane_id = NULL, \
          lease_token = NULL, projection_active_key = NULL, finished_at = drained.finished_at, \
          failure_class = drained.failure_class, failure_message = drained.failure_message"
     ),

@@ -1,6 +1,6 @@
 //! Deliveries whose key is already in use (ADM-5).
 //!
-//! Events are immutable, so their redeliveries are counted in a separate table. A delivery with a new key never
+//! Events are immutable, so their redeliveries are counted in a separate table. A webhook with a new key never
 //! touches it.
 
 use std::collections::BTreeMap;
@@ -131,7 +131,7 @@ impl Duplicates {
 /// Returns the key for an event whose own key belongs to another Event. It is deterministic, so that retries of the
 /// event are still deduplicated.
 pub(super) fn derived_key(event: &NewEvent) -> String {
-    let key = &event.delivery_key;
+    let key = &event.dedup_key;
     let digest =
         Sha256::new().chain_update(fingerprint(event, event.source_key.as_deref())).chain_update(key).finalize();
     let suffix = format!("#{:032x}", u128::from_be_bytes(std::array::from_fn(|index| digest[index])));

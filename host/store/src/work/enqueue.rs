@@ -1,10 +1,10 @@
-//! API for enqueuing deliveries. The transaction is in `materialize`.
+//! API for enqueuing webhooks. The transaction is in `materialize`.
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -19,11 +19,11 @@ const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;
 
 /// A verified inbound request.
 #[derive(Debug, Clone)]
-pub struct Delivery {
+pub struct Webhook {
     /// Id of the receipt to create.
     pub receipt_id: ReceiptId,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Pack that defines the route.
     pub pack: PackName,
     /// The generation whose rules were applied.
@@ -51,16 +51,16 @@ pub struct Delivery {
     pub events: Vec<NewEvent>,
 }
 
-/// An event of a [`Delivery`], and the WorkItem to create for it.
+/// An event of a [`Webhook`], and the WorkItem to create for it.
 #[derive(Debug, Clone)]
 pub struct NewEvent {
     /// Id to assign if the Event is new.
     pub id: EventId,
     /// Id to assign to the WorkItem if the Event is new.
     pub work_item_id: WorkItemId,
-    /// Deduplication key, unique per namespace and route. Neither this nor `source_key` may end in a space, because
+    /// Deduplication key, unique per tenant and route. Neither this nor `source_key` may end in a space, because
     /// some databases ignore trailing spaces in comparisons.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Key of the source lane, if the route orders by source.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event: at most 128 bytes, with no trailing space.
@@ -78,7 +78,7 @@ pub struct NewEvent {
 /// Result of [`Store::enqueue`](crate::Store::enqueue).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnqueueOutcome {
-    /// The delivery was stored durably.
+    /// The webhook was stored durably.
     Stored {
         /// Event ids in payload order. Events that already existed keep their original ids.
         events: Vec<EventId>,
@@ -87,7 +87,7 @@ pub enum EnqueueOutcome {
     },
     /// Every event was already stored.
     Duplicate {
-        /// Receipt of the original delivery.
+        /// Receipt of the original webhook.
         receipt_id: ReceiptId,
         /// Ids of the existing Events, in payload order.
         events: Vec<EventId>,
@@ -96,7 +96,7 @@ pub enum EnqueueOutcome {
     },
 }
 
-/// Counts of the events in a delivery that were not plain new Events.
+/// Counts of the events in a webhook that were not plain new Events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EnqueueCounts {
     /// Exact redeliveries.
@@ -107,35 +107,35 @@ pub struct EnqueueCounts {
     pub anomalies: [u32; Anomaly::ALL.len()],
 }
 
-impl Delivery {
+impl Webhook {
     /// Returns the total body size, which counts against the queue's byte limit.
     pub(crate) fn bytes(&self) -> usize {
         self.events.iter().map(|event| event.body.len()).sum()
     }
 }
 
-/// A delivery along with the stored form of its headers and bodies.
+/// A webhook along with the stored form of its headers and bodies.
 #[derive(Debug, Clone)]
-pub(crate) struct EncodedDelivery {
-    pub(crate) delivery: Delivery,
+pub(crate) struct EncodedWebhook {
+    pub(crate) webhook: Webhook,
     pub(super) headers: Bytes,
     /// One per event.
     pub(super) bodies: Vec<EncodedBody>,
 }
 
-impl EncodedDelivery {
-    /// Compresses `delivery` on the current thread.
-    pub(crate) fn new(delivery: Delivery) -> Self {
-        let bodies = delivery.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
-        Self { headers: headers::encode_compressed(&delivery.headers).into(), bodies, delivery }
+impl EncodedWebhook {
+    /// Compresses `webhook` on the current thread.
+    pub(crate) fn new(webhook: Webhook) -> Self {
+        let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
+        Self { headers: headers::encode_compressed(&webhook.headers).into(), bodies, webhook }
     }
 
-    /// Compresses `delivery`, on the blocking pool if it is large.
-    pub(crate) async fn encode(delivery: Delivery) -> Result<Self, StoreError> {
-        if delivery.bytes() <= INLINE_ENCODING_BYTES_MAX {
-            return Ok(Self::new(delivery));
+    /// Compresses `webhook`, on the blocking pool if it is large.
+    pub(crate) async fn encode(webhook: Webhook) -> Result<Self, StoreError> {
+        if webhook.bytes() <= INLINE_ENCODING_BYTES_MAX {
+            return Ok(Self::new(webhook));
         }
-        let encoded = tokio::task::spawn_blocking(|| Self::new(delivery)).await;
-        encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a delivery: {error}")))
+        let encoded = tokio::task::spawn_blocking(|| Self::new(webhook)).await;
+        encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))
     }
 }

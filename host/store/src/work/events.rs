@@ -18,8 +18,8 @@ pub(crate) static BODIES: BodyTable = body_table!("event_body");
 static EVENTS: Statement = Statement::select(
     "(id, bytes_max)",
     sql!(
-        "SELECT event.ordinal, event.body_bytes, event.id, receipt.id, event.namespace, receipt.pack, receipt.generation, \
-         event.route, event.source_key, event.delivery_key, event.event_type, event.payload_digest, receipt.content_type, \
+        "SELECT event.ordinal, event.body_bytes, event.id, receipt.id, event.tenant, receipt.pack, receipt.generation, \
+         event.route, event.source_key, event.dedup_key, event.event_type, event.payload_digest, receipt.content_type, \
          receipt.headers, event_body.codec, event_body.bytes, receipt.received_at, receipt.traceparent \
          FROM requested {join} event ON event.id = requested.id AND event.body_bytes <= requested.bytes_max \
          {join} receipt ON receipt.ordinal = event.receipt {join} event_body ON event_body.id = event.ordinal * {body_parts}"
@@ -76,12 +76,12 @@ fn decode(columns: &mut Columns<'_>) -> Result<(i64, u64, Event), sqlx::Error> {
     let event = Event {
         id: columns.next()?,
         receipt_id: columns.next()?,
-        namespace: columns.next()?,
+        tenant: columns.next()?,
         pack: columns.next()?,
         generation: columns.next()?,
         route: columns.next()?,
         source_key: columns.next()?,
-        delivery_key: columns.next()?,
+        dedup_key: columns.next()?,
         event_type: columns.next()?,
         payload_digest: columns.next()?,
         content_type: columns.next()?,

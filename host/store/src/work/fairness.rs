@@ -1,47 +1,44 @@
-//! Divides the ready rows of a claim between namespaces (CLM-10).
+//! Divides the ready rows of a claim between tenants (CLM-10).
 //!
-//! The claim index sorts each range of ready rows by namespace, then by turn. A claim starts with the first page of
-//! every range. If each range fits its page or has a single namespace, nothing else is read. Otherwise the tier is
+//! The claim index sorts each range of ready rows by tenant, then by turn. A claim starts with the first page of
+//! every range. If each range fits its page or has a single tenant, nothing else is read. Otherwise the tier is
 //! *contended*, and the claim
 //!
-//! 1. searches a few pages of the index for namespaces, skipping the rest of a backlog after each page,
-//! 2. lets the DRR select a namespace for each row, and
-//! 3. reads that many rows of each selected namespace.
+//! 1. searches a few pages of the index for tenants, skipping the rest of a backlog after each page,
+//! 2. lets the DRR select a tenant for each row, and
+//! 3. reads that many rows of each selected tenant.
 //!
 //! Invariants:
-//! - The rows and statements of a claim are bounded, whatever the number of namespaces and their backlogs.
-//! - The rows taken from a namespace are its first ones in the tier (CLM-3).
+//! - The rows and statements of a claim are bounded, whatever the number of tenants and their backlogs.
+//! - The rows taken from a tenant are its first ones in the tier (CLM-3).
 //! - A claim is short only if the tier has no more ready rows, other than those that concurrent claims have locked.
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 
 use super::candidate::{Candidate, Range, fetch_each, from_range, lock_candidates};
 use super::claim::ClaimRequest;
-use super::shares::{NamespaceShares, Tier};
+use super::shares::{TenantShares, Tier};
 use crate::engine::codes::sql;
 use crate::engine::row::FromColumns;
 use crate::transaction::Transaction;
 
-/// Index entries per page of the search for namespaces.
+/// Index entries per page of the search for tenants.
 const SEARCH_PAGE_ROWS: usize = 32;
-/// Pages searched per claim. Each finds at least one namespace, and the next claim continues the search.
+/// Pages searched per claim. Each finds at least one tenant, and the next claim continues the search.
 const SEARCH_PAGES_MAX: usize = 4;
-/// Reads per claim. Another read is needed when a selected namespace has fewer rows than expected.
+/// Reads per claim. Another read is needed when a selected tenant has fewer rows than expected.
 const READS_MAX: usize = 3;
-/// Backlog of a namespace whose last ready row has not been seen.
+/// Backlog of a tenant whose last ready row has not been seen.
 const UNKNOWN_BACKLOG: usize = usize::MAX;
 
-/// Selects the namespace of each ready row that sorts after a given namespace.
-pub(crate) const NAMESPACES_AFTER: &str = sql!(concat!(
-    "SELECT ready_namespace",
-    from_range!("{ready}"),
-    " AND ready_namespace > ? ORDER BY ready_namespace {limit}"
-));
+/// Selects the tenant of each ready row that sorts after a given tenant.
+pub(crate) const TENANTS_AFTER: &str =
+    sql!(concat!("SELECT ready_tenant", from_range!("{ready}"), " AND ready_tenant > ? ORDER BY ready_tenant {limit}"));
 
-/// Locks the first ready rows of a namespace.
-pub(crate) const NAMESPACE_ROWS: &str = lock_candidates!("{ready}", where "ready_namespace = ?");
+/// Locks the first ready rows of a tenant.
+pub(crate) const TENANT_ROWS: &str = lock_candidates!("{ready}", where "ready_tenant = ?");
 
 /// The first page of each non-empty range.
 #[derive(Default)]
@@ -49,16 +46,16 @@ pub(super) struct ReadyPages(Vec<(Range, Page)>);
 
 struct Page {
     rows: Vec<Candidate>,
-    /// The last namespace of the whole range, if it has more than one.
-    last_namespace: Option<Namespace>,
+    /// The last tenant of the whole range, if it has more than one.
+    last_tenant: Option<TenantName>,
 }
 
 impl ReadyPages {
-    /// Adds the first rows of a range, along with its last namespace.
-    pub(super) fn push(&mut self, range: Range, rows: Vec<Candidate>, last_namespace: Option<Namespace>) {
+    /// Adds the first rows of a range, along with its last tenant.
+    pub(super) fn push(&mut self, range: Range, rows: Vec<Candidate>, last_tenant: Option<TenantName>) {
         let Some(first) = rows.first() else { return };
-        let last_namespace = last_namespace.filter(|last| *last != first.namespace);
-        self.0.push((range, Page { rows, last_namespace }));
+        let last_tenant = last_tenant.filter(|last| *last != first.tenant);
+        self.0.push((range, Page { rows, last_tenant }));
     }
 
     /// Selects up to `limit` ready rows.
@@ -86,15 +83,15 @@ impl ReadyPages {
 
 /// The selection of up to `rows_max` rows from one tier.
 struct Selection<'a> {
-    shares: &'a NamespaceShares,
+    shares: &'a TenantShares,
     tier: Tier,
     ranges: Vec<Range>,
     rows_max: usize,
-    queues: BTreeMap<Namespace, Queue>,
+    queues: BTreeMap<TenantName, Queue>,
     taken: Vec<Candidate>,
 }
 
-/// The first ready rows of one namespace.
+/// The first ready rows of one tenant.
 #[derive(Default)]
 struct Queue {
     /// In claim order, including those already taken.
@@ -109,30 +106,29 @@ impl Selection<'_> {
         pages: Vec<Page>,
         page_rows: usize,
     ) -> Result<Vec<Candidate>, sqlx::Error> {
-        let is_contended = pages.iter().any(|page| page.rows.len() == page_rows && page.last_namespace.is_some());
-        let last =
-            pages.iter().map(|page| page.last_namespace.as_ref().unwrap_or(&page.rows[0].namespace)).max().cloned();
+        let is_contended = pages.iter().any(|page| page.rows.len() == page_rows && page.last_tenant.is_some());
+        let last = pages.iter().map(|page| page.last_tenant.as_ref().unwrap_or(&page.rows[0].tenant)).max().cloned();
         let mut rows = sorted(pages.into_iter().flat_map(|page| page.rows).collect());
         if is_contended {
             // Beyond this length, the merged pages may have gaps.
             rows.truncate(page_rows);
-            let first_page = rows.iter().map(|row| row.namespace.clone()).collect();
+            let first_page = rows.iter().map(|row| row.tenant.clone()).collect();
             self.search(tx, first_page, last).await?;
         } else {
-            for run in rows.chunk_by(|a, b| a.namespace == b.namespace) {
-                self.set_backlog(&run[0].namespace, if run.len() < page_rows { run.len() } else { UNKNOWN_BACKLOG });
+            for run in rows.chunk_by(|a, b| a.tenant == b.tenant) {
+                self.set_backlog(&run[0].tenant, if run.len() < page_rows { run.len() } else { UNKNOWN_BACKLOG });
             }
         }
         for row in rows {
-            self.queues.entry(row.namespace.clone()).or_default().rows.push(row);
+            self.queues.entry(row.tenant.clone()).or_default().rows.push(row);
         }
-        // Every round fills the claim or finds that a namespace is empty.
+        // Every round fills the claim or finds that a tenant is empty.
         for round in 1.. {
             let selected = self.shares.select(self.tier, self.rows_max - self.taken.len());
             if is_contended {
                 self.read(tx, &selected).await?;
             }
-            selected.iter().for_each(|namespace| self.take(namespace));
+            selected.iter().for_each(|tenant| self.take(tenant));
             if selected.is_empty() || (is_contended && round == READS_MAX) {
                 break;
             }
@@ -142,19 +138,19 @@ impl Selection<'_> {
         Ok(self.taken.into_iter().chain(spare).take(self.rows_max).collect())
     }
 
-    /// Reports the namespaces of the first page to the DRR, then continues the search, which restarts after `last`.
+    /// Reports the tenants of the first page to the DRR, then continues the search, which restarts after `last`.
     async fn search(
         &self,
         tx: &mut Transaction<'_>,
-        first_page: Vec<Namespace>,
-        last: Option<Namespace>,
+        first_page: Vec<TenantName>,
+        last: Option<TenantName>,
     ) -> Result<(), sqlx::Error> {
-        let is_before_last = |cursor: &Namespace| Some(cursor) < last.as_ref();
+        let is_before_last = |cursor: &TenantName| Some(cursor) < last.as_ref();
         let saved = self.shares.tier(self.tier).cursor.take().filter(is_before_last);
         let mut cursor = self.report_page(&first_page, first_page.len()).max(saved);
         for _ in 0..SEARCH_PAGES_MAX {
             let Some(after) = cursor.take().filter(is_before_last) else { break };
-            let mut page: Vec<Namespace> = self.fetch(tx, NAMESPACES_AFTER, &[(after, SEARCH_PAGE_ROWS)]).await?;
+            let mut page: Vec<TenantName> = self.fetch(tx, TENANTS_AFTER, &[(after, SEARCH_PAGE_ROWS)]).await?;
             page.sort_unstable();
             page.truncate(SEARCH_PAGE_ROWS);
             cursor = self.report_page(&page, SEARCH_PAGE_ROWS);
@@ -163,8 +159,8 @@ impl Selection<'_> {
         Ok(())
     }
 
-    /// Reports the backlogs in a sorted page to the DRR. If the page is full, returns the namespace that it cuts off.
-    fn report_page(&self, page: &[Namespace], page_rows: usize) -> Option<Namespace> {
+    /// Reports the backlogs in a sorted page to the DRR. If the page is full, returns the tenant that it cuts off.
+    fn report_page(&self, page: &[TenantName], page_rows: usize) -> Option<TenantName> {
         let cut_off = page.get(page_rows - 1);
         for run in page.chunk_by(PartialEq::eq) {
             self.set_backlog(&run[0], if run.first() == cut_off { UNKNOWN_BACKLOG } else { run.len() });
@@ -173,49 +169,49 @@ impl Selection<'_> {
     }
 
     /// Reads the queues that are too short to supply `selected`.
-    async fn read(&mut self, tx: &mut Transaction<'_>, selected: &[Namespace]) -> Result<(), sqlx::Error> {
+    async fn read(&mut self, tx: &mut Transaction<'_>, selected: &[TenantName]) -> Result<(), sqlx::Error> {
         let mut limits = BTreeMap::new();
-        for namespace in selected {
-            let taken = self.queues.entry(namespace.clone()).or_default().taken;
-            *limits.entry(namespace.clone()).or_insert(taken) += 1;
+        for tenant in selected {
+            let taken = self.queues.entry(tenant.clone()).or_default().taken;
+            *limits.entry(tenant.clone()).or_insert(taken) += 1;
         }
-        limits.retain(|namespace, limit| self.queues[namespace].rows.len() < *limit);
-        for row in sorted(self.fetch(tx, NAMESPACE_ROWS, &Vec::from_iter(limits.clone())).await?) {
-            let queue = &mut self.queues.entry(row.namespace.clone()).or_default().rows;
-            if queue.len() < limits[&row.namespace] && queue.iter().all(|known| known.ordinal != row.ordinal) {
+        limits.retain(|tenant, limit| self.queues[tenant].rows.len() < *limit);
+        for row in sorted(self.fetch(tx, TENANT_ROWS, &Vec::from_iter(limits.clone())).await?) {
+            let queue = &mut self.queues.entry(row.tenant.clone()).or_default().rows;
+            if queue.len() < limits[&row.tenant] && queue.iter().all(|known| known.ordinal != row.ordinal) {
                 queue.push(row);
             }
         }
         Ok(())
     }
 
-    /// Takes the next row of `namespace`, or reports that it has none.
-    fn take(&mut self, namespace: &Namespace) {
-        match self.queues.get_mut(namespace).filter(|queue| queue.taken < queue.rows.len()) {
+    /// Takes the next row of `tenant`, or reports that it has none.
+    fn take(&mut self, tenant: &TenantName) {
+        match self.queues.get_mut(tenant).filter(|queue| queue.taken < queue.rows.len()) {
             Some(queue) => {
                 self.taken.push(queue.rows[queue.taken].clone());
                 queue.taken += 1;
             }
-            None => self.set_backlog(namespace, 0),
+            None => self.set_backlog(tenant, 0),
         }
     }
 
-    fn set_backlog(&self, namespace: &Namespace, rows: usize) {
-        self.shares.tier(self.tier).share.set_backlog(namespace, rows);
+    fn set_backlog(&self, tenant: &TenantName, rows: usize) {
+        self.shares.tier(self.tier).share.set_backlog(tenant, rows);
     }
 
-    /// Runs `sql` on every range, for each pair of a namespace and a row limit.
+    /// Runs `sql` on every range, for each pair of a tenant and a row limit.
     async fn fetch<T: FromColumns>(
         &self,
         tx: &mut Transaction<'_>,
         sql: &'static str,
-        limits: &[(Namespace, usize)],
+        limits: &[(TenantName, usize)],
     ) -> Result<Vec<T>, sqlx::Error> {
         let mut seeks = Vec::new();
-        for (namespace, limit) in limits {
+        for (tenant, limit) in limits {
             for range in &self.ranges {
                 let mut values = range.values();
-                values.push(namespace).push(i64::try_from(*limit).unwrap_or(i64::MAX));
+                values.push(tenant).push(i64::try_from(*limit).unwrap_or(i64::MAX));
                 seeks.push(values);
             }
         }
@@ -225,6 +221,6 @@ impl Selection<'_> {
 
 /// Sorts rows of several ranges in index order.
 fn sorted(mut rows: Vec<Candidate>) -> Vec<Candidate> {
-    rows.sort_unstable_by(|a, b| (&a.namespace, a.order()).cmp(&(&b.namespace, b.order())));
+    rows.sort_unstable_by(|a, b| (&a.tenant, a.order()).cmp(&(&b.tenant, b.order())));
     rows
 }

@@ -14,7 +14,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, LeaseToken, WorkItemId};
 use forebay_core::model::lane::releases_lanes;
 use forebay_core::model::message::NewMessage;
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::time::Timestamp;
@@ -41,8 +41,8 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) static LOAD: Statement = Statement::lock(
     "(id)",
     sql!(
-        "SELECT work_item.ordinal, work_item.id, work_item.event_id, work_item.namespace, work_item.pack, \
-     work_item.work_type, work_item.generation, work_item.state, work_item.delivery_lane_id, work_item.source_lane_id, work_item.lane_ordinal, \
+        "SELECT work_item.ordinal, work_item.id, work_item.event_id, work_item.tenant, work_item.pack, \
+     work_item.work_type, work_item.generation, work_item.state, work_item.route_lane_id, work_item.source_lane_id, work_item.lane_ordinal, \
      work_item.run_after, work_item.lease_token, work_item.epoch, work_item.attempt, work_item.failures, \
      work_item.queue_class, work_item.coalesces, \
      coalesce((SELECT lane.kind FROM lane WHERE lane.id = work_item.source_lane_id), 0) = {projection_lane} \
@@ -55,7 +55,7 @@ pub(crate) static FINALIZE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     sql!(
         "state = updated.state, turn = updated.turn, source_lane_id = updated.source_lane_id, \
-         delivery_lane_id = updated.delivery_lane_id, run_after = updated.run_after, attempt = updated.attempt, \
+         route_lane_id = updated.route_lane_id, run_after = updated.run_after, attempt = updated.attempt, \
          failures = updated.failures, finished_at = updated.finished_at, ignored = updated.ignored, note = updated.note, \
          failure_class = coalesce(updated.failure_class, work_item.failure_class), \
          failure_message = coalesce(updated.failure_message, work_item.failure_message), \
@@ -65,7 +65,7 @@ pub(crate) static FINALIZE: Statement = Statement::update(
          projection_active_key = CASE WHEN updated.state = {done} OR updated.source_lane_id IS NULL THEN NULL ELSE projection_active_key END"
     ),
     "updated (ordinal, old_state, lease_token, epoch, state, turn, source_lane_id, run_after, attempt, failures, finished_at, \
-     ignored, note, failure_class, failure_message, delivery_lane_id, output_digest, journal_bytes)",
+     ignored, note, failure_class, failure_message, route_lane_id, output_digest, journal_bytes)",
     sql!(
         "work_item.ordinal = updated.ordinal AND work_item.state = updated.old_state \
          AND (updated.old_state = {blocked} OR work_item.lease_token = updated.lease_token) AND work_item.epoch = updated.epoch"
@@ -93,7 +93,7 @@ pub(crate) static SELECT_OWNED: Statement = Statement::select(
 
 static LEAVE_LANE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
-    "source_lane_id = NULL, delivery_lane_id = NULL, projection_active_key = NULL",
+    "source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL",
     "skipped (ordinal)",
     sql!("work_item.ordinal = skipped.ordinal AND work_item.state = {dead}"),
 );
@@ -103,7 +103,7 @@ struct LockedItem {
     ordinal: i64,
     id: WorkItemId,
     event_id: EventId,
-    namespace: Namespace,
+    tenant: TenantName,
     scope: Scope,
     state: WorkState,
     lanes: LaneIds,
@@ -125,7 +125,7 @@ impl FromColumns for LockedItem {
             ordinal: columns.next()?,
             id: columns.next()?,
             event_id: columns.next()?,
-            namespace: columns.next()?,
+            tenant: columns.next()?,
             scope: columns.next()?,
             state: columns.next()?,
             lanes: columns.next()?,
@@ -168,7 +168,7 @@ pub(crate) struct EmittedMessage {
     pub(crate) work_item_id: Option<WorkItemId>,
     /// The idempotency key of a message that is sent directly, and its position among that key's messages.
     pub(crate) key: Option<(SendKey, u32)>,
-    pub(crate) namespace: Namespace,
+    pub(crate) tenant: TenantName,
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
@@ -178,7 +178,7 @@ pub(crate) struct EmittedMessage {
 impl EmittedMessage {
     /// Returns the shard that the message belongs to.
     pub(crate) fn shard(&self, shard_count: u16) -> ShardId {
-        ShardId(shard_of(&self.namespace, &self.message.destination, shard_count))
+        ShardId(shard_of(&self.tenant, &self.message.destination, shard_count))
     }
 }
 
@@ -276,7 +276,7 @@ impl Plan {
             event_id: Some(update.row.event_id),
             work_item_id: Some(update.row.id),
             key: None,
-            namespace: update.row.namespace.clone(),
+            tenant: update.row.tenant.clone(),
             queue_class: update.row.queue_class,
             message,
             now,
@@ -297,7 +297,7 @@ async fn write(
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
         if let (WorkState::Dead, Some(at)) = (update.state, update.finished_at) {
-            let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.namespace, &update.row.scope.pack);
+            let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
             tx.incidents.count(key, update.row.id, at);
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
@@ -419,7 +419,7 @@ impl ItemUpdate {
         values.push(update.attempt).push(update.failures).push(update.finished_at);
         values.push(update.ignored).push(update.note);
         let (class, message) = update.failure.map(|failure| (failure.class, failure.message)).unzip();
-        values.push(class).push(message).push(lanes.delivery);
+        values.push(class).push(message).push(lanes.route);
         values.push(update.output_digest).push(update.journal_bytes);
     }
 }

@@ -33,7 +33,7 @@ macro_rules! waiting {
     };
 }
 
-pub(crate) static IN_DELIVERY_LANE: Statement = Statement::union(waiting!("waiting_delivery"));
+pub(crate) static IN_ROUTE_LANE: Statement = Statement::union(waiting!("waiting_route"));
 pub(crate) static IN_SOURCE_LANE: Statement = Statement::union(waiting!("waiting_source"));
 
 /// An item that may be executed after a claimed head, and finished in the same [`Finish`](crate::Finish).
@@ -56,17 +56,17 @@ struct WaitingItem {
 impl Store {
     /// Returns up to `limit` followers for each of `heads`, in lane order.
     pub async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
-        let (mut delivery, mut source) = (Vec::new(), Vec::new());
+        let (mut route, mut source) = (Vec::new(), Vec::new());
         for backlog in heads.iter().filter_map(|head| head.backlog) {
-            match backlog.lanes.delivery {
-                Some(lane_id) => delivery.push(lane_id),
+            match backlog.lanes.route {
+                Some(lane_id) => route.push(lane_id),
                 None => source.extend(backlog.lanes.source),
             }
         }
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let mut reads = ReadBatch::new(connection.engine());
-        let handles = [(&IN_DELIVERY_LANE, delivery), (&IN_SOURCE_LANE, source)].map(|(statement, lanes)| {
+        let handles = [(&IN_ROUTE_LANE, route), (&IN_SOURCE_LANE, source)].map(|(statement, lanes)| {
             reads.push(statement, lanes, |values, lane_id| {
                 values.push(lane_id).push(limit);
             })

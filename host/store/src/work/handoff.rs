@@ -5,7 +5,7 @@
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
 //! - Only a contiguous run of items with the same route and generation is superseded. The first different item ends the
 //!   run and keeps its position.
-//! - Under strict delivery order, the run is contiguous in the delivery lane too, so it overtakes no other source.
+//! - Under strict webhook order, the run is contiguous in the route lane too, so it overtakes no other source.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
@@ -51,21 +51,21 @@ pub(crate) struct PendingClaim {
 /// Selects the first 64 blocked items of a source lane, which bounds how many are superseded at once. No row locks are
 /// needed: only items in the same lanes as the head are touched, and those lanes are locked.
 pub(crate) const WAITING: &str = sql!(concat!(
-    "SELECT lane_ordinal, coalesces, delivery_lane_id, ",
+    "SELECT lane_ordinal, coalesces, route_lane_id, ",
     candidate_columns!(),
     " FROM work_item WHERE waiting_source = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
 ));
 
-/// Like [`WAITING`], but selects only the ordinals of a delivery lane.
-const WAITING_IN_DELIVERY_LANE: &str = sql!(
-    "SELECT ordinal FROM work_item WHERE waiting_delivery = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
+/// Like [`WAITING`], but selects only the ordinals of a route lane.
+const WAITING_IN_ROUTE_LANE: &str = sql!(
+    "SELECT ordinal FROM work_item WHERE waiting_route = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
 );
 
 /// A blocked item in a source lane.
 struct WaitingItem {
     candidate: Candidate,
     coalesces: Option<String>,
-    delivery_lane: Option<i64>,
+    route_lane: Option<i64>,
 }
 
 /// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
@@ -78,15 +78,15 @@ pub(crate) async fn supersede(
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
     let mut reads = ReadBatch::new(tx.connection.engine());
     let read_queues = |Handoff { lanes, .. }: &Handoff| {
-        let delivery = lanes.delivery.map(|lane_id| reads.push_sql(WAITING_IN_DELIVERY_LANE, values![lane_id]));
-        (reads.push_sql(WAITING, values![lanes.source]), delivery)
+        let webhook = lanes.route.map(|lane_id| reads.push_sql(WAITING_IN_ROUTE_LANE, values![lane_id]));
+        (reads.push_sql(WAITING, values![lanes.source]), webhook)
     };
     let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
     let results = reads.fetch(&mut tx.connection).await?;
-    for (handoff, (queue, delivery_queue)) in handoffs.into_iter().zip(queues) {
+    for (handoff, (queue, webhook_queue)) in handoffs.into_iter().zip(queues) {
         let mut waiting = results.decode(queue, WaitingItem::read)?;
-        if let Some(delivery_queue) = delivery_queue {
-            let next = results.decode(delivery_queue, i64::read)?;
+        if let Some(webhook_queue) = webhook_queue {
+            let next = results.decode(webhook_queue, i64::read)?;
             waiting
                 .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
         }
@@ -95,7 +95,7 @@ pub(crate) async fn supersede(
         let can_coalesce = |waiting: &WaitingItem| {
             waiting.coalesces.as_ref() == Some(&handoff.route)
                 && waiting.candidate.scope == handoff.scope
-                && waiting.delivery_lane == handoff.lanes.delivery
+                && waiting.route_lane == handoff.lanes.route
                 && verdicts.grants(waiting.candidate.ordinal)
         };
         let count = count_superseded(waiting.iter().map(can_coalesce));
@@ -138,9 +138,9 @@ pub(crate) async fn claim(
 
 impl FromColumns for WaitingItem {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (position, coalesces, delivery_lane, mut candidate): (i64, _, _, Candidate) = columns.next()?;
+        let (position, coalesces, route_lane, mut candidate): (i64, _, _, Candidate) = columns.next()?;
         // The state in which the claim will find the row, once its lane has advanced.
         (candidate.state, candidate.turn) = (WorkState::Ready, position);
-        Ok(Self { candidate, coalesces, delivery_lane })
+        Ok(Self { candidate, coalesces, route_lane })
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which Event owns each delivery key, and inserts the Events whose keys are free.
+//! Decides which Event owns each dedup key, and inserts the Events whose keys are free.
 //!
 //! | the event's key | result |
 //! |---|---|
@@ -15,11 +15,11 @@ use std::collections::{HashMap, HashSet};
 
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::ids::{EventId, ReceiptId};
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
 
 use super::duplicates::{Difference, derived_key};
-use super::enqueue::{Delivery, NewEvent};
+use super::enqueue::{NewEvent, Webhook};
 use crate::engine::codes::sql;
 use crate::engine::dialect::{Conflict, Lock};
 use crate::engine::row::{Columns, FromColumns};
@@ -28,22 +28,22 @@ use crate::engine::values::Values;
 use crate::transaction::{Transaction, check_row_count};
 
 const BY_KEY: &str = sql!(
-    "SELECT event.namespace, event.route, event.delivery_key, event.ordinal, event.id, receipt.id, receipt.pack, \
+    "SELECT event.tenant, event.route, event.dedup_key, event.ordinal, event.id, receipt.id, receipt.pack, \
      receipt.generation, event.payload_digest, event.source_key, event.event_type, work_item.ordinal IS NOT NULL, \
-     receipt.delivery_lane \
-     FROM requested {join} event {index:event_delivery} \
-     ON event.namespace = requested.namespace AND event.route = requested.route \
-     AND event.delivery_key = requested.delivery_key {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt \
+     receipt.route_lane \
+     FROM requested {join} event {index:event_webhook} \
+     ON event.tenant = requested.tenant AND event.route = requested.route \
+     AND event.dedup_key = requested.dedup_key {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item {index:PRIMARY} ON work_item.ordinal = {original_item}"
 );
 
-static SELECT: Statement = Statement::select("(namespace, route, delivery_key)", BY_KEY);
+static SELECT: Statement = Statement::select("(tenant, route, dedup_key)", BY_KEY);
 
-static LOCK: Statement = Statement::lock("(namespace, route, delivery_key)", BY_KEY, Lock::Update);
+static LOCK: Statement = Statement::lock("(tenant, route, dedup_key)", BY_KEY, Lock::Update);
 
 static INSERT: Statement = Statement::insert(
-    "event (ordinal, id, receipt, namespace, route, delivery_key, source_key, event_type, anomalies, payload_digest, body_bytes)",
-    Conflict::Ignore("namespace, route, delivery_key"),
+    "event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest, body_bytes)",
+    Conflict::Ignore("tenant, route, dedup_key"),
 );
 
 static SELECT_INSERTED: Statement = Statement::select(
@@ -55,27 +55,27 @@ static SELECT_INSERTED: Statement = Statement::select(
 /// Deduplication key of an Event.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct EventKey {
-    namespace: Namespace,
+    tenant: TenantName,
     route: RouteName,
-    delivery_key: String,
+    dedup_key: String,
 }
 
 impl EventKey {
-    pub(super) fn new(delivery: &Delivery, event: &NewEvent) -> Self {
-        let delivery_key = event.delivery_key.clone();
-        Self { namespace: delivery.namespace.clone(), route: delivery.route.clone(), delivery_key }
+    pub(super) fn new(webhook: &Webhook, event: &NewEvent) -> Self {
+        let dedup_key = event.dedup_key.clone();
+        Self { tenant: webhook.tenant.clone(), route: webhook.route.clone(), dedup_key }
     }
 
     fn bind(values: &mut Values, key: Self) {
-        values.push(&key.namespace).push(&key.route).push(key.delivery_key);
+        values.push(&key.tenant).push(&key.route).push(key.dedup_key);
     }
 }
 
-/// One event of a delivery.
+/// One event of a webhook.
 pub(super) struct Arrival<'a> {
-    pub(super) delivery: &'a Delivery,
+    pub(super) webhook: &'a Webhook,
     pub(super) event: &'a NewEvent,
-    /// Ordinal of the delivery's receipt.
+    /// Ordinal of the webhook's receipt.
     pub(super) receipt: i64,
     key: EventKey,
     pub(super) anomalies: Anomalies,
@@ -84,9 +84,9 @@ pub(super) struct Arrival<'a> {
 }
 
 impl<'a> Arrival<'a> {
-    pub(super) fn new(delivery: &'a Delivery, event: &'a NewEvent, receipt: i64) -> Self {
-        let key = EventKey::new(delivery, event);
-        Self { delivery, event, receipt, key, anomalies: event.anomalies, inserted: None }
+    pub(super) fn new(webhook: &'a Webhook, event: &'a NewEvent, receipt: i64) -> Self {
+        let key = EventKey::new(webhook, event);
+        Self { webhook, event, receipt, key, anomalies: event.anomalies, inserted: None }
     }
 
     fn bind(values: &mut Values, arrival: &Self) {
@@ -109,37 +109,37 @@ pub(super) struct Owner {
     pub(super) source_key: Option<String>,
     event_type: Option<String>,
     pub(super) has_work_item: bool,
-    pub(super) in_delivery_lane: bool,
+    pub(super) in_route_lane: bool,
 }
 
 impl Owner {
-    fn new(ordinal: i64, Arrival { delivery, event, .. }: &Arrival<'_>) -> Self {
+    fn new(ordinal: i64, Arrival { webhook, event, .. }: &Arrival<'_>) -> Self {
         Self {
             ordinal,
             id: event.id,
-            receipt_id: delivery.receipt_id,
-            pack: delivery.pack.clone(),
-            generation: delivery.generation,
+            receipt_id: webhook.receipt_id,
+            pack: webhook.pack.clone(),
+            generation: webhook.generation,
             payload_digest: event.payload_digest,
             source_key: event.source_key.clone(),
             event_type: event.event_type.clone(),
             has_work_item: false,
-            in_delivery_lane: delivery.ordering == Ordering::Delivery,
+            in_route_lane: webhook.ordering == Ordering::Route,
         }
     }
 
     /// Returns `true` if the arrival is a redelivery of this Event (MAT-4). Source keys are only comparable if the same
     /// generation derived both.
-    fn matches(&self, Arrival { delivery, event, .. }: &Arrival<'_>) -> bool {
-        self.pack == delivery.pack
-            && (self.payload_digest == event.payload_digest || delivery.reused_key == ReusedKey::Variant)
-            && (self.generation != delivery.generation || self.source_key == event.source_key)
+    fn matches(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> bool {
+        self.pack == webhook.pack
+            && (self.payload_digest == event.payload_digest || webhook.reused_key == ReusedKey::Variant)
+            && (self.generation != webhook.generation || self.source_key == event.source_key)
     }
 
-    pub(super) fn difference(&self, Arrival { delivery, event, .. }: &Arrival<'_>) -> Difference {
+    pub(super) fn difference(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> Difference {
         if self.payload_digest != event.payload_digest {
             Difference::Body
-        } else if self.generation == delivery.generation && self.event_type != event.event_type {
+        } else if self.generation == webhook.generation && self.event_type != event.event_type {
             Difference::Type
         } else {
             Difference::None
@@ -171,8 +171,8 @@ impl Owners {
         let mut derived = Vec::new();
         for arrival in arrivals.iter_mut() {
             if arrival.inserted.is_none() && !self.get(arrival).matches(arrival) {
-                arrival.key.delivery_key = derived_key(arrival.event);
-                arrival.anomalies = arrival.anomalies.iter().chain([Anomaly::DeliveryKeyReused]).collect();
+                arrival.key.dedup_key = derived_key(arrival.event);
+                arrival.anomalies = arrival.anomalies.iter().chain([Anomaly::DedupKeyReused]).collect();
                 derived.push(arrival.key.clone());
             }
         }
@@ -244,7 +244,7 @@ impl Owners {
 }
 
 fn decode(columns: &mut Columns<'_>) -> Result<(EventKey, Owner), sqlx::Error> {
-    let key = EventKey { namespace: columns.next()?, route: columns.next()?, delivery_key: columns.next()? };
+    let key = EventKey { tenant: columns.next()?, route: columns.next()?, dedup_key: columns.next()? };
     let owner = Owner {
         ordinal: columns.next()?,
         id: columns.next()?,
@@ -255,7 +255,7 @@ fn decode(columns: &mut Columns<'_>) -> Result<(EventKey, Owner), sqlx::Error> {
         source_key: columns.next()?,
         event_type: columns.next()?,
         has_work_item: columns.next()?,
-        in_delivery_lane: columns.next()?,
+        in_route_lane: columns.next()?,
     };
     Ok((key, owner))
 }

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Any change to a lane or its membership locks the lane's row, and then updates it by compare-and-swap.
-//! - A transaction either skips busy lanes (see `contention`) or waits for them in one order: delivery lanes first, then
+//! - A transaction either skips busy lanes (see `contention`) or waits for them in one order: route lanes first, then
 //!   source lanes, each by id, and then the lanes that it creates. One that locks several sets can deadlock, and is retried.
 //! - Only existing rows are locked. On InnoDB, locking a missing one would block the inserts of its neighbours.
 //! - An item that has left its lanes (its lane ids are NULL) neither blocks nor is blocked.
@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, HashMap};
 
 pub(crate) use forebay_core::model::lane::LaneIds;
 use forebay_core::model::lane::{Blockers, Lane, LaneKind};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::contention::OnBusy;
@@ -29,7 +29,7 @@ use crate::transaction::Transaction;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct LaneKey {
     pub(crate) kind: LaneKind,
-    pub(crate) namespace: Namespace,
+    pub(crate) tenant: TenantName,
     pub(crate) pack: PackName,
     /// The source key or route name.
     pub(crate) key: String,
@@ -69,11 +69,11 @@ pub(crate) struct LanePosition {
     pub(crate) blockers: Blockers,
 }
 
-const KEY_COLUMNS: &str = "(namespace, pack, kind, `key`)";
+const KEY_COLUMNS: &str = "(tenant, pack, kind, `key`)";
 
 const BY_KEY: &str = "\
-    SELECT lane.kind, lane.namespace, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
-    FROM requested {join} lane {index:lane_key} ON lane.namespace = requested.namespace AND lane.pack = requested.pack \
+    SELECT lane.kind, lane.tenant, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
+    FROM requested {join} lane {index:lane_key} ON lane.tenant = requested.tenant AND lane.pack = requested.pack \
     AND lane.kind = requested.kind AND lane.`key` = requested.`key`";
 
 static SELECT_BY_KEY: Statement = Statement::select(KEY_COLUMNS, BY_KEY);
@@ -87,14 +87,14 @@ macro_rules! via_id {
             "SELECT ",
             $columns,
             "lane.id, lane.head, lane.last_ordinal FROM requested {join} lane {index:PRIMARY} \
-             ON lane.id = (SELECT keyed.id FROM lane AS keyed WHERE keyed.namespace = requested.namespace \
+             ON lane.id = (SELECT keyed.id FROM lane AS keyed WHERE keyed.tenant = requested.tenant \
              AND keyed.pack = requested.pack AND keyed.kind = requested.kind AND keyed.`key` = requested.`key`)"
         )
     };
 }
 
 static LOCK_BY_KEY: Statement =
-    Statement::lock(KEY_COLUMNS, via_id!("lane.kind, lane.namespace, lane.pack, lane.`key`, "), Lock::Update);
+    Statement::lock(KEY_COLUMNS, via_id!("lane.kind, lane.tenant, lane.pack, lane.`key`, "), Lock::Update);
 static TRY_LOCK_BY_KEY: Statement = Statement::lock(KEY_COLUMNS, via_id!(""), Lock::SkipLocked);
 
 const BY_ID: &str =
@@ -104,8 +104,8 @@ static LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::Update);
 static TRY_LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::SkipLocked);
 
 static CREATE: Statement = Statement::insert(
-    "lane (id, last_ordinal, namespace, pack, kind, `key`)",
-    Conflict::Ignore("namespace, pack, kind, `key`"),
+    "lane (id, last_ordinal, tenant, pack, kind, `key`)",
+    Conflict::Ignore("tenant, pack, kind, `key`"),
 );
 
 /// No WorkItem has the ordinal 0.
@@ -219,12 +219,12 @@ impl Lanes {
 
 /// Adds a query to `reads` that locks lanes in the global order and returns a [`LaneRow`] for each.
 pub(super) fn lock_by_id(reads: &mut ReadBatch, lanes: impl Iterator<Item = LaneIds>, on_busy: OnBusy) -> ReadHandle {
-    let (delivery, source): (BTreeSet<_>, BTreeSet<_>) = lanes.map(|lanes| (lanes.delivery, lanes.source)).unzip();
+    let (route, source): (BTreeSet<_>, BTreeSet<_>) = lanes.map(|lanes| (lanes.route, lanes.source)).unzip();
     let statement = match on_busy {
         OnBusy::Wait => &LOCK_BY_ID,
         OnBusy::Skip => &TRY_LOCK_BY_ID,
     };
-    reads.push(statement, delivery.into_iter().chain(source).flatten().collect(), Values::bind_one)
+    reads.push(statement, route.into_iter().chain(source).flatten().collect(), Values::bind_one)
 }
 
 /// Writes those of `rows` that have changed.
@@ -238,14 +238,14 @@ pub(super) async fn save_lanes(tx: &mut Transaction<'_>, mut rows: Vec<LaneRow>)
 
 impl LaneKey {
     fn bind(values: &mut Values, key: Self) {
-        values.push(&key.namespace).push(&key.pack).push(key.kind).push(key.key);
+        values.push(&key.tenant).push(&key.pack).push(key.kind).push(key.key);
     }
 }
 
 impl FromColumns for LaneKey {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (kind, namespace, pack, key) = columns.next()?;
-        Ok(Self { kind, namespace, pack, key })
+        let (kind, tenant, pack, key) = columns.next()?;
+        Ok(Self { kind, tenant, pack, key })
     }
 }
 
@@ -259,6 +259,6 @@ impl FromColumns for LaneRow {
 
 impl FromColumns for LaneIds {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { delivery: columns.next()?, source: columns.next()? })
+        Ok(Self { route: columns.next()?, source: columns.next()? })
     }
 }

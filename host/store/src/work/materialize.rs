@@ -1,12 +1,12 @@
-//! Materialization: stores the receipt, Events, lanes and WorkItems of a delivery in one transaction.
+//! Materialization: stores the receipt, Events, lanes and WorkItems of a webhook in one transaction.
 //!
-//! A group of deliveries takes three round trips:
+//! A group of webhooks takes three round trips:
 //!
-//! 1. Read the owners of the delivery keys, and lock the lanes that are not busy (see `contention`).
+//! 1. Read the owners of the dedup keys, and lock the lanes that are not busy (see `contention`).
 //! 2. Create the missing lanes, and insert the Events whose keys are free (see `keys`).
 //! 3. Write everything else and commit.
 //!
-//! If an existing Event has no WorkItem, the next delivery with its key creates one.
+//! If an existing Event has no WorkItem, the next webhook with its key creates one.
 //!
 //! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneKind;
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -22,7 +22,7 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::duplicates::{Difference, Duplicates};
-use super::enqueue::{Delivery, EncodedDelivery, EnqueueCounts, EnqueueOutcome};
+use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook};
 use super::events::BODIES;
 use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, Lanes};
@@ -34,7 +34,7 @@ use crate::engine::dialect::Conflict;
 use crate::engine::statement::{ReadBatch, Statement};
 use crate::transaction::{Results, Scope, Transaction};
 
-/// Work type of an Event's original WorkItem, the one created by its delivery.
+/// Work type of an Event's original WorkItem, the one created by its webhook.
 pub(crate) const WORK_TYPE: WorkType = WorkType::ConnectorEvent;
 
 /// A WorkItem's ordinal is its Event's ordinal times this value, plus the work type. The SQL fragments `original_item`
@@ -47,13 +47,13 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
 }
 
 static INSERT_RECEIPTS: Statement = Statement::insert(
-    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, delivery_lane, traceparent)",
+    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, route_lane, traceparent)",
     Conflict::Fail,
 );
 
 static INSERT_WORK_ITEMS: Statement = Statement::insert(
-    "work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, source_lane_id, \
-     delivery_lane_id, blockers, lane_ordinal, run_after, created_at, epoch, attempt, failures, ignored, replay_of, \
+    "work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, source_lane_id, \
+     route_lane_id, blockers, lane_ordinal, run_after, created_at, epoch, attempt, failures, ignored, replay_of, \
      replay_event, queue_class, coalesces, action, projection_key, projection_active_key, mirror)",
     Conflict::Fail,
 );
@@ -72,11 +72,11 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) ordinal: i64,
     pub(crate) id: WorkItemId,
     pub(crate) event_id: EventId,
-    pub(crate) namespace: Namespace,
+    pub(crate) tenant: TenantName,
     pub(crate) scope: Scope,
     pub(crate) source_key: Option<String>,
-    /// Route whose delivery lane the item joins.
-    pub(crate) delivery_lane: Option<RouteName>,
+    /// Route whose route lane the item joins.
+    pub(crate) route_lane: Option<RouteName>,
     pub(crate) queue_class: QueueClass,
     /// If set, a later item with the same source and this route supersedes this one.
     pub(crate) coalesces: Option<RouteName>,
@@ -91,53 +91,53 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) is_mirror: bool,
 }
 
-/// Rows to insert for a group of deliveries, apart from the Events.
+/// Rows to insert for a group of webhooks, apart from the Events.
 #[derive(Default)]
 struct Plan<'a> {
-    receipts: Vec<(i64, &'a EncodedDelivery)>,
+    receipts: Vec<(i64, &'a EncodedWebhook)>,
     bodies: Vec<(i64, EncodedBody)>,
     duplicates: Duplicates,
     offers: Offers,
     work_items: Vec<PlannedWorkItem>,
 }
 
-/// Applies deliveries in order, deferring those whose lanes are busy.
+/// Applies webhooks in order, deferring those whose lanes are busy.
 pub(crate) async fn enqueue(
     tx: &mut Transaction<'_>,
-    attempts: Vec<Attempt<EncodedDelivery>>,
-) -> Result<Results<Attempted<EncodedDelivery, EnqueueOutcome>>, sqlx::Error> {
+    attempts: Vec<Attempt<EncodedWebhook>>,
+) -> Result<Results<Attempted<EncodedWebhook, EnqueueOutcome>>, sqlx::Error> {
     let on_busy = OnBusy::for_group(tx.connection.engine(), &attempts);
     let group: Vec<_> = attempts.iter().map(|attempt| &attempt.request).collect();
     let results = apply(tx, &group, on_busy).await?.into_iter().zip(attempts);
     Ok(results.map(|(result, attempt)| Ok(result?.map_or_else(|| attempt.defer(), Attempted::Done))).collect())
 }
 
-/// Applies deliveries in order. The result is `None` for a delivery that was skipped because its lane is busy.
+/// Applies webhooks in order. The result is `None` for a webhook that was skipped because its lane is busy.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
-    group: &[&EncodedDelivery],
+    group: &[&EncodedWebhook],
     on_busy: OnBusy,
 ) -> Result<Results<Option<EnqueueOutcome>>, sqlx::Error> {
     if group.is_empty() {
         return Ok(Vec::new());
     }
-    let deliveries: Vec<&Delivery> = group.iter().map(|encoded| &encoded.delivery).collect();
-    let generations = deliveries.iter().map(|delivery| (delivery.pack.clone(), delivery.generation)).collect();
+    let webhooks: Vec<&Webhook> = group.iter().map(|encoded| &encoded.webhook).collect();
+    let generations = webhooks.iter().map(|webhook| (webhook.pack.clone(), webhook.generation)).collect();
     tx.authority.refresh(&mut tx.connection, generations).await?;
-    let lane_keys: Vec<Vec<LaneKey>> = deliveries.iter().copied().map(lane_keys).collect();
-    // If all deliveries need the same lanes, none could proceed without the others.
+    let lane_keys: Vec<Vec<LaneKey>> = webhooks.iter().copied().map(lane_keys).collect();
+    // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
-    let (mut owners, mut lanes, offers) = look_up(tx, &deliveries, lane_keys.concat(), on_busy).await?;
+    let (mut owners, mut lanes, offers) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
 
     let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for (delivery, keys) in deliveries.into_iter().zip(lane_keys) {
-        let authorized = tx.authority.check(&delivery.namespace, &delivery.pack, delivery.generation);
+    for (webhook, keys) in webhooks.into_iter().zip(lane_keys) {
+        let authorized = tx.authority.check(&webhook.tenant, &webhook.pack, webhook.generation);
         let is_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
         if authorized.is_ok() && !is_busy {
             let receipt = tx.sequences.receipt();
-            admitted.push((results.len(), arrivals.len()..arrivals.len() + delivery.events.len()));
-            arrivals.extend(delivery.events.iter().map(|event| Arrival::new(delivery, event, receipt)));
-            if offers.mode(delivery).creates_work_items() {
+            admitted.push((results.len(), arrivals.len()..arrivals.len() + webhook.events.len()));
+            arrivals.extend(webhook.events.iter().map(|event| Arrival::new(webhook, event, receipt)));
+            if offers.mode(webhook).creates_work_items() {
                 needed.extend(keys);
             }
         }
@@ -155,48 +155,48 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-/// Reads the namespaces, the owners of the delivery keys, the lanes and the packs' modes.
+/// Reads the tenants, the owners of the dedup keys, the lanes and the packs' modes.
 async fn look_up(
     tx: &mut Transaction<'_>,
-    deliveries: &[&Delivery],
+    webhooks: &[&Webhook],
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
 ) -> Result<(Owners, Lanes, Offers), sqlx::Error> {
     let (mut reads, mut lanes) = (ReadBatch::new(tx.connection.engine()), Lanes::default());
-    let namespaces =
-        tx.authority.look_up(tx.connection.engine(), &mut reads, deliveries.iter().map(|delivery| &delivery.namespace));
-    let modes = Offers::look_up(&mut reads, deliveries);
+    let tenants =
+        tx.authority.look_up(tx.connection.engine(), &mut reads, webhooks.iter().map(|webhook| &webhook.tenant));
+    let modes = Offers::look_up(&mut reads, webhooks);
     let lane_lookup = lanes.look_up(tx, &mut reads, lane_keys, on_busy);
     let mut keys = Vec::new();
-    for delivery in deliveries {
-        keys.extend(delivery.events.iter().map(|event| EventKey::new(delivery, event)));
+    for webhook in webhooks {
+        keys.extend(webhook.events.iter().map(|event| EventKey::new(webhook, event)));
     }
     let owners = Owners::look_up(&mut reads, keys);
     let results = reads.fetch(&mut tx.connection).await?;
-    tx.authority.receive(&results, namespaces)?;
+    tx.authority.receive(&results, tenants)?;
     lanes.receive(&results, lane_lookup)?;
     Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?))
 }
 
 impl<'a> Plan<'a> {
-    /// Adds the rows for a delivery whose arrivals are resolved.
-    fn add(&mut self, encoded: &'a EncodedDelivery, arrivals: &[Arrival<'_>], owners: &mut Owners) -> EnqueueOutcome {
+    /// Adds the rows for a webhook whose arrivals are resolved.
+    fn add(&mut self, encoded: &'a EncodedWebhook, arrivals: &[Arrival<'_>], owners: &mut Owners) -> EnqueueOutcome {
         let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
-        let mode = self.offers.mode(&encoded.delivery);
+        let mode = self.offers.mode(&encoded.webhook);
         for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {
             let owner = owners.get(arrival);
             events.push(owner.id);
             if arrival.inserted.is_some() {
                 arrival.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
                 self.bodies.push((owner.ordinal, body.clone()));
-                self.offers.add(owner.ordinal, arrival.delivery, arrival.event);
+                self.offers.add(owner.ordinal, arrival.webhook, arrival.event);
             } else {
                 let difference = owner.difference(arrival);
                 match difference {
                     Difference::None => counts.duplicates += 1,
                     Difference::Type | Difference::Body => counts.variants += 1,
                 }
-                self.duplicates.add(owner.ordinal, arrival.event, body, difference, encoded.delivery.received_at);
+                self.duplicates.add(owner.ordinal, arrival.event, body, difference, encoded.webhook.received_at);
             }
             if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
                 self.work_items.push(PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy()));
@@ -206,17 +206,17 @@ impl<'a> Plan<'a> {
             self.receipts.push((arrival.receipt, encoded));
             return EnqueueOutcome::Stored { events, counts };
         }
-        let receipt_id = arrivals.first().map_or(encoded.delivery.receipt_id, |first| owners.get(first).receipt_id);
+        let receipt_id = arrivals.first().map_or(encoded.webhook.receipt_id, |first| owners.get(first).receipt_id);
         EnqueueOutcome::Duplicate { receipt_id, events, counts }
     }
 
     async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), sqlx::Error> {
         INSERT_RECEIPTS
-            .write(&mut tx.connection, self.receipts, |values, (ordinal, EncodedDelivery { delivery, headers, .. })| {
-                values.push(ordinal).push(delivery.receipt_id).push(&delivery.pack);
-                values.push(delivery.generation).push(delivery.received_at);
-                values.push(delivery.content_type.as_str()).push(headers.as_ref());
-                values.push(delivery.ordering == Ordering::Delivery).push(delivery.trace);
+            .write(&mut tx.connection, self.receipts, |values, (ordinal, EncodedWebhook { webhook, headers, .. })| {
+                values.push(ordinal).push(webhook.receipt_id).push(&webhook.pack);
+                values.push(webhook.generation).push(webhook.received_at);
+                values.push(webhook.content_type.as_str()).push(headers.as_ref());
+                values.push(webhook.ordering == Ordering::Route).push(webhook.trace);
             })
             .await?;
         BODIES.insert(&mut tx.connection, self.bodies).await?;
@@ -252,11 +252,11 @@ pub(crate) async fn store_work_items(
             let active = projection_key.clone().filter(|_| position.blockers.state() == WorkState::Ready);
             values.push(item.ordinal).push(item.id).push(item.event_id);
             let Scope { pack, work_type, generation } = item.scope;
-            values.push(work_type).push(&item.namespace).push(&pack).push(generation).push(position.blockers.state());
+            values.push(work_type).push(&item.tenant).push(&pack).push(generation).push(position.blockers.state());
             values
                 .push(position.ordinal)
                 .push(position.lanes.source)
-                .push(position.lanes.delivery)
+                .push(position.lanes.route)
                 .push(position.blockers);
             values.push(position.ordinal).push(item.created_at).push(item.created_at);
             values.push(0_u32).push(0_u32).push(0_u32).push(false);
@@ -277,19 +277,19 @@ pub(crate) async fn store_work_items(
 
 impl PlannedWorkItem {
     /// Plans the first WorkItem of the Event `owner`.
-    fn original(owner: &Owner, Arrival { delivery, event, .. }: &Arrival<'_>, is_mirror: bool) -> Self {
+    fn original(owner: &Owner, Arrival { webhook, event, .. }: &Arrival<'_>, is_mirror: bool) -> Self {
         Self {
             ordinal: item_ordinal(owner.ordinal, WORK_TYPE),
             id: event.work_item_id,
             event_id: owner.id,
-            namespace: delivery.namespace.clone(),
+            tenant: webhook.tenant.clone(),
             scope: Scope { pack: owner.pack.clone(), work_type: WORK_TYPE, generation: owner.generation },
             source_key: owner.source_key.clone(),
-            delivery_lane: owner.in_delivery_lane.then(|| delivery.route.clone()),
+            route_lane: owner.in_route_lane.then(|| webhook.route.clone()),
             queue_class: event.queue_class,
-            coalesces: coalesces(delivery.coalescing, &delivery.route),
-            projection: projection(delivery.coalescing, &delivery.route, owner.source_key.as_deref()),
-            created_at: delivery.received_at,
+            coalesces: coalesces(webhook.coalescing, &webhook.route),
+            projection: projection(webhook.coalescing, &webhook.route, owner.source_key.as_deref()),
+            created_at: webhook.received_at,
             replay_of: None,
             action: None,
             is_mirror,
@@ -299,8 +299,8 @@ impl PlannedWorkItem {
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
         let projection = self.projection.as_ref().map(|projection| &projection.route);
-        let (namespace, pack) = (&self.namespace, &self.scope.pack);
-        lanes(namespace, pack, self.delivery_lane.as_ref(), projection, self.source_key.as_deref())
+        let (tenant, pack) = (&self.tenant, &self.scope.pack);
+        lanes(tenant, pack, self.route_lane.as_ref(), projection, self.source_key.as_deref())
     }
 
     /// Returns the source key if the item is a generation of a projection.
@@ -311,34 +311,34 @@ impl PlannedWorkItem {
     }
 }
 
-/// Returns the projection lane if there is one, and otherwise the delivery and source lanes.
+/// Returns the projection lane if there is one, and otherwise the webhook and source lanes.
 fn lanes<'a>(
-    namespace: &'a Namespace,
+    tenant: &'a TenantName,
     pack: &'a PackName,
     route: Option<&'a RouteName>,
     projection: Option<&'a RouteName>,
     source: Option<&'a str>,
 ) -> impl Iterator<Item = LaneKey> + 'a {
     let projection_lane =
-        projection.zip(source).map(|(route, source)| projection::lane_key(namespace, pack, route, source));
+        projection.zip(source).map(|(route, source)| projection::lane_key(tenant, pack, route, source));
     let (route, source) = if projection_lane.is_some() { (None, None) } else { (route, source) };
-    let delivery = route.map(|route| (LaneKind::Delivery, route.as_str()));
+    let webhook = route.map(|route| (LaneKind::Route, route.as_str()));
     let source = source.map(|source| (LaneKind::Source, source));
-    let lanes = delivery.into_iter().chain(source).map(|(kind, key)| LaneKey {
+    let lanes = webhook.into_iter().chain(source).map(|(kind, key)| LaneKey {
         kind,
-        namespace: namespace.clone(),
+        tenant: tenant.clone(),
         pack: pack.clone(),
         key: key.to_owned(),
     });
     lanes.chain(projection_lane)
 }
 
-/// Returns the lanes of all events of a delivery.
-fn lane_keys(delivery: &Delivery) -> Vec<LaneKey> {
-    let route = (delivery.ordering == Ordering::Delivery).then_some(&delivery.route);
-    let projection = (delivery.coalescing == Coalescing::SourceProjection).then_some(&delivery.route);
-    let sources = delivery.events.iter().map(|event| event.source_key.as_deref());
-    sources.flat_map(|source| lanes(&delivery.namespace, &delivery.pack, route, projection, source)).collect()
+/// Returns the lanes of all events of a webhook.
+fn lane_keys(webhook: &Webhook) -> Vec<LaneKey> {
+    let route = (webhook.ordering == Ordering::Route).then_some(&webhook.route);
+    let projection = (webhook.coalescing == Coalescing::SourceProjection).then_some(&webhook.route);
+    let sources = webhook.events.iter().map(|event| event.source_key.as_deref());
+    sources.flat_map(|source| lanes(&webhook.tenant, &webhook.pack, route, projection, source)).collect()
 }
 
 /// Returns the route if later events of a source supersede earlier ones.

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneKind;
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::lane::LaneKey;
@@ -46,20 +46,15 @@ pub(crate) struct Projection {
 /// Role of a WorkItem in a projection lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProjectionRole {
-    /// Created by a delivery. Can be superseded while queued.
+    /// Created by a webhook. Can be superseded while queued.
     Generation,
     /// A replay or a timer. Never superseded.
     Replay,
 }
 
 /// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.
-pub(crate) fn lane_key(namespace: &Namespace, pack: &PackName, route: &RouteName, source: &str) -> LaneKey {
-    LaneKey {
-        kind: LaneKind::Projection,
-        namespace: namespace.clone(),
-        pack: pack.clone(),
-        key: format!("{route}:{source}"),
-    }
+pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, source: &str) -> LaneKey {
+    LaneKey { kind: LaneKind::Projection, tenant: tenant.clone(), pack: pack.clone(), key: format!("{route}:{source}") }
 }
 
 /// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some.

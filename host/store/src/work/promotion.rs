@@ -34,8 +34,8 @@ macro_rules! successors {
     };
 }
 
-pub(crate) static DELIVERY_SUCCESSORS: Statement =
-    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_delivery"));
+pub(crate) static ROUTE_SUCCESSORS: Statement =
+    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_route"));
 
 pub(crate) static SOURCE_SUCCESSORS: Statement =
     Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_source"));
@@ -130,8 +130,7 @@ impl LockedLanes {
                 values.push(lane_id).push(after);
             })
         };
-        let handles =
-            [push(&DELIVERY_SUCCESSORS, |lanes| lanes.delivery), push(&SOURCE_SUCCESSORS, |lanes| lanes.source)];
+        let handles = [push(&ROUTE_SUCCESSORS, |lanes| lanes.route), push(&SOURCE_SUCCESSORS, |lanes| lanes.source)];
         let results = reads.fetch(&mut tx.connection).await?;
         for handle in handles {
             for (key, item, blockers, scope) in results.decode(handle, FromColumns::read)? {
@@ -150,7 +149,7 @@ impl LockedLanes {
     /// Returns those of `lanes` whose head is `item`.
     fn headed_by(&self, item: i64, lanes: LaneIds) -> LaneIds {
         let is_head = |id: &i64| self.lanes.get(id).is_some_and(|row| row.lane.head == Some(item));
-        LaneIds { delivery: lanes.delivery.filter(is_head), source: lanes.source.filter(is_head) }
+        LaneIds { route: lanes.route.filter(is_head), source: lanes.source.filter(is_head) }
     }
 
     /// Makes the successors of a departing head the heads of its lanes.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{Namespace, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -79,15 +79,15 @@ static SELECT_EVENTS: Statement = Statement::select(
 
 static LOCK_EVENTS: Statement = Statement::lock(
     "(id)",
-    "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.delivery_lane FROM requested \
+    "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.route_lane FROM requested \
      {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt",
     Lock::Share,
 );
 
 static LOCK_PARENTS: Statement = Statement::lock(
     "(id)",
-    "SELECT work_item.id, work_item.ordinal, work_item.event_id, work_item.namespace, work_item.pack, \
-     work_item.work_type, work_item.generation, work_item.state, work_item.delivery_lane_id, work_item.source_lane_id, work_item.queue_class, \
+    "SELECT work_item.id, work_item.ordinal, work_item.event_id, work_item.tenant, work_item.pack, \
+     work_item.work_type, work_item.generation, work_item.state, work_item.route_lane_id, work_item.source_lane_id, work_item.queue_class, \
      work_item.action, work_item.journal_bytes FROM requested {join} work_item ON work_item.id = requested.id",
     Lock::Update,
 );
@@ -117,7 +117,7 @@ struct EventRow {
     ordinal: i64,
     source_key: Option<String>,
     route: RouteName,
-    delivery_lane: Option<RouteName>,
+    route_lane: Option<RouteName>,
     replayed_at: Option<Timestamp>,
     /// Whether the original WorkItem is a generation of a projection.
     is_projected: bool,
@@ -127,7 +127,7 @@ struct EventRow {
 struct Parent {
     ordinal: i64,
     event_id: EventId,
-    namespace: Namespace,
+    tenant: TenantName,
     scope: Scope,
     state: WorkState,
     lanes: LaneIds,
@@ -247,10 +247,10 @@ impl Plan {
             ordinal: ordinal(tx.sequences.replay(), parent.scope.work_type),
             id: request.child,
             event_id: parent.event_id,
-            namespace: parent.namespace.clone(),
+            tenant: parent.tenant.clone(),
             scope: Scope { generation, ..parent.scope.clone() },
             source_key: event.source_key.clone(),
-            delivery_lane: event.delivery_lane.clone().filter(|_| parent.action.is_none()),
+            route_lane: event.route_lane.clone().filter(|_| parent.action.is_none()),
             queue_class: parent.queue_class,
             // An operator requested the replay, so it must not be superseded.
             coalesces: None,
@@ -292,10 +292,10 @@ async fn load_events(
     let events = LOCK_EVENTS
         .fetch(&mut tx.connection, ids, Values::bind_one, |columns| {
             let (id, ordinal, source_key, replayed_at) = columns.next()?;
-            let (route, in_delivery_lane): (RouteName, bool) = columns.next()?;
-            let delivery_lane = in_delivery_lane.then(|| route.clone());
+            let (route, in_route_lane): (RouteName, bool) = columns.next()?;
+            let route_lane = in_route_lane.then(|| route.clone());
             let is_projected = projected[&id];
-            Ok((id, EventRow { ordinal, source_key, route, delivery_lane, replayed_at, is_projected }))
+            Ok((id, EventRow { ordinal, source_key, route, route_lane, replayed_at, is_projected }))
         })
         .await?;
     Ok(events.into_iter().collect())
@@ -306,7 +306,7 @@ fn decode_parent(columns: &mut Columns<'_>) -> Result<(WorkItemId, Parent), sqlx
     let parent = Parent {
         ordinal: columns.next()?,
         event_id: columns.next()?,
-        namespace: columns.next()?,
+        tenant: columns.next()?,
         scope: columns.next()?,
         state: columns.next()?,
         lanes: columns.next()?,

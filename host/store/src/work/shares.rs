@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::lanes::FairShare;
-use forebay_core::model::names::Namespace;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-/// Tracks which namespace is next for one group of interchangeable executors (CLM-10). Clones share state.
+/// Tracks which tenant is next for one group of interchangeable executors (CLM-10). Clones share state.
 ///
 /// This only affects the order of claims. If it is lost, or outdated by a rollback or another host, later claims
 /// correct it from the claim index.
 #[derive(Debug, Clone)]
-pub struct NamespaceShares(Arc<Mutex<State>>);
+pub struct TenantShares(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
     /// Indexed by [`Tier`].
     tiers: [TierState; 2],
-    /// The tier that last served each namespace, which is charged for its executor time.
-    served_by: HashMap<Namespace, Tier>,
+    /// The tier that last served each tenant, which is charged for its executor time.
+    served_by: HashMap<TenantName, Tier>,
     outrun: bool,
 }
 
@@ -35,22 +35,22 @@ pub(super) enum Tier {
 #[derive(Debug)]
 pub(super) struct TierState {
     pub(super) share: FairShare,
-    /// The search for namespaces with ready rows resumes after this one.
-    pub(super) cursor: Option<Namespace>,
+    /// The search for tenants with ready rows resumes after this one.
+    pub(super) cursor: Option<TenantName>,
 }
 
-impl NamespaceShares {
+impl TenantShares {
     /// Creates the state for a claimer that has not claimed yet.
-    pub fn new(namespaces: &Namespaces) -> Self {
-        let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(namespaces.clone()), cursor: None });
+    pub fn new(tenants: &TenantDirectory) -> Self {
+        let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(tenants.clone()), cursor: None });
         Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), outrun: false })))
     }
 
-    /// Charges `namespace` for the time that one of its rows occupied an executor.
-    pub fn charge(&self, namespace: &Namespace, time: Duration) {
+    /// Charges `tenant` for the time that one of its rows occupied an executor.
+    pub fn charge(&self, tenant: &TenantName, time: Duration) {
         let mut state = self.0.lock();
-        if let Some(&tier) = state.served_by.get(namespace) {
-            state.tiers[tier as usize].share.charge(namespace, time);
+        if let Some(&tier) = state.served_by.get(tenant) {
+            state.tiers[tier as usize].share.charge(tenant, time);
         }
     }
 
@@ -68,23 +68,23 @@ impl NamespaceShares {
         MutexGuard::map(self.0.lock(), |state| &mut state.tiers[tier as usize])
     }
 
-    /// Returns the namespace of each of the next `rows` rows, or of fewer if no more are known to be ready.
-    pub(super) fn select(&self, tier: Tier, rows: usize) -> Vec<Namespace> {
+    /// Returns the tenant of each of the next `rows` rows, or of fewer if no more are known to be ready.
+    pub(super) fn select(&self, tier: Tier, rows: usize) -> Vec<TenantName> {
         let mut state = self.0.lock();
         let selected: Vec<_> = std::iter::from_fn(|| state.tiers[tier as usize].share.select()).take(rows).collect();
         state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|run| (run[0].clone(), tier)));
         let State { tiers, served_by, .. } = &mut *state;
         if served_by.len() > 2 * tiers.iter().map(|tier| tier.share.tracked().len()).sum::<usize>() {
-            // Most of these namespaces were deleted.
+            // Most of these tenants were deleted.
             let tracked = tiers.iter().flat_map(|tier| tier.share.tracked());
-            *served_by = tracked.filter_map(|namespace| served_by.remove_entry(namespace)).collect();
+            *served_by = tracked.filter_map(|tenant| served_by.remove_entry(tenant)).collect();
         }
         selected
     }
 }
 
-impl Default for NamespaceShares {
+impl Default for TenantShares {
     fn default() -> Self {
-        Self::new(&Namespaces::default())
+        Self::new(&TenantDirectory::default())
     }
 }

@@ -35,7 +35,7 @@ pub struct Sweep {
 /// Id of the last swept lane of each kind. Projection lanes are swept with the source lanes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SweepCursor {
-    delivery: i64,
+    route: i64,
     source: i64,
 }
 
@@ -45,7 +45,7 @@ impl Store {
         let mut reader = self.reader().await?;
         let mut sweep = Sweep::default();
         let mut suspects = Vec::new();
-        for kind in [LaneKind::Delivery, LaneKind::Source] {
+        for kind in [LaneKind::Route, LaneKind::Source] {
             let lanes = next_blocked_lanes(&mut reader.connection(), kind, from.get(kind)).await?;
             *sweep.next.get_mut(kind) =
                 if lanes.len() < SWEEP_LANES_MAX { 0 } else { lanes.last().copied().unwrap_or(0) };
@@ -65,14 +65,14 @@ impl Store {
 impl SweepCursor {
     fn get(self, kind: LaneKind) -> i64 {
         match kind {
-            LaneKind::Delivery => self.delivery,
+            LaneKind::Route => self.route,
             LaneKind::Source | LaneKind::Projection => self.source,
         }
     }
 
     fn get_mut(&mut self, kind: LaneKind) -> &mut i64 {
         match kind {
-            LaneKind::Delivery => &mut self.delivery,
+            LaneKind::Route => &mut self.route,
             LaneKind::Source | LaneKind::Projection => &mut self.source,
         }
     }
@@ -94,8 +94,8 @@ struct Observation {
     scope: Scope,
 }
 
-const NEXT_DELIVERY: &str =
-    "SELECT (SELECT {min}(waiting_delivery) FROM work_item WHERE waiting_delivery > ? {min_end})";
+const NEXT_IN_ROUTE_LANE: &str =
+    "SELECT (SELECT {min}(waiting_route) FROM work_item WHERE waiting_route > ? {min_end})";
 const NEXT_SOURCE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_item WHERE waiting_source > ? {min_end})";
 
 /// Selects each lane's first blocked item, the head if it still blocks the lane, and the head of the item's other lane.
@@ -121,11 +121,11 @@ macro_rules! lane_state {
     };
 }
 
-static DELIVERY_LANES: Statement =
-    Statement::select("(lane_id)", lane_state!("waiting_delivery", "delivery_lane_id", "source_lane_id"));
+static ROUTE_LANES: Statement =
+    Statement::select("(lane_id)", lane_state!("waiting_route", "route_lane_id", "source_lane_id"));
 
 static SOURCE_LANES: Statement =
-    Statement::select("(lane_id)", lane_state!("waiting_source", "source_lane_id", "delivery_lane_id"));
+    Statement::select("(lane_id)", lane_state!("waiting_source", "source_lane_id", "route_lane_id"));
 
 /// Returns the ids of the next lanes of `kind` that have blocked items.
 async fn next_blocked_lanes(
@@ -134,7 +134,7 @@ async fn next_blocked_lanes(
     after: i64,
 ) -> Result<Vec<i64>, sqlx::Error> {
     let sql = match kind {
-        LaneKind::Delivery => NEXT_DELIVERY,
+        LaneKind::Route => NEXT_IN_ROUTE_LANE,
         LaneKind::Source | LaneKind::Projection => NEXT_SOURCE,
     };
     let mut lanes: Vec<i64> = Vec::new();
@@ -152,7 +152,7 @@ async fn observe(
     lanes: Vec<i64>,
 ) -> Result<Vec<Observation>, sqlx::Error> {
     let statement = match kind {
-        LaneKind::Delivery => &DELIVERY_LANES,
+        LaneKind::Route => &ROUTE_LANES,
         LaneKind::Source | LaneKind::Projection => &SOURCE_LANES,
     };
     statement.fetch(connection, lanes, Values::bind_one, |columns| decode_observation(kind, columns)).await
@@ -162,8 +162,8 @@ fn decode_observation(kind: LaneKind, columns: &mut Columns<'_>) -> Result<Obser
     let (lane_id, first, blockers) = columns.next()?;
     let (head, other, other_head): (Option<i64>, Option<i64>, Option<i64>) = columns.next()?;
     let lanes = match kind {
-        LaneKind::Delivery => LaneIds { delivery: Some(lane_id), source: other },
-        LaneKind::Source | LaneKind::Projection => LaneIds { delivery: other, source: Some(lane_id) },
+        LaneKind::Route => LaneIds { route: Some(lane_id), source: other },
+        LaneKind::Source | LaneKind::Projection => LaneIds { route: other, source: Some(lane_id) },
     };
     Ok(Observation {
         suspect: Suspect { kind, lane_id, first, lanes },

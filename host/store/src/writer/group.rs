@@ -7,7 +7,7 @@ use super::requests::{Batches, Control, Reply, RetryMode};
 use crate::error::StoreError;
 use crate::transaction::Transaction;
 use crate::work::contention::{Attempt, Attempted};
-use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
+use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
 
 /// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
 const ROWS_MAX: usize = 1_024;
@@ -15,10 +15,10 @@ const ROWS_MAX: usize = 1_024;
 /// Total body size at which a group is full.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A delivery in the writer's queue. Its byte permit is released when the reply is sent.
-pub(crate) struct QueuedDelivery {
-    pub(crate) attempt: Attempt<EncodedDelivery>,
-    pub(crate) reply: Reply<Attempted<EncodedDelivery, EnqueueOutcome>>,
+/// A webhook in the writer's queue. Its byte permit is released when the reply is sent.
+pub(crate) struct QueuedWebhook {
+    pub(crate) attempt: Attempt<EncodedWebhook>,
+    pub(crate) reply: Reply<Attempted<EncodedWebhook, EnqueueOutcome>>,
     pub(crate) permit: OwnedSemaphorePermit,
 }
 
@@ -34,14 +34,14 @@ impl Group {
     pub(super) fn push(&mut self, request: Request) {
         match request {
             Request::Control(control) => self.push_control(control),
-            Request::Delivery(entry) => self.push_delivery(entry),
+            Request::Webhook(entry) => self.push_webhook(entry),
         }
     }
 
-    fn push_delivery(&mut self, entry: QueuedDelivery) {
-        self.rows += entry.attempt.request.delivery.events.len();
-        self.body_bytes += entry.attempt.request.delivery.bytes();
-        self.batches.deliveries.push_with_permit(entry.attempt, entry.reply, entry.permit);
+    fn push_webhook(&mut self, entry: QueuedWebhook) {
+        self.rows += entry.attempt.request.webhook.events.len();
+        self.body_bytes += entry.attempt.request.webhook.bytes();
+        self.batches.webhooks.push_with_permit(entry.attempt, entry.reply, entry.permit);
     }
 
     fn push_control(&mut self, control: Control) {

@@ -31,7 +31,7 @@ use self::connection::{Connector, WriterConnection};
 use self::durability::{Durability, Notifiers, SyncBarrier};
 #[cfg(any(test, feature = "test-util"))]
 use self::faults::FaultInjector;
-use self::group::QueuedDelivery;
+use self::group::QueuedWebhook;
 use self::queue::{Inbox, Queue, Request};
 pub(super) use self::requests::Control;
 use self::requests::Reply;
@@ -47,7 +47,7 @@ use crate::health::Health;
 use crate::shards::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
-use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
+use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
 
 /// Capacity of each queue except intake's. When it is full, senders wait in FIFO order.
 const CONTROL_REQUESTS_MAX: usize = 1_024;
@@ -170,18 +170,18 @@ impl Writer {
         }
     }
 
-    /// Submits a delivery and waits for the result. Fails with [`StoreError::Busy`] if the queue is full.
+    /// Submits a webhook and waits for the result. Fails with [`StoreError::Busy`] if the queue is full.
     pub(super) async fn enqueue(
         &self,
-        attempt: Attempt<EncodedDelivery>,
-    ) -> Result<Attempted<EncodedDelivery, EnqueueOutcome>, StoreError> {
-        // A delivery larger than the byte limit is accepted when the queue is otherwise empty.
-        let bytes = u32::try_from(attempt.request.delivery.bytes()).unwrap_or(u32::MAX).min(self.bytes_max);
+        attempt: Attempt<EncodedWebhook>,
+    ) -> Result<Attempted<EncodedWebhook, EnqueueOutcome>, StoreError> {
+        // A webhook larger than the byte limit is accepted when the queue is otherwise empty.
+        let bytes = u32::try_from(attempt.request.webhook.bytes()).unwrap_or(u32::MAX).min(self.bytes_max);
         let permit = Arc::clone(&self.bytes).try_acquire_many_owned(bytes);
         let permit = permit.map_err(|_| StoreError::Busy { queue: "bytes" })?;
         let (reply, response) = oneshot::channel();
         let _queued = self.queued_bytes.raise(bytes);
-        self.queue(WriteClass::Intake).try_send(Request::Delivery(QueuedDelivery { attempt, reply, permit }))?;
+        self.queue(WriteClass::Intake).try_send(Request::Webhook(QueuedWebhook { attempt, reply, permit }))?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         // A sender must not be able to make the host unready with the content of its requests.
         if !matches!(result, Err(StoreError::Unstorable(_) | StoreError::InvalidState(_))) {
@@ -194,15 +194,15 @@ impl Writer {
         &self.queues[class as usize]
     }
 
-    /// Returns the number of queued requests other than deliveries.
+    /// Returns the number of queued requests other than webhooks.
     #[cfg(any(test, feature = "test-util"))]
     pub(super) fn queued_controls(&self) -> usize {
         self.queues[..WriteClass::Intake as usize].iter().map(Queue::len).sum()
     }
 
-    /// Returns the length of the delivery queue.
+    /// Returns the length of the webhook queue.
     #[cfg(any(test, feature = "test-util"))]
-    pub(super) fn queued_deliveries(&self) -> usize {
+    pub(super) fn queued_webhooks(&self) -> usize {
         self.queue(WriteClass::Intake).len()
     }
 

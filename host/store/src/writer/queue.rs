@@ -6,14 +6,14 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::class::WriteClass;
-use super::group::{Group, QueuedDelivery};
+use super::group::{Group, QueuedWebhook};
 use super::requests::Control;
 use crate::error::StoreError;
 use crate::gauges::{Level, LevelGuard};
 
 pub(super) enum Request {
     Control(Control),
-    Delivery(QueuedDelivery),
+    Webhook(QueuedWebhook),
 }
 
 /// The sending half of a queue.

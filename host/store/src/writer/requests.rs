@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use tokio::sync::OwnedSemaphorePermit;
@@ -27,13 +27,13 @@ use crate::resources::{self, ResourceChange, ResourceOutcome};
 use crate::retention::{self, DeletedRows, PurgeRequest};
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::shards::gates::{self, GateChange};
-use crate::shards::nodes::{self, Heartbeat, Membership};
+use crate::shards::hosts::{self, Heartbeat, Membership};
 use crate::shards::{ShardLease, ShardRequest, ShardSet, layout};
 use crate::transaction::Transaction;
 use crate::work::claim::{ClaimRequest, Renewal};
 use crate::work::contention::{Attempt, Attempted};
 use crate::work::drain::{self, ActionDrain, Drain, DrainedRows};
-use crate::work::enqueue::{EncodedDelivery, EnqueueOutcome};
+use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
 use crate::work::finalize::EmittedMessage;
 use crate::work::finish::{Finish, FinishOutcome};
 use crate::work::replay::{self, Replay, ReplayOutcome};
@@ -136,7 +136,7 @@ macro_rules! requests {
         $kind:ident: $variant:ident($request:ty) => $response:ty
         $(, rows |$rows_arg:ident| $rows:expr)? $(, bytes |$bytes_arg:ident| $bytes:expr)?;
     )*) => {
-        /// Any write other than a delivery. All but sends reduce the backlog, so they never queue behind deliveries.
+        /// Any write other than a webhook. All but sends reduce the backlog, so they never queue behind webhooks.
         #[derive(strum::IntoStaticStr)]
         #[strum(serialize_all = "snake_case")]
         pub(crate) enum Control {
@@ -169,7 +169,7 @@ macro_rules! requests {
         #[derive(Default)]
         pub(crate) struct Batches {
             $($kind: Batch<$request, $response>,)*
-            pub(crate) deliveries: Batch<Attempt<EncodedDelivery>, Attempted<EncodedDelivery, EnqueueOutcome>>,
+            pub(crate) webhooks: Batch<Attempt<EncodedWebhook>, Attempted<EncodedWebhook, EnqueueOutcome>>,
         }
 
         impl Batches {
@@ -182,21 +182,21 @@ macro_rules! requests {
 
             /// Returns the total number of requests.
             pub(crate) fn len(&self) -> usize {
-                0 $(+ self.$kind.callers.len())* + self.deliveries.callers.len()
+                0 $(+ self.$kind.callers.len())* + self.webhooks.callers.len()
             }
 
             /// Keeps the first `remaining` requests and returns the rest.
             pub(crate) fn split_off(&mut self, mut remaining: usize) -> Self {
                 Self {
                     $($kind: self.$kind.split_off(&mut remaining),)*
-                    deliveries: self.deliveries.split_off(&mut remaining),
+                    webhooks: self.webhooks.split_off(&mut remaining),
                 }
             }
 
             /// Sends each caller its result, or the error if the transaction failed.
             pub(crate) fn reply(self, outcome: &Result<(), StoreError>) {
                 $(self.$kind.reply(outcome);)*
-                self.deliveries.reply(outcome);
+                self.webhooks.reply(outcome);
             }
         }
     };
@@ -206,7 +206,7 @@ requests! {
     shards: Shard(ShardRequest) => Option<ShardLease>;
     heartbeats: Heartbeat(Heartbeat) => Membership;
     checkpoints: Checkpoint(Box<CheckpointRequest>) => Option<Vec<CheckpointRow>>;
-    namespaces: EnsureNamespaces((Vec<Namespace>, Timestamp)) => (), rows |request| request.0.len();
+    tenants: EnsureTenants((Vec<TenantName>, Timestamp)) => (), rows |request| request.0.len();
     chunks: StoreChunk(Chunk) => (), bytes |chunk| chunk.bytes.len();
     installations: Install(Installation) => InstallOutcome;
     activations: Activate(Activation) => ActivateOutcome;
@@ -247,7 +247,7 @@ impl Batches {
     /// Applies all requests. Claims run last, so that they see the work finished or made claimable by the same
     /// transaction.
     pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), sqlx::Error> {
-        self.namespaces.results = install::ensure_namespaces(tx, self.namespaces.requests(retry)).await?;
+        self.tenants.results = install::ensure_tenants(tx, self.tenants.requests(retry)).await?;
         self.chunks.results = install::store_chunks(tx, self.chunks.requests(retry)).await?;
         self.installations.results = install::install(tx, self.installations.requests(retry)).await?;
         self.activations.results = install::activate(tx, self.activations.requests(retry)).await?;
@@ -261,7 +261,7 @@ impl Batches {
         self.sweeps.results = sweep::apply(tx, self.sweeps.requests(retry)).await?;
         let mut shards = self.apply_to_shards(tx, emitted, retry).await?;
         self.purges.results = retention::apply(tx, self.purges.requests(retry)).await?;
-        self.heartbeats.results = nodes::apply(tx, self.heartbeats.requests(retry)).await?;
+        self.heartbeats.results = hosts::apply(tx, self.heartbeats.requests(retry)).await?;
         self.gates.results = gates::apply(tx, self.gates.requests(retry)).await?;
         self.resources.results = resources::apply(tx, self.resources.requests(retry)).await?;
         self.audits.results = audit::apply(tx, self.audits.requests(retry)).await?;
@@ -270,7 +270,7 @@ impl Batches {
         self.sends.results = send::apply(tx, self.sends.requests(retry)).await?;
         let sent = std::mem::take(&mut tx.sent_messages);
         outbox::emit(tx, &mut shards, sent).await?;
-        self.deliveries.results = materialize::enqueue(tx, self.deliveries.requests(retry)).await?;
+        self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         self.probes.decide(retry, |()| Ok(()));
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.

@@ -7,7 +7,7 @@ mod spec;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::{CredentialName, Namespace};
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::Client;
@@ -23,7 +23,7 @@ pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
 pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
 use crate::keyring::{Keyring, key_id};
-use crate::mirror::{Entry, Listing, Mirror, not_found};
+use crate::resources::{Entry, Listing, ResourceCache, not_found};
 use crate::{TenantError, random_token};
 
 pub(crate) const KIND: &str = "credential";
@@ -35,20 +35,20 @@ const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Identity of a credential.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CredentialId {
-    /// Owning namespace, or `None` for a shared credential.
-    pub namespace: Option<Namespace>,
-    /// Name within the namespace.
+    /// Owning tenant, or `None` for a shared credential.
+    pub tenant: Option<TenantName>,
+    /// Name within the tenant.
     pub name: CredentialName,
 }
 
 impl CredentialId {
     fn key(&self) -> ResourceKey {
-        ResourceKey::new(KIND, self.namespace.as_ref(), self.name.as_str())
+        ResourceKey::new(KIND, self.tenant.as_ref(), self.name.as_str())
     }
 
     fn cli_arguments(&self) -> String {
-        match &self.namespace {
-            Some(namespace) => format!("{} --namespace {namespace}", self.name),
+        match &self.tenant {
+            Some(tenant) => format!("{} --tenant {tenant}", self.name),
             None => format!("{} --shared", self.name),
         }
     }
@@ -89,9 +89,9 @@ pub struct CredentialStatus {
 
 /// The HTTP clients that call token endpoints.
 pub struct TokenClients {
-    /// For shared credentials and those of configured namespaces.
+    /// For shared credentials and those of configured tenants.
     pub operator: Client,
-    /// For namespaces created at runtime, which must not reach the operator's networks.
+    /// For tenants created at runtime, which must not reach the operator's networks.
     pub tenant: Client,
 }
 
@@ -142,9 +142,9 @@ impl Document {
     }
 }
 
-/// The credentials of all namespaces.
+/// The credentials of all tenants.
 pub struct Credentials {
-    mirror: Arc<Mirror>,
+    resources: Arc<ResourceCache>,
     keyring: Arc<Keyring>,
     clients: TokenClients,
     env: Env,
@@ -155,20 +155,19 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn new(mirror: Arc<Mirror>, keyring: Arc<Keyring>, clients: TokenClients, env: Env) -> Self {
+    pub(crate) fn new(resources: Arc<ResourceCache>, keyring: Arc<Keyring>, clients: TokenClients, env: Env) -> Self {
         let (permits, tasks) = (Semaphore::new(REFRESHES_MAX), TaskTracker::new());
-        Self { mirror, keyring, clients, env, runtime: Handle::current(), permits, tasks }
+        Self { resources, keyring, clients, env, runtime: Handle::current(), permits, tasks }
     }
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {
-        self.mirror.get(&id.key()).is_some()
+        self.resources.get(&id.key()).is_some()
     }
 
     /// Lists the identities of credentials.
     pub fn ids(&self, listing: &Listing) -> Vec<CredentialId> {
-        let id =
-            |key: &ResourceKey| Some(CredentialId { namespace: key.namespace.clone(), name: key.name.parse().ok()? });
-        self.mirror.page(KIND, listing, |entry| id(&entry.resource.key))
+        let id = |key: &ResourceKey| Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? });
+        self.resources.page(KIND, listing, |entry| id(&entry.resource.key))
     }
 
     /// Describes a credential without its secrets.
@@ -190,7 +189,7 @@ impl Credentials {
     /// Creates or replaces a credential. An OAuth2 grant survives if the client ID and token endpoint are unchanged.
     pub async fn set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
         spec.validate()?;
-        self.keyring.generate_if_missing(&self.mirror);
+        self.keyring.generate_if_missing(&self.resources);
         let key = id.key();
         let replace = |entry: Option<&Entry>| {
             let previous = entry.and_then(|entry| self.keyring.open::<Document>(entry).ok());
@@ -206,12 +205,12 @@ impl Credentials {
             };
             self.keyring.seal(&key, &Document { spec: spec.clone(), session, pending: None }).map(Some)
         };
-        self.mirror.update(&key, replace).await
+        self.resources.update(&key, replace).await
     }
 
     /// Deletes a credential. It is not revoked at the provider.
     pub async fn remove(&self, id: &CredentialId) -> Result<(), TenantError> {
-        self.mirror.purge(&id.key()).await
+        self.resources.purge(&id.key()).await
     }
 
     /// Starts an authorization with PKCE, and returns the URL that the user must open. The current grant stays in use.
@@ -260,13 +259,12 @@ impl Credentials {
     }
 
     fn client(&self, key: &ResourceKey) -> &Client {
-        let is_trusted =
-            key.namespace.as_ref().is_none_or(|namespace| self.mirror.namespaces().is_configured(namespace));
+        let is_trusted = key.tenant.as_ref().is_none_or(|tenant| self.resources.tenants().is_configured(tenant));
         if is_trusted { &self.clients.operator } else { &self.clients.tenant }
     }
 
     fn entry(&self, id: &CredentialId) -> Result<Arc<Entry>, TenantError> {
-        self.mirror.get(&id.key()).ok_or_else(|| not_found(&id.key()))
+        self.resources.get(&id.key()).ok_or_else(|| not_found(&id.key()))
     }
 
     /// Atomically changes the latest version of a credential.
@@ -280,6 +278,6 @@ impl Credentials {
             change(&mut document)?;
             self.keyring.seal(key, &document).map(Some)
         };
-        self.mirror.update(key, reseal).await
+        self.resources.update(key, reseal).await
     }
 }

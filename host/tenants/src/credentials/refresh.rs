@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::oauth::{self, Grant, TokenError, Tokens};
 use super::{CredentialId, Credentials, Document, KIND};
-use crate::mirror::Entry;
+use crate::resources::Entry;
 use crate::{Hold, HoldReason, TenantError, random_token};
 
 /// Time allowed for a token request, counted from before the credential is marked.
@@ -133,7 +133,7 @@ impl Credentials {
     /// Returns the credential if it can be sent now. Starts a refresh if one is due.
     pub(crate) fn try_use(self: &Arc<Self>, id: &CredentialId) -> Result<Arc<ActiveCredential>, Hold> {
         let hold = |problem: &str| Hold::unusable(format!("credential `{}` {problem} {}", id.name, id.cli_arguments()));
-        let entry = self.mirror.get(&id.key()).ok_or_else(|| hold("is not set: run forebay credential set"))?;
+        let entry = self.resources.get(&id.key()).ok_or_else(|| hold("is not set: run forebay credential set"))?;
         let active = entry.derived(|entry| ActiveCredential::new(self.keyring.open(entry)?))?;
         let (document, now) = (&active.document, self.env.now());
         if document.spec.oauth2().is_none() {
@@ -174,7 +174,7 @@ impl Credentials {
     }
 
     pub(crate) async fn refresh_idle(self: &Arc<Self>) {
-        for entry in self.mirror.list(KIND) {
+        for entry in self.resources.list(KIND) {
             // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
             if let Ok(active) = self.keyring.open(&entry).and_then(ActiveCredential::new)
                 && active.document.session.refresh_token.is_some()
@@ -194,7 +194,7 @@ impl Credentials {
             Session { failures: 0, .. } => Duration::ZERO,
             Session { failures, .. } => Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX)),
         };
-        let is_allowed = active.document.can_refresh() && self.mirror.unchanged_for(entry) >= wait;
+        let is_allowed = active.document.can_refresh() && self.resources.unchanged_for(entry) >= wait;
         if !is_allowed || active.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -217,10 +217,10 @@ impl Credentials {
         let mut marked = active.document.clone();
         (marked.session.phase, marked.session.access_token) = (Phase::Refreshing, active.access_token().cloned());
         let is_won =
-            self.mirror.compare_and_swap(key, entry.resource.version, self.keyring.seal(key, &marked)?).await?;
+            self.resources.compare_and_swap(key, entry.resource.version, self.keyring.seal(key, &marked)?).await?;
         // After a stall, the call could outlast the lease, or time out with the refresh token spent.
         if !is_won || self.env.clock.monotonic() > started_at + REQUEST_TIMEOUT / 2 {
-            return Ok(self.mirror.sync().await?);
+            return Ok(self.resources.sync().await?);
         }
         let grant = session.refresh_token.as_deref().filter(|_| spec.needs_grant());
         let requested_at = self.env.now();
@@ -234,7 +234,7 @@ impl Credentials {
         if let Err(error) = &mut result {
             // Client credentials have no grant that could be authorized again.
             error.is_revoked &= grant.is_some();
-            tracing::error!(credential = key.name, namespace = ?key.namespace, %error, "failed to get an access token");
+            tracing::error!(credential = key.name, tenant = ?key.tenant, %error, "failed to get an access token");
         }
         let outcome =
             result.as_ref().map_or_else(|error| if error.is_revoked { "revoked" } else { "failed" }, |_| "ok");

@@ -96,11 +96,11 @@ fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> types::Event 
     };
     types::Event {
         id: event.id.to_string(),
-        namespace: event.namespace.as_str().to_owned(),
+        tenant: event.tenant.as_str().to_owned(),
         route: event.route.as_str().to_owned(),
         route_version: event.generation.0,
         source_key: event.source_key.clone(),
-        delivery_key: event.delivery_key.clone(),
+        dedup_key: event.dedup_key.clone(),
         received_at: event.received_at.as_millis(),
         content_type: event.content_type.clone(),
         headers: lower_headers(&event.headers),

@@ -101,10 +101,10 @@ impl Connector {
 fn lower_event(event: &Event) -> types::Event {
     types::Event {
         id: event.id.to_string(),
-        namespace: event.namespace.as_str().to_owned(),
+        tenant: event.tenant.as_str().to_owned(),
         route: event.route.as_str().to_owned(),
         route_version: event.generation.0,
-        delivery_key: event.delivery_key.clone(),
+        dedup_key: event.dedup_key.clone(),
         source_key: event.source_key.clone(),
         received_at: event.received_at.as_millis(),
         headers: event.headers.iter().map(|header| (header.name.clone(), header.value.to_vec())).collect(),

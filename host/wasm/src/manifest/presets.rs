@@ -24,7 +24,7 @@ pub(super) fn expand(manifest: &mut Value) {
     for route in routes.into_iter().flatten().filter_map(Value::as_object_mut) {
         let Some(mut merged) = route.get("verify").and_then(Value::as_str).and_then(defaults) else { continue };
         // A preset only vouches for what its own key identifies.
-        if route.get("delivery_key").is_some_and(|key| Some(key) != merged.get("delivery_key")) {
+        if route.get("dedup_key").is_some_and(|key| Some(key) != merged.get("dedup_key")) {
             merged.remove("reused_key");
         }
         route.remove("verify");

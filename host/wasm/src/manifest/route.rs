@@ -23,7 +23,7 @@ const SECRET_HEADERS: [HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawRoute {
-    /// The route in `POST /in/{namespace}/{route}`.
+    /// The route in `POST /in/{tenant}/{route}`.
     #[schemars(example = &"hooks")]
     pub(super) path: Parsed<RouteName>,
     /// A provider preset, a custom scheme, `basic` for HTTP Basic authentication, or `plain` for no verification.
@@ -36,8 +36,8 @@ pub(super) struct RawRoute {
     /// Splits a request into several events.
     event_list: Option<RawEventList>,
     /// Identifies duplicate deliveries. `body` hashes the body.
-    delivery_key: Option<NameOr<BodyKey, RawKey>>,
-    /// Policy for a known delivery key with a different payload. Defaults to `new_event`.
+    dedup_key: Option<NameOr<BodyKey, RawKey>>,
+    /// Policy for a known dedup key with a different payload. Defaults to `new_event`.
     reused_key: Option<ReusedKey>,
     /// Location of the event's type.
     event_type: Option<RawKey>,
@@ -132,8 +132,8 @@ impl RawRoute {
     pub(super) fn check(self) -> Result<Route, Invalid> {
         let (ordering, coalescing, failed_head) = self.check_ordering()?;
         let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
-        if self.reused_key.is_some() && self.delivery_key.is_none() {
-            return invalid("reused_key", "has no effect without a `delivery_key`: remove it or add one");
+        if self.reused_key.is_some() && self.dedup_key.is_none() {
+            return invalid("reused_key", "has no effect without a `dedup_key`: remove it or add one");
         }
         let event_list = self.event_list.map(RawEventList::check).transpose()?;
         let handshake = self.handshake.map(|raw| check_handshake(raw, &verification)).transpose()?;
@@ -141,9 +141,9 @@ impl RawRoute {
             path: self.path.0,
             event_list,
             handshake,
-            delivery_key: match self.delivery_key {
+            dedup_key: match self.dedup_key {
                 Some(NameOr::Name(BodyKey::Body)) => Some(KeyRule::Body),
-                Some(NameOr::Table(key)) => Some(key.check("delivery_key")?),
+                Some(NameOr::Table(key)) => Some(key.check("dedup_key")?),
                 None => None,
             },
             reused_key: self.reused_key.unwrap_or_default(),
@@ -175,7 +175,7 @@ impl RawRoute {
         let coalescing = self.coalescing.unwrap_or(Coalescing::None);
         let RawFailedHead { retrying, dead } = self.failed_head.clone().unwrap_or_default();
         match (ordering, coalescing) {
-            (Ordering::Source | Ordering::Delivery, Coalescing::SourceProjection) => {
+            (Ordering::Source | Ordering::Route, Coalescing::SourceProjection) => {
                 invalid("coalescing", "defines its own ordering: remove `ordering` or set it to \"none\"")
             }
             (Ordering::None, Coalescing::LatestBySource) => {

@@ -62,7 +62,7 @@ fn omitted_keys_use_defaults() {
     assert!(manifest.imports.is_empty() && manifest.destinations.is_empty() && manifest.settings.is_empty());
     let route = &manifest.routes[0];
     assert_eq!(route.verification, Verification::Plain);
-    assert_eq!((&route.delivery_key, &route.source_key), (&None, &None));
+    assert_eq!((&route.dedup_key, &route.source_key), (&None, &None));
     assert_eq!((route.ordering, &route.response), (Ordering::None, &AckResponse::Receipt));
     assert_eq!(route.queue_class, QueueClassRule::Fixed(QueueClass::Default));
 }
@@ -105,7 +105,7 @@ fn parses_all_keys() {
     assert_eq!(manifest.limits, limits);
     assert_eq!(manifest.settings["greeting"], "hello");
     let route = &manifest.routes[0];
-    assert_eq!(route.delivery_key, Some(KeyRule::Header(HeaderName::from_static("x-github-delivery"))));
+    assert_eq!(route.dedup_key, Some(KeyRule::Header(HeaderName::from_static("x-github-delivery"))));
     assert_eq!(route.source_key, Some(KeyRule::Pointer("/repository/full_name".to_owned())));
     assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Block });
     let queue_class = QueueClassRule::ByValue {
@@ -124,16 +124,16 @@ fn parses_all_keys() {
 fn parses_delivery_ordering_and_event_list() {
     let route = valid_route(
         r#"verify = "plain"
-        ordering = "delivery"
+        ordering = "route"
         event_list = { pointer = "" }
         failed_head = { retrying = "skip" }"#,
     );
-    assert_eq!((route.ordering, &route.source_key), (Ordering::Delivery, &None));
+    assert_eq!((route.ordering, &route.source_key), (Ordering::Route, &None));
     assert_eq!(route.failed_head.retrying, HeadPolicy::Skip);
     assert_eq!(route.event_list, Some(EventList { pointer: String::new(), events_max: 100 }));
     let route = valid_route(
         r#"verify = "plain"
-        ordering = "delivery"
+        ordering = "route"
         source_key = { pointer = "/repo" }
         event_list = { pointer = "/events", max = 7 }"#,
     );
@@ -293,9 +293,9 @@ fn rejects_invalid_names_and_enum_values() {
         ],
     );
     assert_route_rejected(
-        "verify = \"plain\"\ndelivery_key = { pointer = \"id\" }",
+        "verify = \"plain\"\ndedup_key = { pointer = \"id\" }",
         expect![
-            "pack.toml line 6: `routes[0].delivery_key.pointer` must be a JSON pointer such as `/data/id`, with `~0` for `~` and `~1` for `/` in a name"
+            "pack.toml line 6: `routes[0].dedup_key.pointer` must be a JSON pointer such as `/data/id`, with `~0` for `~` and `~1` for `/` in a name"
         ],
     );
     assert_rejected(
@@ -476,10 +476,10 @@ fn rejects_invalid_readers() {
 
 #[test]
 fn parses_composite_key() {
-    let rule = |rule: &str| format!("{MINIMAL}delivery_key = {rule}\n");
+    let rule = |rule: &str| format!("{MINIMAL}dedup_key = {rule}\n");
     let manifest = parse_manifest(&rule("{ pointers = [\"/id\", \"/at\"] }")).unwrap();
     let expected = KeyRule::Pointers(vec!["/id".to_owned(), "/at".to_owned()]);
-    assert_eq!(manifest.routes[0].delivery_key, Some(expected));
+    assert_eq!(manifest.routes[0].dedup_key, Some(expected));
     for invalid in [
         "{ pointers = [\"/id\"] }",
         "{ pointers = [\"id\", \"/at\"] }",
@@ -495,15 +495,15 @@ fn route_can_override_preset_defaults() {
     let sendgrid = route("verify = \"sendgrid\"\nsecret = \"s\"");
     assert_eq!(sendgrid.event_list, Some(EventList { pointer: String::new(), events_max: 5_000 }));
     let zoom = route("verify = \"zoom\"\nsecret = \"s\"");
-    assert_eq!((zoom.handshake, zoom.delivery_key), (Some(Handshake::Zoom), Some(KeyRule::Body)));
+    assert_eq!((zoom.handshake, zoom.dedup_key), (Some(Handshake::Zoom), Some(KeyRule::Body)));
     assert_eq!(zoom.response, AckResponse::Empty(StatusCode::OK));
     let meta = route(
         "verify = \"meta\"\nsecret = \"s\"\nhandshake = { scheme = \"meta\", secret = \"t\" }\nresponse = \"receipt\"",
     );
     assert_eq!(meta.handshake, Some(Handshake::Meta { secret: "t".parse().unwrap() }));
     assert_eq!(meta.response, AckResponse::Receipt);
-    let graph = route("verify = \"plain\"\nhandshake = \"microsoft-graph\"\ndelivery_key = \"body\"");
-    assert_eq!((graph.handshake, graph.delivery_key), (Some(Handshake::MicrosoftGraph), Some(KeyRule::Body)));
+    let graph = route("verify = \"plain\"\nhandshake = \"microsoft-graph\"\ndedup_key = \"body\"");
+    assert_eq!((graph.handshake, graph.dedup_key), (Some(Handshake::MicrosoftGraph), Some(KeyRule::Body)));
     let basic = route("verify = \"basic\"\nsecret = \"s\"");
     assert_eq!(basic.verification, Verification::Basic { secret: "s".parse().unwrap() });
     let key = route("verify = { scheme = \"ed25519\", header = \"x-s\", encoding = \"hex\" }\nsecret = \"s\"");
@@ -518,7 +518,7 @@ fn rejects_invalid_handshakes_and_signatures() {
         ("verify = \"plain\"\nhandshake = \"meta\"", "requires a separate token"),
         ("verify = \"plain\"\nhandshake = { scheme = \"dropbox\", secret = \"s\" }", "takes no secret"),
         ("verify = \"plain\"\nhandshake = \"dropbx\"", "dropbox"),
-        ("verify = \"plain\"\ndelivery_key = \"boddy\"", "body"),
+        ("verify = \"plain\"\ndedup_key = \"boddy\"", "body"),
         (
             "verify = { scheme = \"ed25519\", header = \"s\", encoding = \"hex\", hash = \"sha1\" }\nsecret = \"s\"",
             "public-key scheme",
@@ -540,11 +540,11 @@ fn rejects_invalid_handshakes_and_signatures() {
 
 // ADM-5
 #[test]
-fn custom_delivery_key_does_not_inherit_variants() {
+fn custom_dedup_key_does_not_inherit_variants() {
     let policy = |keys: &str| valid_route(&format!("verify = 'stripe'\nsecret = 's'\n{keys}")).reused_key;
     assert_eq!(policy(""), ReusedKey::Variant);
-    assert_eq!(policy("delivery_key = { pointer = '/id' }"), ReusedKey::Variant);
-    assert_eq!(policy("delivery_key = { pointer = '/data/object/id' }"), ReusedKey::NewEvent);
+    assert_eq!(policy("dedup_key = { pointer = '/id' }"), ReusedKey::Variant);
+    assert_eq!(policy("dedup_key = { pointer = '/data/object/id' }"), ReusedKey::NewEvent);
 }
 
 #[test]
@@ -595,7 +595,7 @@ fn schedules_are_validated() {
 #[test]
 fn strictly_ordered_route_may_coalesce() {
     let route = valid_route(
-        "verify = 'plain'\nordering = 'delivery'\ncoalescing = 'latest_by_source'\nsource_key = { pointer = '/id' }",
+        "verify = 'plain'\nordering = 'route'\ncoalescing = 'latest_by_source'\nsource_key = { pointer = '/id' }",
     );
-    assert_eq!((route.coalescing, route.ordering), (Coalescing::LatestBySource, Ordering::Delivery));
+    assert_eq!((route.coalescing, route.ordering), (Coalescing::LatestBySource, Ordering::Route));
 }

@@ -61,7 +61,7 @@
         (call $store_slice (i32.const 2120) (local.get $body) (local.get $length))
         (i32.const 2048))
 
-    ;; Argument offsets: delivery key 28, received-at 48, content 64, body 72, readings 92.
+    ;; Argument offsets: dedup key 28, received-at 48, content 64, body 72, readings 92.
     ;; Result offsets: note 8, messages 20. The message is built at address 2112.
     (func (export "forebay:connector/flow@0.2.0#run") (param $call i32) (result i32)
         (call $log (i32.load offset=64 (local.get $call)) (i32.load offset=68 (local.get $call)) (i32.const 1))

@@ -1,10 +1,10 @@
 //! Tries every operation of the API with every kind of wrong token.
 //!
 //! The operations come from the OpenAPI document, which is generated from the router's table. A new operation is
-//! therefore tested at once, and must be limited to admins of all namespaces until it is added to [`POLICY`].
+//! therefore tested at once, and must be limited to admins of all tenants until it is added to [`POLICY`].
 
-use forebay_testkit::deployment::NAMESPACE as VICTIM;
-use forebay_testkit::github::{Delivery, push_body};
+use forebay_testkit::deployment::TENANT as VICTIM;
+use forebay_testkit::github::{Webhook, push_body};
 use forebay_tests::harness::{Harness, signed};
 use forebay_tests::wait;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ const ROLES: [(&str, &str); 4] = [
     ("admin", "any read send operate admin"),
 ];
 
-/// The required role, whether a namespace's token is admitted, and the operations.
+/// The required role, whether a tenant's token is admitted, and the operations.
 const POLICY: &[(&str, bool, &str)] = &[
     ("public", true, "health readiness"),
     ("any", true, "whoami openapi"),
@@ -43,10 +43,10 @@ const POLICY: &[(&str, bool, &str)] = &[
 struct Attack {
     id: String,
     spec: Value,
-    /// Method, path and query, without the `namespace` query parameter.
+    /// Method, path and query, without the `tenant` query parameter.
     line: String,
     /// That parameter, if the operation has it.
-    namespace: String,
+    tenant: String,
     body: Value,
 }
 
@@ -58,12 +58,12 @@ impl Attack {
             Some("work-items") => &message["work_item_id"],
             _ => &message["id"],
         };
-        let (mut line, mut namespace) = (format!("{} {template}?", method.to_uppercase()), String::new());
+        let (mut line, mut tenant) = (format!("{} {template}?", method.to_uppercase()), String::new());
         for parameter in spec["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().unwrap();
             let value = match name {
                 "id" => row.as_str().unwrap(),
-                "namespace" => VICTIM,
+                "tenant" => VICTIM,
                 "pack" => "github",
                 "shard" => "0",
                 "name" if template.ends_with("/destinations/{name}") => "demo.crm",
@@ -71,19 +71,19 @@ impl Attack {
             };
             if parameter["in"] == "path" {
                 line = line.replace(&format!("{{{name}}}"), value);
-            } else if name == "namespace" {
-                namespace = format!("&namespace={VICTIM}");
+            } else if name == "tenant" {
+                tenant = format!("&tenant={VICTIM}");
             } else if parameter["required"] == true {
                 line += &format!("&{name}={value}");
             }
         }
         let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
             Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
-            Some(_) if id == "set_gate" => json!({"namespace": VICTIM, "destination": "sink", "gate": "closed"}),
+            Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
             Some(_) => json!({}),
             None => Value::Null,
         };
-        Self { id, spec: spec.clone(), line, namespace, body }
+        Self { id, spec: spec.clone(), line, tenant, body }
     }
 
     fn policy(&self) -> (&'static str, bool) {
@@ -93,7 +93,7 @@ impl Attack {
 
     /// Returns the error code with which the request, or its only batch item, is refused.
     async fn refusal(&self, client: &Client) -> String {
-        let (_, response) = client.call(&format!("{}{}", self.line, self.namespace), self.body.clone()).await;
+        let (_, response) = client.call(&format!("{}{}", self.line, self.tenant), self.body.clone()).await;
         let code = response["error"]["code"].as_str().or(response["skipped"][0]["error"]["code"].as_str());
         code.unwrap_or_default().to_owned()
     }
@@ -105,14 +105,14 @@ impl Attack {
 
 /// Gives the victim something to lose, and returns its pending message.
 async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
-    let gate = json!({"namespace": VICTIM, "destination": "notifications", "gate": "paused"});
+    let gate = json!({"tenant": VICTIM, "destination": "notifications", "gate": "paused"});
     root.expect(200, "POST lanes/gate", gate).await;
-    root.expect(200, "PUT credentials/crm?namespace=demo", json!({"type": "bearer", "token": "secret"})).await;
+    root.expect(200, "PUT credentials/crm?tenant=demo", json!({"type": "bearer", "token": "secret"})).await;
     root.expect(200, "PUT tenants/demo/secrets/crm", json!({"values": ["secret"]})).await;
     root.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
     root.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
-    root.create_token("crm --role read --namespace demo");
-    harness.deliver(&Delivery::signed(b"wrong", "one", "ping", "{}")).await?;
+    root.create_token("crm --role read --tenant demo");
+    harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
     harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
     let first = async || Ok(root.get("messages").await["items"][0].clone());
     wait::until("a message is emitted", first, Value::is_object).await
@@ -125,7 +125,7 @@ async fn snapshot(root: &Client) -> Vec<Value> {
         root.get("tenants/demo/secrets").await,
     ];
     for list in ["events", "messages", "credentials", "tokens", "destinations"] {
-        snapshot.push(root.get(&format!("{list}?namespace={VICTIM}")).await);
+        snapshot.push(root.get(&format!("{list}?tenant={VICTIM}")).await);
     }
     snapshot
 }
@@ -137,10 +137,10 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     root.expect(200, "PUT tenants/intruder", json!({})).await;
     let mut callers = Vec::new();
     for (role, meets) in ROLES {
-        for namespace in [None, Some(VICTIM), Some("intruder")] {
-            let flag = namespace.map(|name| format!("--namespace {name}")).unwrap_or_default();
+        for tenant in [None, Some(VICTIM), Some("intruder")] {
+            let flag = tenant.map(|name| format!("--tenant {name}")).unwrap_or_default();
             let client = root.create_token(&format!("{role} --role {role} {flag}"));
-            callers.push((client.get("whoami").await["operations"].take(), client, meets, namespace));
+            callers.push((client.get("whoami").await["operations"].take(), client, meets, tenant));
         }
     }
     let revoked = root.create_token("revoked --role admin");
@@ -165,16 +165,16 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
         for client in &invalid {
             assert_eq!(attack.refusal(client).await, "unauthorized", "{} as {}", attack.id, client.token);
         }
-        for (advertised, client, meets, namespace) in &callers {
+        for (advertised, client, meets, tenant) in &callers {
             let context = format!("{} as {}", attack.id, client.token);
-            let may_call = meets.contains(role) && (admits_tenants || namespace.is_none());
+            let may_call = meets.contains(role) && (admits_tenants || tenant.is_none());
             assert_eq!(advertised.as_array().unwrap().contains(&json!(attack.id)), may_call, "{context}");
             if !may_call {
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
-            } else if *namespace == Some("intruder") && role != "any" {
+            } else if *tenant == Some("intruder") && role != "any" {
                 let expected = if attack.names_row() { "not_found" } else { "forbidden" };
                 assert_eq!(attack.refusal(client).await, expected, "{context}");
-                // Leaving the namespace out must not select all of them.
+                // Leaving the tenant out must not select all of them.
                 let (_, response) = client.call(&attack.line, attack.body.clone()).await;
                 assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
             } else {

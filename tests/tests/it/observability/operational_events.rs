@@ -35,7 +35,7 @@ async fn fail_flow(host: &Harness, key: usize) -> anyhow::Result<()> {
 
 async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result<()> {
     let messages = vec![json!({"destination": destination, "body": 1}); count];
-    let response = host.admin().post("/api/v1/messages?namespace=demo", json!({"messages": messages})).await?;
+    let response = host.admin().post("/api/v1/messages?tenant=demo", json!({"messages": messages})).await?;
     ensure!(response.status == StatusCode::ACCEPTED, "{response:?}");
     Ok(())
 }
@@ -60,7 +60,7 @@ async fn hosts_report_each_problem_once() -> anyhow::Result<()> {
         fail_flow(&hosts[key % hosts.len()], key).await?;
     }
     let item = reported(host, "work_item.dead", 10).await?;
-    assert!(item["pack"] == "scripted" && item["namespace"] == "demo", "{item}");
+    assert!(item["pack"] == "scripted" && item["tenant"] == "demo", "{item}");
     let item = reported(host, "message.dead", 100).await?;
     let example = host.admin().get(&format!("/api/v1/messages/{}", item["example"].as_str().unwrap())).await?;
     assert!(item["destination"] == "rejects" && example["state"] == "dead", "{item} {example}");
@@ -107,7 +107,7 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
     assert!(crate::cli::forebay(&host, &["lane", "pause", "demo/sink"]).status.success());
     for destination in ["sink", "removed"] {
         let later = json!({"destination": destination, "body": 1, "delay_ms": 3_600_000});
-        assert_eq!(host.admin().post("/api/v1/messages?namespace=demo", later).await?.status, 202);
+        assert_eq!(host.admin().post("/api/v1/messages?tenant=demo", later).await?.status, 202);
     }
     send(&host, "gone", 1).await?;
     assert_eq!(reported(&host, "destination.blocked", 1).await?["destination"], "gone");

@@ -18,7 +18,7 @@ use super::*;
 const TRACE: &str = "0123456789abcdef0123456789abcdef";
 const CALLER: &str = "00000000000000ab";
 const SAMPLED: &str = "00-0123456789abcdef0123456789abcdef-00000000000000ab-01";
-const SEND_API: &str = "/api/v1/messages?namespace=demo";
+const SEND_API: &str = "/api/v1/messages?tenant=demo";
 /// Stands for provider data.
 const PRIVATE: &str = "confidential";
 

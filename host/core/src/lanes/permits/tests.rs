@@ -16,10 +16,10 @@ impl Host {
         Self { allocator: PermitAllocator::new(InFlightLimits { messages, bytes }), now: Duration::ZERO }
     }
 
-    fn weighted(&mut self, shard: (usize, u32), namespace: (&str, u32), destination: &str) -> FlowId {
+    fn weighted(&mut self, shard: (usize, u32), tenant: (&str, u32), destination: &str) -> FlowId {
         let spec = FlowSpec {
-            namespace: namespace.0.parse().unwrap(),
-            namespace_weight: namespace.1,
+            tenant: tenant.0.parse().unwrap(),
+            tenant_weight: tenant.1,
             destination: destination.parse().unwrap(),
             destination_weight: 1,
             destination_max: usize::MAX,
@@ -84,9 +84,9 @@ fn shards_share_by_weight() {
     }
 }
 
-// DRR-1: the light namespace gains nothing from having four shards against one.
+// DRR-1: the light tenant gains nothing from having four shards against one.
 #[test]
-fn namespace_weights_hold_across_shards() {
+fn tenant_weights_hold_across_shards() {
     for destinations in [1, 4] {
         let mut host = Host::new(64, 1 << 40);
         let name = |n: usize| format!("sink-{}", if destinations == 1 { 0 } else { n });
@@ -254,9 +254,9 @@ fn random_operations_neither_exceed_limits_nor_leak() {
 fn unregistered_flows_free_their_pools() {
     let mut allocator = PermitAllocator::new(InFlightLimits { messages: 2, bytes: 1 << 20 });
     for number in 0..100 {
-        let namespace = format!("t{number}").parse().unwrap();
-        let destination = format!("{namespace}.hooks").parse().unwrap();
-        let spec = FlowSpec { namespace, namespace_weight: 1, destination, destination_weight: 1, destination_max: 1 };
+        let tenant = format!("t{number}").parse().unwrap();
+        let destination = format!("{tenant}.hooks").parse().unwrap();
+        let spec = FlowSpec { tenant, tenant_weight: 1, destination, destination_weight: 1, destination_max: 1 };
         let [holder, waiter] = [0, 1].map(|shard| allocator.register(shard, 1, &spec));
         assert!(allocator.try_acquire(holder, 1, 1) && !allocator.try_acquire(waiter, 1, 1));
         allocator.unregister(0, &spec);
@@ -265,7 +265,7 @@ fn unregistered_flows_free_their_pools() {
         assert_eq!(allocator.poll(1, Duration::ZERO), [waiter]);
         allocator.unregister_shard(1);
     }
-    assert!(allocator.flows.is_empty() && allocator.flow_ids.is_empty() && allocator.namespaces.is_empty());
+    assert!(allocator.flows.is_empty() && allocator.flow_ids.is_empty() && allocator.tenants.is_empty());
     assert_eq!((allocator.pools.len(), allocator.pool_ids.len(), allocator.in_flight()), (3, 3, 0));
     assert!(allocator.pools.iter().all(|(_, pool)| pool.drr.is_empty() && pool.messages_by_destination.is_empty()));
 }

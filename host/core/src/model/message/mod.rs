@@ -31,7 +31,7 @@ pub use lifecycle::{
 use super::event::{EVENT_TYPE_BYTES_MAX, Header};
 use super::ids::{EventId, MessageId, WorkItemId};
 use super::journal::{StepCall, StepTag};
-use super::names::{DestinationName, Namespace, PackName};
+use super::names::{DestinationName, PackName, TenantName};
 use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
@@ -49,7 +49,7 @@ pub const RESERVED_HEADERS: [&str; 13] = [
     "content-length",
     "content-type",
     "expect",
-    "forebay-namespace",
+    "forebay-tenant",
     "host",
     "http2-settings",
     "keep-alive",
@@ -146,11 +146,11 @@ pub struct NewMessage {
     pub headers: Vec<Header>,
     /// On an ordered destination, messages with the same key are delivered in order.
     pub ordering_key: Option<String>,
-    /// Key that the receiver deduplicates by, sent with the namespace as a prefix. Defaults to the message ID.
+    /// Key that the receiver deduplicates by, sent with the tenant as a prefix. Defaults to the message ID.
     pub idempotency_key: Option<String>,
     /// Absolute due time, used unless `due_after` is set.
     pub due_at: Timestamp,
-    /// Due time relative to insertion. Measured on the store's clock, which is the database's if nodes share one.
+    /// Due time relative to insertion. Measured on the store's clock, which is the database's if hosts share one.
     pub due_after: Option<Duration>,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
@@ -240,8 +240,8 @@ pub struct MessageEntry {
     pub event_id: Option<EventId>,
     /// WorkItem that emitted the message.
     pub work_item_id: Option<WorkItemId>,
-    /// Owning namespace.
-    pub namespace: Namespace,
+    /// Owning tenant.
+    pub tenant: TenantName,
     /// Target destination.
     pub destination: DestinationName,
     /// Ordering key, used if the destination is ordered.

@@ -40,7 +40,7 @@ fn request_has_host_and_custom_headers() {
     let headers = request.headers();
     assert_eq!(headers["content-type"], "application/json");
     assert_eq!(headers["user-agent"], concat!("forebay/", env!("CARGO_PKG_VERSION")));
-    assert_eq!(headers["forebay-namespace"], "acme");
+    assert_eq!(headers["forebay-tenant"], "acme");
     assert_eq!(headers["webhook-id"], "msg_1");
     assert_eq!(headers["webhook-timestamp"], "1649367553");
     assert_eq!(headers.get_all("x-a").iter().collect::<Vec<_>>(), ["1", "2"]);

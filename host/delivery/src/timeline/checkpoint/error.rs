@@ -21,7 +21,7 @@ pub(in crate::timeline) enum CheckpointError {
     Timeout(Duration),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("shard lease was lost to another node")]
+    #[error("shard lease was lost to another host")]
     Fenced,
     #[error("shard is shutting down")]
     Stopped,

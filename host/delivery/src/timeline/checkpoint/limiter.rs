@@ -14,9 +14,9 @@ use super::error::CheckpointError;
 
 /// Timeout for one request, which transfers at most one part of a file.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Concurrent upload and cleanup requests per node.
+/// Concurrent upload and cleanup requests per host.
 const BACKUP_REQUESTS_MAX: usize = 2;
-/// Concurrent restore requests per node.
+/// Concurrent restore requests per host.
 const RESTORE_REQUESTS_MAX: usize = 4;
 
 const OPERATIONS: &str = "forebay_timeline_object_store_operations";

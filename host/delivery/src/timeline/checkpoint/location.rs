@@ -16,7 +16,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Storage location for checkpoints.
 #[derive(Debug, Clone)]
 pub enum CheckpointLocation {
-    /// A directory, created if missing. Other nodes can use its checkpoints only if it is on shared storage.
+    /// A directory, created if missing. Other hosts can use its checkpoints only if it is on shared storage.
     Directory(PathBuf),
     /// An S3-compatible bucket.
     S3(S3Location),

@@ -20,7 +20,7 @@
 //!   started, so a fenced owner cannot delete anything that they need.
 //! - Every file is verified against its digest before RocksDB opens it. On a mismatch, an error is logged and the next
 //!   older checkpoint is tried. If none is left, the index is rebuilt from SQL.
-//! - Checkpoints never block the shard's writer. A node buffers at most one upload part at a time.
+//! - Checkpoints never block the shard's writer. A host buffers at most one upload part at a time.
 
 mod client;
 mod error;
@@ -58,7 +58,7 @@ use super::values::ShardState;
 /// Buffer size for hashing files.
 const READ_BYTES: usize = 1 << 20;
 
-/// Maximum number of concurrent checkpoints per node.
+/// Maximum number of concurrent checkpoints per host.
 const CONCURRENCY: usize = 1;
 /// Part size of multipart uploads.
 const PART_BYTES: usize = 8 << 20;
@@ -84,7 +84,7 @@ pub struct CheckpointOptions {
     pub retained: u32,
 }
 
-/// Checkpoint storage shared by a node's shards.
+/// Checkpoint storage shared by a host's shards.
 pub(super) struct Checkpoints {
     objects: Arc<dyn ObjectStore>,
     /// Prefix of all object paths. Ends with the store identity.
@@ -280,7 +280,7 @@ impl Checkpoints {
         let Some(newest) = self.store.shard_checkpoints(lease.shard).await?.into_iter().next() else {
             return Ok(HashMap::new());
         };
-        // Nothing can be reused if the manifest is unreadable or in another node's directory.
+        // Nothing can be reused if the manifest is unreadable or in another host's directory.
         let Ok(manifest) = self.fetch_manifest(&newest, Purpose::Backup).await else { return Ok(HashMap::new()) };
         let exists = |file: &ManifestFile| {
             let path = self.file_path(lease.shard, file.epoch, &file.digest);

@@ -132,8 +132,8 @@ impl Harness {
 }
 
 async fn acquire(fixture: &Fixture) -> ShardLease {
-    let node_id = fixture.node_id();
-    fixture.store.acquire_shard(SHARD, node_id, LEASE, fixture.now()).await.unwrap().expect("shard is unowned")
+    let host_id = fixture.host_id();
+    fixture.store.acquire_shard(SHARD, host_id, LEASE, fixture.now()).await.unwrap().expect("shard is unowned")
 }
 
 fn owner(lease: &ShardLease) -> Owner {

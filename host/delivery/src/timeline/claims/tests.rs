@@ -7,7 +7,7 @@ use forebay_core::model::destination::{Destination, Destinations, LaneLimits};
 use forebay_core::model::destination_lane::{Gate, Ordering};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::ManualClock;
 use forebay_store::{GateRow, ShardId};
 use tempfile::TempDir;
@@ -50,7 +50,7 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         seq,
         event_id: None,
         work_item_id: None,
-        namespace: "acme".parse().unwrap(),
+        tenant: "acme".parse().unwrap(),
         destination: "sink".parse().unwrap(),
         state,
         generation,
@@ -108,7 +108,7 @@ impl Harness {
         )
         .unwrap();
         let destinations = destinations.into_iter().collect();
-        let (schedule, claims) = (Schedule::new(Namespaces::default(), claims_max), Claims::new(claims_max));
+        let (schedule, claims) = (Schedule::new(TenantDirectory::default(), claims_max), Claims::new(claims_max));
         let clock = Arc::new(ManualClock::at(NOW));
         let limiter = limiter(Arc::clone(&clock), InFlightLimits { messages: usize::MAX / 2, bytes: u64::MAX / 2 });
         Self { _dir: dir, destinations, index, schedule, claims, limiter, clock, permits: HashMap::new() }

@@ -82,7 +82,7 @@ impl<'a> IndexBatch<'a> {
 
     /// Assigns a vacant lane number of `donor`'s endpoint to `name`, if one is available.
     fn reuse_vacant(&mut self, name: &LaneName, donor: &LaneName) -> Option<LaneNumber> {
-        let endpoint = (donor.namespace.clone(), donor.destination.clone());
+        let endpoint = (donor.tenant.clone(), donor.destination.clone());
         let number = self.lanes.vacant.get_mut(&endpoint)?.pop()?;
         self.lanes.numbers.insert(name.clone(), number);
         *self.lanes.get_mut(number) = Lane::new(name.clone());
@@ -96,7 +96,7 @@ impl<'a> IndexBatch<'a> {
         if !self.lane(number).is_vacant {
             self.lanes.numbers.remove(&name);
         }
-        let endpoint = (name.namespace, name.destination);
+        let endpoint = (name.tenant, name.destination);
         if let Some(vacant) = self.lanes.vacant.get_mut(&endpoint) {
             vacant.retain(|other| *other != number);
             if vacant.is_empty() {
@@ -112,7 +112,7 @@ impl<'a> IndexBatch<'a> {
         *self.lanes.get_mut(number) =
             Lane { persisted: Some(Backlog::default()), is_vacant: true, ..Lane::new(name.clone()) };
         self.lanes.numbers.remove(&name);
-        let endpoint = (name.namespace.clone(), name.destination.clone());
+        let endpoint = (name.tenant.clone(), name.destination.clone());
         self.lanes.vacant.entry(endpoint).or_default().push(number);
         self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::lane(number), &encode_vacant_lane(&name));
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
-use forebay_core::model::names::{DestinationName, Namespace};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::queue::LaneQueue;
@@ -20,7 +20,7 @@ pub(super) const OVERFLOW_DOMAINS: u16 = 64;
 /// Name of every released lane. It is vacant, and its number can be reused by any endpoint. No real lane has this name,
 /// because actions have no ordering key.
 pub(in crate::timeline) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
-    namespace: "released".parse().expect("a valid name"),
+    tenant: "released".parse().expect("a valid name"),
     destination: "flow:released".parse().expect("a valid name"),
     ordering: OrderingDomain::Key(String::new()),
 });
@@ -82,7 +82,7 @@ impl Lane {
     }
 }
 
-/// All lanes of a shard, one per namespace, destination and ordering domain.
+/// All lanes of a shard, one per tenant, destination and ordering domain.
 ///
 /// At most [`EXACT_LANES_MAX`] lanes are dedicated to a single ordering key.
 #[derive(Debug)]
@@ -95,8 +95,8 @@ pub(super) struct Lanes {
     pub(super) ready: BTreeSet<(Timestamp, LaneNumber)>,
     /// Ordering mode of each destination when a message was last enqueued for it.
     pub(super) orderings: BTreeMap<DestinationName, Ordering>,
-    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its namespace and destination.
-    pub(super) vacant: HashMap<(Namespace, DestinationName), Vec<LaneNumber>>,
+    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its tenant and destination.
+    pub(super) vacant: HashMap<(TenantName, DestinationName), Vec<LaneNumber>>,
 }
 
 impl Lanes {

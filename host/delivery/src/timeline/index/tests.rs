@@ -35,7 +35,7 @@ fn reopen(dir: &TempDir, epoch: u64, feed_end: u64) -> Result<Index, RebuildReas
 
 fn name(destination: &str) -> LaneName {
     LaneName {
-        namespace: "acme".parse().unwrap(),
+        tenant: "acme".parse().unwrap(),
         destination: destination.parse().unwrap(),
         ordering: OrderingDomain::Unordered,
     }

@@ -42,7 +42,7 @@ pub(super) struct MessageCounts {
 
 #[derive(Debug)]
 struct LabeledCounts {
-    namespace: String,
+    tenant: String,
     destination: String,
     counts: MessageCounts,
 }
@@ -101,7 +101,7 @@ impl LaneTotals {
             return self.other.get_or_insert_default();
         }
         let labeled = self.labeled.entry(endpoint).or_insert_with(|| LabeledCounts {
-            namespace: lane.name.namespace.as_str().to_owned(),
+            tenant: lane.name.tenant.as_str().to_owned(),
             destination: lane.name.destination.as_str().to_owned(),
             counts: MessageCounts::default(),
         });
@@ -113,11 +113,11 @@ impl LaneTotals {
         self.failing_for
     }
 
-    /// Returns message counts by namespace and destination. Unlabeled endpoints are combined as `other`.
+    /// Returns message counts by tenant and destination. Unlabeled endpoints are combined as `other`.
     pub(super) fn by_endpoint(&self) -> BTreeMap<(&str, &str), MessageCounts> {
         let labeled = self.labeled.values().map(|labeled| {
-            let LabeledCounts { namespace, destination, counts } = labeled;
-            ((namespace.as_str(), destination.as_str()), *counts)
+            let LabeledCounts { tenant, destination, counts } = labeled;
+            ((tenant.as_str(), destination.as_str()), *counts)
         });
         labeled.chain(self.other.map(|other| (("other", "other"), other))).collect()
     }

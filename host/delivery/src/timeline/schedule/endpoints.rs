@@ -1,4 +1,4 @@
-//! Scheduling state per endpoint (one destination for one namespace), and the shard's round robin.
+//! Scheduling state per endpoint (one destination for one tenant), and the shard's round robin.
 //!
 //! Invariant: an endpoint is parked if and only if it is suspended, its destination is closed, or it is waiting for an
 //! in-flight permit.
@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, FlowId, FlowSpec, MESSAGE_DRR_OPTIONS};
-use forebay_core::model::names::{DestinationName, Namespace};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use slab::Slab;
 
@@ -24,12 +24,12 @@ pub(in crate::timeline) struct EndpointNumber(usize);
 /// The levels of a shard's round robin, from the top down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Key {
-    Namespace(usize),
+    Tenant(usize),
     Endpoint(EndpointNumber),
     Lane(LaneNumber),
 }
 
-/// State shared by the lanes of one namespace and destination.
+/// State shared by the lanes of one tenant and destination.
 struct ScheduledEndpoint {
     endpoint: Endpoint,
     spec: FlowSpec,
@@ -51,10 +51,10 @@ struct ScheduledEndpoint {
 pub(super) struct Endpoints {
     pub drr: Drr<Key>,
     endpoints: Slab<ScheduledEndpoint>,
-    namespaces: HashMap<Namespace, usize>,
-    next_namespace: usize,
+    tenants: HashMap<TenantName, usize>,
+    next_tenant: usize,
     numbers: HashMap<(usize, DestinationName), EndpointNumber>,
-    by_namespace: BTreeSet<(usize, EndpointNumber)>,
+    by_tenant: BTreeSet<(usize, EndpointNumber)>,
     by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
     /// Endpoints that have a flow, but neither requests nor active lanes.
     idle: BTreeSet<EndpointNumber>,
@@ -75,10 +75,10 @@ impl Endpoints {
         Self {
             drr: Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass),
             endpoints: Slab::new(),
-            namespaces: HashMap::new(),
-            next_namespace: 0,
+            tenants: HashMap::new(),
+            next_tenant: 0,
             numbers: HashMap::new(),
-            by_namespace: BTreeSet::new(),
+            by_tenant: BTreeSet::new(),
             by_destination: BTreeSet::new(),
             idle: BTreeSet::new(),
             closed: HashSet::new(),
@@ -92,16 +92,16 @@ impl Endpoints {
     /// Adds a lane to its endpoint, creating the endpoint if necessary.
     pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: FlowSpec, policy: CircuitPolicy) -> EndpointNumber {
         let next = EndpointNumber(self.endpoints.vacant_key());
-        self.next_namespace += 1;
-        let namespace = *self.namespaces.entry(spec.namespace.clone()).or_insert(self.next_namespace);
-        let number = *self.numbers.entry((namespace, spec.destination.clone())).or_insert(next);
+        self.next_tenant += 1;
+        let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
+        let number = *self.numbers.entry((tenant, spec.destination.clone())).or_insert(next);
         self.drr.insert(&[
-            (Key::Namespace(namespace), spec.namespace_weight),
+            (Key::TenantName(tenant), spec.tenant_weight),
             (Key::Endpoint(number), spec.destination_weight),
             (Key::Lane(lane), 1),
         ]);
         if number == next {
-            self.by_namespace.insert((namespace, number));
+            self.by_tenant.insert((tenant, number));
             self.by_destination.insert((spec.destination.clone(), number));
             self.endpoints.insert(ScheduledEndpoint {
                 endpoint: Endpoint::new(policy),
@@ -134,22 +134,22 @@ impl Endpoints {
         }
         self.resume_times.retain(|(_, other)| *other != number);
         self.pending_recalls.retain(|other| *other != number);
-        let namespace = self.namespaces[&spec.namespace];
-        self.numbers.remove(&(namespace, spec.destination.clone()));
-        if !self.drr.contains(Key::Namespace(namespace)) {
-            self.namespaces.remove(&spec.namespace);
+        let tenant = self.tenants[&spec.tenant];
+        self.numbers.remove(&(tenant, spec.destination.clone()));
+        if !self.drr.contains(Key::TenantName(tenant)) {
+            self.tenants.remove(&spec.tenant);
         }
-        self.by_namespace.remove(&(namespace, number));
+        self.by_tenant.remove(&(tenant, number));
         self.by_destination.remove(&(spec.destination.clone(), number));
         self.idle.remove(&number);
         Some(spec)
     }
 
-    pub(super) fn set_weights(&mut self, number: EndpointNumber, namespaces: &Namespaces, destination_weight: u32) {
+    pub(super) fn set_weights(&mut self, number: EndpointNumber, tenants: &TenantDirectory, destination_weight: u32) {
         let ScheduledEndpoint { spec, flow, .. } = &mut self.endpoints[number.0];
-        (spec.namespace_weight, spec.destination_weight) = (namespaces.weight(&spec.namespace), destination_weight);
+        (spec.tenant_weight, spec.destination_weight) = (tenants.weight(&spec.tenant), destination_weight);
         *flow = None;
-        self.drr.set_weight(Key::Namespace(self.namespaces[&spec.namespace]), spec.namespace_weight);
+        self.drr.set_weight(Key::TenantName(self.tenants[&spec.tenant]), spec.tenant_weight);
         self.drr.set_weight(Key::Endpoint(number), destination_weight);
     }
 
@@ -177,8 +177,8 @@ impl Endpoints {
         look_up(&self.by_destination, destination.clone())
     }
 
-    pub(super) fn of_namespace(&self, namespace: &Namespace) -> impl Iterator<Item = EndpointNumber> {
-        self.namespaces.get(namespace).into_iter().flat_map(|key| look_up(&self.by_namespace, *key))
+    pub(super) fn of_tenant(&self, tenant: &TenantName) -> impl Iterator<Item = EndpointNumber> {
+        self.tenants.get(tenant).into_iter().flat_map(|key| look_up(&self.by_tenant, *key))
     }
 
     pub(super) fn endpoint(&self, number: EndpointNumber) -> &Endpoint {
@@ -315,13 +315,13 @@ impl Endpoints {
         }
     }
 
-    pub(super) fn take_pending_recalls(&mut self) -> Vec<(Namespace, DestinationName)> {
+    pub(super) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
         let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
         pending_recalls.sort_unstable();
         pending_recalls.dedup();
         let name = |number: EndpointNumber| {
-            let FlowSpec { namespace, destination, .. } = &self.endpoints[number.0].spec;
-            (namespace.clone(), destination.clone())
+            let FlowSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
+            (tenant.clone(), destination.clone())
         };
         pending_recalls.into_iter().map(name).collect()
     }

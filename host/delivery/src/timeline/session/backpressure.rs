@@ -1,4 +1,4 @@
-//! Per-shard backpressure from node resources, the index write backlog and unresolved attempts.
+//! Per-shard backpressure from host resources, the index write backlog and unresolved attempts.
 //!
 //! Backpressure limits claims and feed ingestion. It never delays outcomes, control changes or lease renewal.
 
@@ -26,7 +26,7 @@ impl Backpressure {
     /// Recomputes the pressure levels, refreshing the index statistics if they are due.
     pub(super) fn update(
         &mut self,
-        node_pressure: ResourcePressure,
+        host_pressure: ResourcePressure,
         queues: &Queues,
         claimed_max: usize,
         monotonic: Duration,
@@ -36,7 +36,7 @@ impl Backpressure {
             self.stats = IndexStats::read(&queues.index().database())?;
         }
         let unresolved_level = unrecorded_attempts_level(queues.claims().unresolved(), claimed_max);
-        self.pressure = node_pressure
+        self.pressure = host_pressure
             .with(Resource::Index, self.stats.level())
             .with(Resource::UnrecordedAttempts, unresolved_level);
         Ok(())

@@ -150,7 +150,7 @@ impl<'s> Claimer<'s> {
         &self.permits
     }
 
-    /// Returns `true` if the shard, the node or the store cannot accept another claim.
+    /// Returns `true` if the shard, the host or the store cannot accept another claim.
     pub(super) fn is_at_capacity(&self, claims: &Claims, pressure: &ResourcePressure, monotonic: Duration) -> bool {
         let can_claim = claims.has_capacity(0) && self.backpressure_headroom(claims, pressure) > 0;
         !can_claim || (self.has_waiters && self.permits.is_saturated()) || self.timer.is_deferred(monotonic)

@@ -49,7 +49,7 @@ impl LiveConfig {
         self.gates_loaded
     }
 
-    pub(super) fn node_pressure(&self) -> ResourcePressure {
+    pub(super) fn host_pressure(&self) -> ResourcePressure {
         *self.subscriptions.pressure.borrow()
     }
 

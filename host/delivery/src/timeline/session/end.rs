@@ -9,9 +9,9 @@ use crate::timeline::database::IndexError;
 #[derive(Debug, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(in crate::timeline) enum SessionEnd {
-    /// The node is shutting down, or the shard was reassigned.
+    /// The host is shutting down, or the shard was reassigned.
     Stopped,
-    /// Another node owns the shard.
+    /// Another host owns the shard.
     Fenced,
     /// The ordering mode of a destination with indexed messages changed. The index must be rebuilt.
     OrderingChanged,

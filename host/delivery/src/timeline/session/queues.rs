@@ -34,7 +34,7 @@ impl Queues {
         destinations: &Destinations,
         now: Timestamp,
     ) -> Result<Self, IndexError> {
-        let schedule = Schedule::new(options.namespaces.clone(), options.claimed_max / DESTINATION_SHARE_DIVISOR);
+        let schedule = Schedule::new(options.tenants.clone(), options.claimed_max / DESTINATION_SHARE_DIVISOR);
         let numbers = index.lane_numbers();
         let mut queues = Self { index, schedule, claims: Claims::new(options.claimed_max) };
         queues.update(now, |batch, schedule, _| {

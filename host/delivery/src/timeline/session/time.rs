@@ -79,7 +79,7 @@ impl WorkTimer {
     }
 }
 
-/// The node's clock, together with this session's checks of it.
+/// The host's clock, together with this session's checks of it.
 pub(super) struct SessionClock {
     source: Arc<dyn Clock>,
     trusted: TrustedClock,

@@ -14,9 +14,9 @@ impl Harness {
     }
 
     /// Advances the clock until the action is handed off.
-    async fn wait_for_handoff(&self, node: &TestNode, id: MessageId) {
+    async fn wait_for_handoff(&self, node: &TestHost, id: MessageId) {
         wait_until(async || {
-            node.advance(SECOND / 10);
+            host.advance(SECOND / 10);
             env::sleep(Duration::from_millis(5)).await;
             self.entry(id).await.state == MessageState::HandedOff
         })
@@ -28,16 +28,16 @@ impl Harness {
 #[tokio::test(flavor = "multi_thread")]
 async fn action_is_handed_off_when_due_unless_paused() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let later = harness.now() + 60 * SECOND;
     let (immediate, delayed) = (harness.fixture.action("now", harness.now()), harness.fixture.action("then", later));
     let (immediate_id, delayed_id) = (immediate.id, delayed.id);
     harness.emit(vec![immediate, delayed]).await;
-    harness.wait_for_handoff(&node, immediate_id).await;
+    harness.wait_for_handoff(&host, immediate_id).await;
     assert_eq!((harness.work_items(immediate_id).await, harness.work_items(delayed_id).await), (1, 0));
     harness.set_gate("flow:github", None, Gate::Paused).await;
-    node.advance(61 * SECOND);
-    node.wait_until_active().await;
+    host.advance(61 * SECOND);
+    host.wait_until_active().await;
     harness.barrier().await;
     assert_eq!(
         (harness.entry(delayed_id).await.attempt, harness.work_items(delayed_id).await),
@@ -45,11 +45,11 @@ async fn action_is_handed_off_when_due_unless_paused() {
         "lane is paused"
     );
     harness.set_gate("flow:github", None, Gate::Open).await;
-    harness.wait_for_handoff(&node, delayed_id).await;
+    harness.wait_for_handoff(&host, delayed_id).await;
     assert_eq!(harness.work_items(delayed_id).await, 1);
     let cancelled = harness.store.cancel(delayed_id, harness.now()).await.unwrap();
     assert_eq!(cancelled, CancelOutcome::TooLate(TooLate::NotPending(MessageState::HandedOff)));
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-6: an action is never uncertain, regardless of destination policies.
@@ -61,20 +61,20 @@ async fn action_is_handed_off_once_after_owner_crash() {
     harness.emit(vec![action]).await;
     let crashed_lease = harness
         .store
-        .acquire_shard(ShardId(0), harness.fixture.node_id(), LEASE, harness.now())
+        .acquire_shard(ShardId(0), harness.fixture.host_id(), LEASE, harness.now())
         .await
         .unwrap()
         .unwrap();
     let request = AdmissionRequest { id, generation: 1 };
     let admitted = harness.store.admit(crashed_lease, vec![request], harness.now()).await.unwrap();
     assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
-    let node = harness.start().await;
-    harness.wait_for_handoff(&node, id).await;
+    let host = harness.start().await;
+    harness.wait_for_handoff(&host, id).await;
     assert_eq!((harness.entry(id).await.attempt, harness.work_items(id).await), (2, 1));
-    node.stop().await;
+    host.stop().await;
     // A rebuilt index must not repeat the handoff.
-    let node = harness.start_with("rebuilt", Arc::clone(&harness.clock), 1_024).await;
-    node.wait_until_active().await;
+    let host = harness.start_with("rebuilt", Arc::clone(&harness.clock), 1_024).await;
+    host.wait_until_active().await;
     assert_eq!((harness.entry(id).await.attempt, harness.work_items(id).await), (2, 1));
-    node.stop().await;
+    host.stop().await;
 }

@@ -13,15 +13,15 @@ const CLAIMED_MAX: usize = 8;
 /// Number of unresolved attempts at which claiming stops: half of the claim limit.
 const UNRESOLVED_MAX: u64 = 4;
 
-async fn view(node: &TestNode) -> ShardView {
-    node.timeline.inspect().await.pop().unwrap().0
+async fn view(node: &TestHost) -> ShardView {
+    host.timeline.inspect().await.pop().unwrap().0
 }
 
-async fn wait_for_view(node: &TestNode, predicate: impl Fn(&ShardView) -> bool) {
+async fn wait_for_view(node: &TestHost, predicate: impl Fn(&ShardView) -> bool) {
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;
-        predicate(&view(node).await)
+        predicate(&view(host).await)
     })
     .await;
 }
@@ -41,32 +41,32 @@ fn descriptor_floor(factor: u64) -> ResourceFloors {
 async fn descriptor_exhaustion_suspends_only_delivery() {
     let mut harness = Harness::new().await;
     harness.floors = descriptor_floor(1_000);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due = harness.emit_one("ok", harness.now()).await;
     let to_cancel = harness.emit_one("ok", harness.now()).await;
-    wait_for_view(&node, |view| view.pending == 2 && view.blocked == Some(BlockReason::Capacity)).await;
-    assert_eq!(view(&node).await.pressure, [(Resource::Descriptors, PressureLevel::Exhausted)]);
+    wait_for_view(&host, |view| view.pending == 2 && view.blocked == Some(BlockReason::Capacity)).await;
+    assert_eq!(view(&host).await.pressure, [(Resource::Descriptors, PressureLevel::Exhausted)]);
     let entry = harness.entry(due).await;
-    assert_eq!(node.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
+    assert_eq!(host.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
 
     let epoch = harness.store.shards().await.unwrap()[0].epoch;
     assert_eq!(harness.store.cancel(to_cancel, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
     harness.set_gate("fail", None, Gate::Paused).await;
-    wait_for_view(&node, |view| view.pending == 1).await;
+    wait_for_view(&host, |view| view.pending == 1).await;
     for _ in 0..24 {
-        node.advance(LEASE / 4);
-        node.wait_until_active().await;
+        host.advance(LEASE / 4);
+        host.wait_until_active().await;
     }
     assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "lease should be renewed");
     assert_eq!(harness.entry(due).await.attempt, 0, "due message should not be attempted");
-    node.stop().await;
+    host.stop().await;
 
     harness.floors = ResourceFloors::default();
-    let node = harness.start().await;
+    let host = harness.start().await;
     assert_eq!(harness.receiver.next().await, due);
     harness.wait_for_state(due, MessageState::Published).await;
     assert_eq!(harness.entry(due).await.attempt, 1);
-    node.stop().await;
+    host.stop().await;
 }
 
 // WRK-3
@@ -74,67 +74,67 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
 async fn low_descriptors_reduce_concurrency_to_a_quarter() {
     let mut harness = Harness::new().await;
     harness.floors = descriptor_floor(2);
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
-    node.wait_until_active().await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
+    host.wait_until_active().await;
     let mut sent = harness.emit((0..CLAIMED_MAX * 2).map(|_| harness.message("hold", harness.now())).collect()).await;
-    wait_for_view(&node, |view| view.in_flight > 0 && view.blocked == Some(BlockReason::Capacity)).await;
-    let view = view(&node).await;
+    wait_for_view(&host, |view| view.in_flight > 0 && view.blocked == Some(BlockReason::Capacity)).await;
+    let view = view(&host).await;
     assert_eq!(view.in_flight, (CLAIMED_MAX / 4) as u64, "{view:?}");
     assert_eq!(view.pressure, [(Resource::Descriptors, PressureLevel::Tight)]);
     harness.receiver.wait_for_hanging(2).await;
     harness.receiver.release();
     sent.sort_unstable();
     assert_eq!(harness.receiver.next_sorted(sent.len()).await, sent);
-    node.stop().await;
+    host.stop().await;
 }
 
 // WRK-3, TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolved_attempts_stop_claims_at_half_the_limit() {
     let harness = Harness::new().await;
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
-    node.wait_until_active().await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
+    host.wait_until_active().await;
     // Fail every update of a `publishing` row, so that admissions succeed but outcomes cannot be recorded.
     let mut database = RawConnection::open_dir(&harness.fixture.directory.path().join("data")).await;
     let deny = "CREATE TRIGGER deny BEFORE UPDATE ON message WHEN OLD.state = 1 BEGIN SELECT RAISE(ABORT, 'deny'); END";
     database.execute(deny).await;
     let first = harness.emit((0..UNRESOLVED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
     let is_exhausted = |view: &ShardView| view.pressure == [(Resource::UnrecordedAttempts, PressureLevel::Exhausted)];
-    wait_for_view(&node, |view| view.in_flight == UNRESOLVED_MAX && is_exhausted(view)).await;
+    wait_for_view(&host, |view| view.in_flight == UNRESOLVED_MAX && is_exhausted(view)).await;
     let second = harness.emit((0..CLAIMED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
-    wait_for_view(&node, |view| view.pending == CLAIMED_MAX as u64 && view.blocked == Some(BlockReason::Capacity))
+    wait_for_view(&host, |view| view.pending == CLAIMED_MAX as u64 && view.blocked == Some(BlockReason::Capacity))
         .await;
-    assert!(is_exhausted(&view(&node).await));
+    assert!(is_exhausted(&view(&host).await));
     for id in &second {
         assert_eq!(harness.entry(*id).await.attempt, 0, "no new attempt should start");
     }
 
     database.execute("DROP TRIGGER deny").await;
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;
         let ids: Vec<_> = first.iter().chain(&second).copied().collect();
         let entries = harness.store.message_entries(&ids).await.unwrap();
         entries.iter().all(|entry| entry.state == MessageState::Published)
     })
     .await;
-    assert!(view(&node).await.pressure.is_empty());
-    node.stop().await;
+    assert!(view(&host).await.pressure.is_empty());
+    host.stop().await;
 }
 
 // WRK-3, OBS-1
 #[tokio::test]
 async fn open_connections_are_counted() {
     let harness = Harness::new().await;
-    let node = harness.start().await;
-    let load = node.publisher.load();
+    let host = harness.start().await;
+    let load = host.publisher.load();
     assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 8), "limit should include idle connections");
     harness.emit((0..3).map(|_| harness.message("hold", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(3).await;
-    assert_eq!(node.publisher.load().channels, 3);
+    assert_eq!(host.publisher.load().channels, 3);
     harness.receiver.release();
-    let publisher = node.publisher.clone();
-    node.stop().await;
+    let publisher = host.publisher.clone();
+    host.stop().await;
     assert_eq!(publisher.load().outcomes_waiting, 0);
     assert_eq!(publisher.load().channels, 3, "idle connections stay pooled");
 }

@@ -16,20 +16,20 @@ pub(super) fn index_path(harness: &Harness) -> PathBuf {
     harness.fixture.directory.path().join("timeline/shard-00000")
 }
 
-pub(super) async fn create_checkpoint(node: &TestNode) -> CheckpointRow {
-    match node.timeline.checkpoint(SHARD).await {
+pub(super) async fn create_checkpoint(node: &TestHost) -> CheckpointRow {
+    match host.timeline.checkpoint(SHARD).await {
         CheckpointOutcome::Created(row) => row,
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) async fn view(node: &TestNode) -> ShardView {
+pub(super) async fn view(node: &TestHost) -> ShardView {
     loop {
-        if let Some((view, _)) = node.timeline.inspect().await.pop() {
+        if let Some((view, _)) = host.timeline.inspect().await.pop() {
             return view;
         }
         // The session is restarting.
-        node.wait_until_active().await;
+        host.wait_until_active().await;
     }
 }
 
@@ -42,8 +42,8 @@ async fn emit_indexed(harness: &mut Harness, count: usize) -> Vec<MessageId> {
 }
 
 /// Advances by an hour and asserts that exactly `ids` are delivered.
-async fn assert_all_delivered(harness: &mut Harness, node: &TestNode, mut ids: Vec<MessageId>) {
-    node.advance(HOUR);
+async fn assert_all_delivered(harness: &mut Harness, node: &TestHost, mut ids: Vec<MessageId>) {
+    host.advance(HOUR);
     ids.sort();
     assert_eq!(harness.receiver.next_sorted(ids.len()).await, ids);
     harness.barrier().await;
@@ -53,24 +53,24 @@ async fn assert_all_delivered(harness: &mut Harness, node: &TestNode, mut ids: V
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_from_checkpoint_reads_only_later_rows() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let mut ids = emit_indexed(&mut harness, 1_000).await;
-    let checkpoint = create_checkpoint(&node).await;
+    let checkpoint = create_checkpoint(&host).await;
     assert!(checkpoint.applied >= 1_000, "{checkpoint:?}");
     // After the checkpoint, add messages and cancel one that it contains.
     ids.extend(emit_indexed(&mut harness, 20).await);
     let cancelled = ids.swap_remove(7);
     harness.store.cancel(cancelled, harness.now()).await.unwrap();
-    node.stop().await;
+    host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
 
-    let node = harness.start().await;
-    let view = view(&node).await;
+    let host = harness.start().await;
+    let view = view(&host).await;
     assert_eq!((view.restored_from, view.pending), (RestoredFrom::Checkpoint, 1_019));
     assert!(view.rows_read <= 30, "{} rows were read", view.rows_read);
-    assert_all_delivered(&mut harness, &node, ids).await;
+    assert_all_delivered(&mut harness, &host, ids).await;
     assert_eq!(harness.entry(cancelled).await.state, MessageState::Cancelled);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-2
@@ -81,8 +81,8 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
     let keyed_message =
         |key: &str, due_at| NewMessage { ordering_key: Some(key.to_owned()), ..harness.message("keyed", due_at) };
     let due_at = harness.now() + HOUR;
-    let node = harness.start().await;
-    node.stop().await;
+    let host = harness.start().await;
+    host.stop().await;
     // The first feed page holds two keys with only cancelled messages and one with a live message.
     let cancelled = harness.emit(vec![keyed_message("a", due_at), keyed_message("b", due_at)]).await;
     for id in cancelled {
@@ -93,35 +93,35 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
         if delete_index {
             std::fs::remove_dir_all(index_path(&harness)).unwrap();
         }
-        let node = harness.start().await;
+        let host = harness.start().await;
         harness.barrier().await;
         let expected = if delete_index { RestoredFrom::Checkpoint } else { RestoredFrom::Local };
-        assert_eq!(view(&node).await.restored_from, expected);
-        create_checkpoint(&node).await;
-        node.stop().await;
+        assert_eq!(view(&host).await.restored_from, expected);
+        create_checkpoint(&host).await;
+        host.stop().await;
     }
-    let node = harness.start().await;
-    assert_all_delivered(&mut harness, &node, live).await;
-    node.stop().await;
+    let host = harness.start().await;
+    assert_all_delivered(&mut harness, &host, live).await;
+    host.stop().await;
 }
 
 // TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuilds_from_sql_without_index_or_checkpoint() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = emit_indexed(&mut harness, 1_000).await;
-    create_checkpoint(&node).await;
-    node.stop().await;
+    create_checkpoint(&host).await;
+    host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
     std::fs::remove_dir_all(&harness.checkpoint_dir).unwrap();
 
-    let node = harness.start().await;
-    let view = view(&node).await;
+    let host = harness.start().await;
+    let view = view(&host).await;
     assert_eq!((view.restored_from, view.pending), (RestoredFrom::Store, 1_000));
     assert!(view.rows_read >= 1_000, "{} rows were read", view.rows_read);
-    assert_all_delivered(&mut harness, &node, ids).await;
-    node.stop().await;
+    assert_all_delivered(&mut harness, &host, ids).await;
+    host.stop().await;
 }
 
 /// Lists all files under `dir` recursively, sorted by path.
@@ -139,10 +139,10 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_checkpoint_falls_back_to_sql() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = emit_indexed(&mut harness, 200).await;
-    create_checkpoint(&node).await;
-    node.stop().await;
+    create_checkpoint(&host).await;
+    host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
     for file in list_files(&harness.checkpoint_dir)
         .iter()
@@ -155,10 +155,10 @@ async fn corrupt_checkpoint_falls_back_to_sql() {
         }
         std::fs::write(file, bytes).unwrap();
     }
-    let node = harness.start().await;
-    assert_eq!(view(&node).await.restored_from, RestoredFrom::Store);
-    assert_all_delivered(&mut harness, &node, ids).await;
-    node.stop().await;
+    let host = harness.start().await;
+    assert_eq!(view(&host).await.restored_from, RestoredFrom::Store);
+    assert_all_delivered(&mut harness, &host, ids).await;
+    host.stop().await;
 }
 
 /// Messages that another owner attempts after the checkpoint.
@@ -182,11 +182,11 @@ async fn prepare(harness: &mut Harness) -> Scenario {
     Scenario { published, retried, ordered_ids }
 }
 
-/// Simulates another node that acquires the shard, records outcomes and releases it.
+/// Simulates another host that acquires the shard, records outcomes and releases it.
 async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
     harness.clock.advance(2 * LEASE);
-    let node_id = harness.fixture.node_id();
-    let lease: ShardLease = harness.store.acquire_shard(SHARD, node_id, SECOND, harness.now()).await.unwrap().unwrap();
+    let host_id = harness.fixture.host_id();
+    let lease: ShardLease = harness.store.acquire_shard(SHARD, host_id, SECOND, harness.now()).await.unwrap().unwrap();
     let ids = [scenario.published, scenario.retried, scenario.ordered_ids[0]];
     let requests = ids.iter().map(|id| AdmissionRequest { id: *id, generation: 1 }).collect();
     let admissions = harness.store.admit(lease, requests, harness.now()).await.unwrap();
@@ -214,29 +214,29 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
 async fn checkpoint_is_reconciled_with_later_outcomes() {
     let mut harness = Harness::new().await;
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
     let later = emit_indexed(&mut harness, 500).await;
-    create_checkpoint(&node).await;
-    node.stop().await;
+    create_checkpoint(&host).await;
+    host.stop().await;
     run_other_owner(&harness, &scenario).await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
 
-    let node = harness.start().await;
+    let host = harness.start().await;
     // Reconciliation removes the published message and keeps the others queued.
     let is_reconciled = async || {
-        let view = view(&node).await;
+        let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Checkpoint);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
         view.pending == 500 + 1 + 3
     };
     wait_until(is_reconciled).await;
-    assert_scenario_completes(&mut harness, &node, scenario, later).await;
-    node.stop().await;
+    assert_scenario_completes(&mut harness, &host, scenario, later).await;
+    host.stop().await;
 }
 
 /// Asserts that the uncertain head blocks its lane until resolved, and that the retry is not sent early.
-async fn assert_scenario_completes(harness: &mut Harness, node: &TestNode, scenario: Scenario, later: Vec<MessageId>) {
+async fn assert_scenario_completes(harness: &mut Harness, node: &TestHost, scenario: Scenario, later: Vec<MessageId>) {
     harness.barrier().await;
     harness
         .store
@@ -246,7 +246,7 @@ async fn assert_scenario_completes(harness: &mut Harness, node: &TestNode, scena
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], scenario.ordered_ids[1..]);
     let mut rest = later;
     rest.push(scenario.retried);
-    assert_all_delivered(harness, node, rest).await;
+    assert_all_delivered(harness, host, rest).await;
     harness.wait_for_state(scenario.retried, MessageState::Published).await;
     assert_eq!(harness.entry(scenario.retried).await.attempt, 2);
     assert_eq!(harness.entry(scenario.published).await.attempt, 1, "published message should not be resent");
@@ -256,50 +256,50 @@ async fn assert_scenario_completes(harness: &mut Harness, node: &TestNode, scena
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpointed_claim_is_resolved_from_store() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let id = harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
-    create_checkpoint(&node).await;
+    create_checkpoint(&host).await;
     harness.receiver.release();
     assert_eq!(harness.receiver.next().await, id);
     harness.wait_for_state(id, MessageState::Published).await;
-    node.stop().await;
+    host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
 
-    let node = harness.start().await;
-    let view = view(&node).await;
+    let host = harness.start().await;
+    let view = view(&host).await;
     assert_eq!((view.restored_from, view.pending, view.in_flight), (RestoredFrom::Checkpoint, 0, 0));
     harness.barrier().await;
     assert_eq!(harness.entry(id).await.attempt, 1);
-    node.stop().await;
+    host.stop().await;
 }
 
 /// Restores from a checkpoint with a failpoint armed and verifies recovery. Returns `true` if it triggered.
 async fn crash_while_restoring(batches: usize, phase: WritePhase) -> bool {
     let mut harness = Harness::new().await;
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
-    create_checkpoint(&node).await;
-    node.stop().await;
+    create_checkpoint(&host).await;
+    host.stop().await;
     run_other_owner(&harness, &scenario).await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
 
     failpoint::arm_crash(&index_path(&harness), batches, phase);
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     let reconciled = async {
-        node.wait_until_active().await;
-        wait_until(async || view(&node).await.pending == 1 + 3).await;
+        host.wait_until_active().await;
+        wait_until(async || view(&host).await.pending == 1 + 3).await;
     };
     tokio::select! {
         () = reconciled => {}
-        () = node.timeline.stopped() => {}
+        () = host.timeline.stopped() => {}
     }
     let crashed = !failpoint::disarm(&index_path(&harness));
-    node.stop().await;
+    host.stop().await;
 
     harness.clock.advance(2 * LEASE);
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.barrier().await;
     let context = format!("{phase:?} batch {batches}");
     assert_eq!(harness.entry(scenario.retried).await.attempt, 1, "{context}: retry is not due yet");
@@ -310,8 +310,8 @@ async fn crash_while_restoring(batches: usize, phase: WritePhase) -> bool {
         .await
         .unwrap();
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], scenario.ordered_ids[1..], "{context}");
-    assert_all_delivered(&mut harness, &node, vec![scenario.retried]).await;
-    node.stop().await;
+    assert_all_delivered(&mut harness, &host, vec![scenario.retried]).await;
+    host.stop().await;
     crashed
 }
 
@@ -333,47 +333,47 @@ async fn crash_at_any_restore_batch_loses_nothing() {
 async fn periodic_checkpoints_skip_unchanged_index() {
     let mut harness = Harness::new().await;
     harness.checkpoint_interval = Some(60 * SECOND);
-    let node = harness.start().await;
+    let host = harness.start().await;
     emit_indexed(&mut harness, 10).await;
     // Wait for the barrier's outcome, so that the index stops changing.
-    let is_settled = async || view(&node).await.in_flight == 0;
+    let is_settled = async || view(&host).await.in_flight == 0;
     wait_until(is_settled).await;
     assert_eq!(harness.store.shard_checkpoints(SHARD).await.unwrap(), []);
     let count = async |count: usize| {
         wait_until(async || {
-            node.timeline.wake();
+            host.timeline.wake();
             harness.store.shard_checkpoints(SHARD).await.unwrap().len() == count
         })
         .await;
     };
-    node.advance(60 * SECOND);
+    host.advance(60 * SECOND);
     count(1).await;
     // An unchanged index gets no periodic checkpoint, so the manual one is number 2.
-    node.advance(60 * SECOND);
-    view(&node).await;
-    node.advance(60 * SECOND);
-    view(&node).await;
-    let manual = create_checkpoint(&node).await;
+    host.advance(60 * SECOND);
+    view(&host).await;
+    host.advance(60 * SECOND);
+    view(&host).await;
+    let manual = create_checkpoint(&host).await;
     assert_eq!(manual.number, 2);
     emit_indexed(&mut harness, 10).await;
     wait_until(is_settled).await;
-    node.advance(60 * SECOND);
+    host.advance(60 * SECOND);
     wait_until(async || {
-        node.timeline.wake();
+        host.timeline.wake();
         harness.store.shard_checkpoints(SHARD).await.unwrap()[0].number == 3
     })
     .await;
     assert_eq!(harness.store.shard_checkpoints(SHARD).await.unwrap().len(), 2, "only two checkpoints are retained");
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-1, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn index_file_corruption_causes_no_loss_or_early_send() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = emit_indexed(&mut harness, 300).await;
-    node.stop().await;
+    host.stop().await;
     let mut rebuilds = 0;
     for round in 0..12_usize {
         let mut files = list_files(&index_path(&harness));
@@ -388,12 +388,12 @@ async fn index_file_corruption_causes_no_loss_or_early_send() {
         bytes[offset] ^= 0x04;
         std::fs::write(file, bytes).unwrap();
 
-        let node = harness.start().await;
-        let view = view(&node).await;
+        let host = harness.start().await;
+        let view = view(&host).await;
         assert_eq!(view.pending, 300, "{} at {offset}", file.display());
         rebuilds += usize::from(view.restored_from == RestoredFrom::Store);
         harness.barrier().await;
-        node.stop().await;
+        host.stop().await;
     }
     assert!(rebuilds > 0, "no corruption was detected");
     let dir = harness.fixture.directory.path().join("timeline");
@@ -401,12 +401,12 @@ async fn index_file_corruption_causes_no_loss_or_early_send() {
         .unwrap()
         .filter(|entry| entry.as_ref().unwrap().file_name().to_str().unwrap().contains(".corrupt-"));
     assert!((1..=2).contains(&quarantined.count()), "the newest corrupt indexes should be quarantined");
-    let node = harness.start().await;
-    node.advance(HOUR);
+    let host = harness.start().await;
+    host.advance(HOUR);
     // Latent corruption may restart the shard now. Keep advancing so that its clock can stabilize.
     let mut arrived = Vec::new();
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         while let Ok((id, _)) = harness.receiver.received.try_recv() {
             arrived.push(id);
         }
@@ -415,13 +415,13 @@ async fn index_file_corruption_causes_no_loss_or_early_send() {
     .await;
     arrived.sort();
     assert_eq!(arrived, ids);
-    node.stop().await;
+    host.stop().await;
 }
 
-/// Simulates a node that acquires the lease but never opens the index.
+/// Simulates a host that acquires the lease but never opens the index.
 async fn acquire_and_crash(harness: &Harness) {
-    let node_id = harness.fixture.node_id();
-    let lease = harness.store.acquire_shard(SHARD, node_id, SECOND, harness.now()).await.unwrap();
+    let host_id = harness.fixture.host_id();
+    let lease = harness.store.acquire_shard(SHARD, host_id, SECOND, harness.now()).await.unwrap();
     assert!(lease.is_some());
     harness.clock.advance(2 * LEASE);
 }
@@ -430,19 +430,19 @@ async fn acquire_and_crash(harness: &Harness) {
 #[tokio::test(flavor = "multi_thread")]
 async fn skipped_epochs_do_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let mut ids = emit_indexed(&mut harness, 1_000).await;
-    node.stop().await;
+    host.stop().await;
     acquire_and_crash(&harness).await;
     acquire_and_crash(&harness).await;
     ids.extend(emit_unindexed(&harness, 3).await);
 
-    let node = harness.start().await;
-    let view = view(&node).await;
+    let host = harness.start().await;
+    let view = view(&host).await;
     assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 1_003));
     assert!(view.rows_read <= 10, "{} rows were read", view.rows_read);
-    assert_all_delivered(&mut harness, &node, ids).await;
-    node.stop().await;
+    assert_all_delivered(&mut harness, &host, ids).await;
+    host.stop().await;
 }
 
 /// Emits messages due in an hour without waiting for them to be indexed.
@@ -456,22 +456,22 @@ async fn emit_unindexed(harness: &Harness, count: usize) -> Vec<MessageId> {
 async fn stale_local_index_is_reused_and_reconciled() {
     let mut harness = Harness::new().await;
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
     let later = emit_indexed(&mut harness, 500).await;
-    node.stop().await;
+    host.stop().await;
     run_other_owner(&harness, &scenario).await;
 
-    let node = harness.start().await;
+    let host = harness.start().await;
     let is_reconciled = async || {
-        let view = view(&node).await;
+        let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Local);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
         view.pending == 500 + 1 + 3
     };
     wait_until(is_reconciled).await;
-    assert_scenario_completes(&mut harness, &node, scenario, later).await;
-    node.stop().await;
+    assert_scenario_completes(&mut harness, &host, scenario, later).await;
+    host.stop().await;
 }
 
 // TL-2, LAN-2
@@ -480,30 +480,30 @@ async fn paused_lanes_are_not_reconciled_until_opened() {
     let mut harness = Harness::new().await;
     harness.add_destination("paused", "ok", |_| {});
     harness.set_gate("paused", None, Gate::Paused).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let paused = harness.emit((0..700).map(|_| harness.message("paused", harness.now())).collect()).await;
     harness.barrier().await;
-    wait_until(async || view(&node).await.in_flight == 0).await;
-    node.stop().await;
+    wait_until(async || view(&host).await.in_flight == 0).await;
+    host.stop().await;
     // A clean index needs no reconciliation. After another owner, only the lanes being served do.
     for had_other_owner in [false, true] {
         if had_other_owner {
             acquire_and_crash(&harness).await;
         }
-        let node = harness.start().await;
+        let host = harness.start().await;
         harness.barrier().await;
-        let view = view(&node).await;
+        let view = view(&host).await;
         assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 700));
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
-        wait_until(async || self::view(&node).await.in_flight == 0).await;
-        node.stop().await;
+        wait_until(async || self::view(&host).await.in_flight == 0).await;
+        host.stop().await;
     }
     acquire_and_crash(&harness).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.set_gate("paused", None, Gate::Open).await;
     let mut paused = paused;
     paused.sort();
     assert_eq!(harness.receiver.next_sorted(700).await, paused, "all pages should be reconciled and sent");
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }

@@ -29,9 +29,9 @@ async fn schedule(harness: &Harness) -> Workload {
     Workload { sent: [due_now, due_later, ordered_ids[0], ordered_ids[1]], cancelled, expired }
 }
 
-async fn wait_until_terminal(harness: &Harness, node: &TestNode, workload: &Workload) {
+async fn wait_until_terminal(harness: &Harness, node: &TestHost, workload: &Workload) {
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;
         let mut ids = workload.sent.to_vec();
         ids.extend([workload.cancelled, workload.expired]);
@@ -46,13 +46,13 @@ async fn run_with_crash(batches: usize, phase: WritePhase) -> bool {
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
     let path = harness.fixture.directory.path().join("timeline").join("shard-00000");
     failpoint::arm_crash(&path, batches, phase);
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     let workload = schedule(&harness).await;
     tokio::select! {
-        () = wait_until_terminal(&harness, &node, &workload) => {}
-        () = node.timeline.stopped() => {}
+        () = wait_until_terminal(&harness, &host, &workload) => {}
+        () = host.timeline.stopped() => {}
     }
-    node.stop().await;
+    host.stop().await;
     // Check only after stopping, because the failpoint can also trigger during shutdown.
     let crashed = !failpoint::disarm(&path);
 

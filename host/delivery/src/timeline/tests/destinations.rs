@@ -24,16 +24,16 @@ impl Harness {
         NewMessage { ordering_key: Some(key.to_owned()), ..self.message(destination, self.now()) }
     }
 
-    async fn wait_for_block_reason(&self, node: &TestNode, id: MessageId, reason: BlockReason) {
+    async fn wait_for_block_reason(&self, node: &TestHost, id: MessageId, reason: BlockReason) {
         wait_until(async || {
             let entry = self.entry(id).await;
-            node.timeline.block_reason(forebay_store::ShardId(0), entry).await == Some(reason)
+            host.timeline.block_reason(forebay_store::ShardId(0), entry).await == Some(reason)
         })
         .await;
     }
 }
 
-impl TestNode {
+impl TestHost {
     /// Returns the name and in-flight count of each of a destination's lanes.
     async fn lanes_to(&self, destination: &str) -> Vec<(String, u32)> {
         let lanes = self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
@@ -48,9 +48,9 @@ impl TestNode {
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_while_destination_is_undefined() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let first = harness.emit((0..3).map(|_| harness.message("late", harness.now())).collect()).await;
-    harness.wait_for_block_reason(&node, first[0], BlockReason::Capability).await;
+    harness.wait_for_block_reason(&host, first[0], BlockReason::Capability).await;
     harness.barrier().await;
     harness.set_destination("late", "ok", json!({})).await;
     assert_eq!(harness.receiver.next_sorted(3).await, first);
@@ -60,17 +60,17 @@ async fn messages_wait_while_destination_is_undefined() {
     }
 
     harness.change_destination("late", ResourceOp::Remove).await;
-    wait_until(async || !node.timeline.can_deliver_to(&"late".parse().unwrap())).await;
+    wait_until(async || !host.timeline.can_deliver_to(&"late".parse().unwrap())).await;
     let second = harness.emit_one("late", harness.now()).await;
-    harness.wait_for_block_reason(&node, second, BlockReason::Capability).await;
+    harness.wait_for_block_reason(&host, second, BlockReason::Capability).await;
     harness.barrier().await;
     assert_eq!(harness.entry(second).await.state, MessageState::Scheduled);
     harness.set_destination("late", "ok", json!({})).await;
     assert_eq!(harness.receiver.next().await, second);
     harness.wait_for_state(second, MessageState::Published).await;
     // The shard sees the outcome only after the store has recorded it.
-    wait_until(async || node.lanes_to("late").await == [("acme/late".to_owned(), 0)]).await;
-    node.stop().await;
+    wait_until(async || host.lanes_to("late").await == [("acme/late".to_owned(), 0)]).await;
+    host.stop().await;
 }
 
 // LAN-6
@@ -78,7 +78,7 @@ async fn messages_wait_while_destination_is_undefined() {
 async fn limits_can_change_with_messages_in_flight() {
     let mut harness = Harness::new().await;
     harness.set_destination("slow", "hold", json!({"in_flight_messages": 2, "deadline_ms": 120_000})).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..12).map(|_| harness.message("slow", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(2).await;
     harness
@@ -87,9 +87,9 @@ async fn limits_can_change_with_messages_in_flight() {
     harness.receiver.wait_for_hanging(5).await;
     // Lowering the limit below the in-flight count blocks new claims but aborts nothing.
     harness.set_destination("slow", "hold", json!({"in_flight_messages": 1, "deadline_ms": 120_000})).await;
-    harness.wait_for_block_reason(&node, *ids.last().unwrap(), BlockReason::LaneFull).await;
+    harness.wait_for_block_reason(&host, *ids.last().unwrap(), BlockReason::LaneFull).await;
     harness.barrier().await;
-    assert_eq!((harness.receiver.hanging(), node.lanes_to("slow").await), (Some(5), vec![("acme/slow".to_owned(), 5)]));
+    assert_eq!((harness.receiver.hanging(), host.lanes_to("slow").await), (Some(5), vec![("acme/slow".to_owned(), 5)]));
     harness.receiver.release();
     let mut sorted = ids.clone();
     sorted.sort();
@@ -98,8 +98,8 @@ async fn limits_can_change_with_messages_in_flight() {
         harness.wait_for_state(id, MessageState::Published).await;
         assert_eq!(harness.entry(id).await.attempt, 1);
     }
-    wait_until(async || node.lanes_to("slow").await == [("acme/slow".to_owned(), 0)]).await;
-    node.stop().await;
+    wait_until(async || host.lanes_to("slow").await == [("acme/slow".to_owned(), 0)]).await;
+    host.stop().await;
 }
 
 // LAN-6
@@ -108,48 +108,48 @@ async fn retry_uses_updated_url() {
     let harness = Harness::new().await;
     let settings = json!({"retry_initial_ms": 1_000, "retry_max_ms": 1_000});
     harness.set_destination("moved", "fail", settings.clone()).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let id = harness.emit_one("moved", harness.now()).await;
     harness.wait_for_state(id, MessageState::RetryWait).await;
     harness.set_destination("moved", "ok", settings).await;
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;
         harness.entry(id).await.state == MessageState::Published
     })
     .await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-6, LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_is_sent_in_order_once_destination_is_defined() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit(["a", "a", "b", "a"].map(|key| harness.keyed("ordered", key)).into()).await;
-    harness.wait_for_block_reason(&node, ids[0], BlockReason::Capability).await;
-    assert_eq!(node.lanes_to("ordered").await, [("acme/ordered".to_owned(), 0)], "an unknown destination is unordered");
+    harness.wait_for_block_reason(&host, ids[0], BlockReason::Capability).await;
+    assert_eq!(host.lanes_to("ordered").await, [("acme/ordered".to_owned(), 0)], "an unknown destination is unordered");
     harness.set_destination("ordered", "hold", json!({"ordering": "exact", "deadline_ms": 120_000})).await;
     let one_per_key = [("acme/ordered:a".to_owned(), 1), ("acme/ordered:b".to_owned(), 1)];
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;
-        node.lanes_to("ordered").await == one_per_key
+        host.lanes_to("ordered").await == one_per_key
     })
     .await;
     harness.receiver.wait_for_hanging(2).await;
     harness.barrier().await;
     assert_eq!(harness.receiver.hanging(), Some(2), "only lane heads should be in flight");
-    harness.wait_for_block_reason(&node, ids[1], BlockReason::OrderingHead).await;
+    harness.wait_for_block_reason(&host, ids[1], BlockReason::OrderingHead).await;
 
     // A removed destination keeps its ordering, so new messages join the existing lanes.
     harness.change_destination("ordered", ResourceOp::Remove).await;
-    wait_until(async || !node.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
+    wait_until(async || !host.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
     let last = harness.emit_one("ok", harness.now()).await;
     assert_eq!(harness.receiver.next().await, last);
     let successors = harness.emit(vec![harness.keyed("ordered", "a")]).await;
     harness.barrier().await;
-    assert_eq!(node.lanes_to("ordered").await, one_per_key);
+    assert_eq!(host.lanes_to("ordered").await, one_per_key);
     harness.receiver.release();
     harness.set_destination("ordered", "ok", json!({"ordering": "exact"})).await;
     let mut arrived = Vec::new();
@@ -158,7 +158,7 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
     }
     arrived.retain(|id| *id != ids[2]);
     assert_eq!(arrived, [ids[0], ids[1], ids[3], successors[0]]);
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-6
@@ -166,37 +166,37 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
 async fn stored_destination_and_index_survive_restart() {
     let mut harness = Harness::new().await;
     harness.set_destination("ordered", "ok", json!({"ordering": "hashed", "ordering_domains": 2})).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let later = harness.now() + 60 * SECOND;
     let id = harness.emit(vec![NewMessage { due_at: later, ..harness.keyed("ordered", "a") }]).await[0];
-    wait_until(async || node.lanes_to("ordered").await.len() == 1).await;
-    node.stop().await;
-    let node = harness.start().await;
-    let (shard, _) = node.timeline.inspect().await.remove(0);
+    wait_until(async || host.lanes_to("ordered").await.len() == 1).await;
+    host.stop().await;
+    let host = harness.start().await;
+    let (shard, _) = host.timeline.inspect().await.remove(0);
     assert_eq!((shard.restored_from, shard.pending), (RestoredFrom::Local, 1));
-    node.advance(61 * SECOND);
+    host.advance(61 * SECOND);
     assert_eq!(harness.receiver.next().await, id);
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-2, LAN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_destination_does_not_block_others_in_wind_down() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let hanging = harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
     let ordered_ids = harness.emit(["a", "a"].map(|key| harness.keyed("ordered", key)).into()).await;
-    harness.wait_for_block_reason(&node, ordered_ids[0], BlockReason::Capability).await;
+    harness.wait_for_block_reason(&host, ordered_ids[0], BlockReason::Capability).await;
     let epoch = harness.store.shards().await.unwrap()[0].epoch;
     harness.set_destination("ordered", "ok", json!({"ordering": "exact"})).await;
-    wait_until(async || node.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
+    wait_until(async || host.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
     // During wind-down, only the reordered and the hanging destination are blocked.
     for _ in 0..3 {
         harness.barrier().await;
     }
     wait_until(async || {
-        let lanes = node.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
+        let lanes = host.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
         let mut matching = lanes.filter(|lane| lane.name.destination.as_str() == "hold");
         matching.all(|lane| lane.blocked == Some(BlockReason::Recovering))
     })
@@ -214,13 +214,13 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
     while arrived.len() < 4 {
         tokio::select! {
             id = harness.receiver.next() => arrived.push(id),
-            () = env::sleep(Duration::from_millis(20)) => node.advance(SECOND / 20),
+            () = env::sleep(Duration::from_millis(20)) => host.advance(SECOND / 20),
         }
     }
     assert!(arrived.contains(&hanging) && arrived.contains(&second));
     arrived.retain(|id| ordered_ids.contains(id));
     assert_eq!(arrived, ordered_ids, "order should be preserved");
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-6, TL-2
@@ -228,45 +228,45 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
 async fn unrelated_ordering_change_does_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
     harness.set_destination("ordered", "ok", json!({"ordering": "hashed", "ordering_domains": 2})).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let id = harness
         .emit(vec![NewMessage { due_at: harness.now() + 60 * SECOND, ..harness.keyed("ordered", "a") }])
         .await[0];
-    wait_until(async || node.lanes_to("ordered").await.len() == 1).await;
+    wait_until(async || host.lanes_to("ordered").await.len() == 1).await;
     let epoch = harness.store.shards().await.unwrap()[0].epoch;
     harness.set_destination("other", "ok", json!({"ordering": "exact"})).await;
-    wait_until(async || node.timeline.can_deliver_to(&"other".parse().unwrap())).await;
+    wait_until(async || host.timeline.can_deliver_to(&"other".parse().unwrap())).await;
     harness.barrier().await;
     assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "session should not restart");
-    super::checkpoints::create_checkpoint(&node).await;
-    node.stop().await;
+    super::checkpoints::create_checkpoint(&host).await;
+    host.stop().await;
 
     harness.set_destination("second", "ok", json!({"ordering": "exact"})).await;
-    let node = harness.start().await;
-    let (shard, _) = node.timeline.inspect().await.remove(0);
+    let host = harness.start().await;
+    let (shard, _) = host.timeline.inspect().await.remove(0);
     assert_eq!((shard.restored_from, shard.rows_read, shard.pending), (RestoredFrom::Local, 0, 1));
-    node.stop().await;
+    host.stop().await;
 
     std::fs::remove_dir_all(super::checkpoints::index_path(&harness)).unwrap();
     harness.set_destination("third", "ok", json!({"ordering": "exact"})).await;
-    let node = harness.start().await;
-    let (shard, _) = node.timeline.inspect().await.remove(0);
+    let host = harness.start().await;
+    let (shard, _) = host.timeline.inspect().await.remove(0);
     assert_eq!((shard.restored_from, shard.pending), (RestoredFrom::Checkpoint, 1));
-    node.stop().await;
+    host.stop().await;
 
     // A change that affects a queued message invalidates both the index and the checkpoint.
     harness.set_destination("ordered", "ok", json!({"ordering": "hashed", "ordering_domains": 3})).await;
-    let node = harness.start().await;
-    let (shard, _) = node.timeline.inspect().await.remove(0);
+    let host = harness.start().await;
+    let (shard, _) = host.timeline.inspect().await.remove(0);
     assert_eq!((shard.restored_from, shard.pending), (RestoredFrom::Store, 1));
-    node.advance(61 * SECOND);
+    host.advance(61 * SECOND);
     assert_eq!(harness.receiver.next().await, id);
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-6, TL-7
 #[tokio::test(flavor = "multi_thread")]
-async fn destination_changes_reach_every_node() {
+async fn destination_changes_reach_every_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
     let names = super::placement::names(&harness.store);
@@ -278,7 +278,7 @@ async fn destination_changes_reach_every_node() {
     for name in &names {
         harness.set_destination(name, "ok", json!({})).await;
     }
-    // Both destinations target the first harness's receiver, whichever node delivers.
+    // Both destinations target the first harness's receiver, whichever host delivers.
     sent.sort_unstable();
     assert_eq!(harness.receiver.next_sorted(2).await, sent);
     for name in &names {
@@ -286,7 +286,7 @@ async fn destination_changes_reach_every_node() {
     }
     wait_until(async || {
         let is_removed =
-            |node: &TestNode| names.iter().all(|name| !node.timeline.can_deliver_to(&name.parse().unwrap()));
+            |node: &TestHost| names.iter().all(|name| !host.timeline.can_deliver_to(&name.parse().unwrap()));
         is_removed(&first) && is_removed(&second)
     })
     .await;
@@ -295,7 +295,7 @@ async fn destination_changes_reach_every_node() {
         peer.set_destination(name, "ok", json!({})).await;
     }
     sent.sort_unstable();
-    assert_eq!(peer.receiver.next_sorted(2).await, sent, "both nodes should see the change");
+    assert_eq!(peer.receiver.next_sorted(2).await, sent, "both hosts should see the change");
     first.stop().await;
     second.stop().await;
 }

@@ -12,56 +12,56 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[tokio::test(flavor = "multi_thread")]
 async fn message_is_not_published_before_due() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let later = harness.emit_one("ok", harness.now() + HOUR).await;
     harness.barrier().await;
-    node.advance(HOUR - SECOND);
+    host.advance(HOUR - SECOND);
     harness.barrier().await;
-    node.advance(SECOND);
+    host.advance(SECOND);
     assert_eq!(harness.receiver.next().await, later);
     harness.wait_for_state(later, MessageState::Published).await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn forward_clock_jump_publishes_nothing_early() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let later = harness.emit_one("ok", harness.now() + HOUR).await;
     harness.barrier().await;
     let before = harness.now();
     harness.clock.jump_to(before + 2 * HOUR);
-    node.advance(SECOND / 4);
-    wait_until(async || !node.timeline.is_active()).await;
+    host.advance(SECOND / 4);
+    wait_until(async || !host.timeline.is_active()).await;
     // Jump back before the new time is trusted.
     harness.clock.jump_to(before + SECOND / 4);
-    node.timeline.wake();
-    node.wait_until_active().await;
+    host.timeline.wake();
+    host.wait_until_active().await;
     harness.barrier().await;
     assert_eq!(harness.entry(later).await.state, MessageState::Scheduled);
-    node.advance(HOUR);
+    host.advance(HOUR);
     assert_eq!(harness.receiver.next().await, later);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_and_reschedule_apply_before_due_time() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due_at = harness.now() + HOUR;
     let ids = harness.emit((0..3).map(|_| harness.message("ok", due_at)).collect()).await;
     assert_eq!(harness.store.cancel(ids[0], harness.now()).await.unwrap(), CancelOutcome::Cancelled);
     let result = harness.store.reschedule(ids[1], due_at + HOUR).await.unwrap();
     assert_eq!(result, RescheduleOutcome::Rescheduled { generation: 2 });
-    node.advance(HOUR);
+    host.advance(HOUR);
     assert_eq!(harness.receiver.next().await, ids[2]);
     harness.barrier().await;
-    node.advance(HOUR);
+    host.advance(HOUR);
     assert_eq!(harness.receiver.next().await, ids[1]);
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-5
@@ -73,7 +73,7 @@ async fn acknowledged_cancel_always_prevents_delivery() {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut harness = Harness::new().await;
     harness.add_destination("ok2", "ok", |_| {});
-    let node = harness.start().await;
+    let host = harness.start().await;
     let start = harness.now() + SECOND;
     let messages = (0..MESSAGES).map(|_| {
         let destination = ["ok", "ok2"][rng.random_range(0..2)];
@@ -81,14 +81,14 @@ async fn acknowledged_cancel_always_prevents_delivery() {
     });
     let messages: Vec<_> = messages.collect();
     let ids = harness.emit(messages).await;
-    node.advance(SECOND);
+    host.advance(SECOND);
 
     let mut expected = std::collections::BTreeMap::new();
     for id in &ids {
         expected.insert(*id, harness.entry(*id).await.due_at);
     }
     for id in ids {
-        node.advance(Duration::from_millis(rng.random_range(0..4)));
+        host.advance(Duration::from_millis(rng.random_range(0..4)));
         match rng.random_range(0..3) {
             0 if harness.store.cancel(id, harness.now()).await.unwrap() == CancelOutcome::Cancelled => {
                 expected.remove(&id);
@@ -102,7 +102,7 @@ async fn acknowledged_cancel_always_prevents_delivery() {
             _ => {}
         }
     }
-    node.advance(SECOND);
+    host.advance(SECOND);
     let expected_ids: Vec<_> = expected.keys().copied().collect();
     let mut arrived = Vec::new();
     while arrived.len() < expected_ids.len() {
@@ -111,19 +111,19 @@ async fn acknowledged_cancel_always_prevents_delivery() {
         assert!(due_at.is_some(), "{id} was published after an acknowledged cancel");
         assert!(due_at.unwrap() <= arrived_at, "{id} was published early");
         arrived.push(id);
-        node.timeline.wake();
+        host.timeline.wake();
     }
     arrived.sort();
     assert_eq!(arrived, expected_ids);
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-3
 #[tokio::test(flavor = "multi_thread")]
 async fn undeliverable_message_expires() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let expiry = harness.now() + SECOND;
     let messages = vec![
         NewMessage { expire_at: Some(expiry), ..harness.message("nowhere", harness.now()) },
@@ -132,12 +132,12 @@ async fn undeliverable_message_expires() {
     ];
     let ids = harness.emit(messages).await;
     harness.barrier().await;
-    node.advance(2 * SECOND);
+    host.advance(2 * SECOND);
     for (id, state) in ids.iter().zip([MessageState::Expired, MessageState::Scheduled, MessageState::Expired]) {
         harness.wait_for_state(*id, state).await;
     }
-    node.advance(HOUR);
+    host.advance(HOUR);
     harness.wait_for_state(ids[1], MessageState::Expired).await;
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }

@@ -14,22 +14,22 @@ async fn uncertain_head_blocks_lane_past_expiry_in_stale_index() {
         destination.ordering = Ordering::Exact;
         destination.uncertain = UncertainPolicy::Hold;
     });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due_at = harness.now() + 10 * SECOND;
     let ordered =
         |harness: &Harness| NewMessage { ordering_key: Some("one".to_owned()), ..harness.message("ordered", due_at) };
     let head = NewMessage { expire_at: Some(due_at + 10 * SECOND), ..ordered(&harness) };
     let ordered_ids = harness.emit(vec![head, ordered(&harness)]).await;
     harness.barrier().await;
-    create_checkpoint(&node).await;
-    node.stop().await;
+    create_checkpoint(&host).await;
+    host.stop().await;
     harness.clock.advance(15 * SECOND);
-    harness.attempt_on_other_node(ordered_ids[0]).await;
+    harness.attempt_on_other_host(ordered_ids[0]).await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
     harness.clock.advance(15 * SECOND);
 
-    let node = harness.start().await;
-    assert_eq!(view(&node).await.restored_from, RestoredFrom::Checkpoint);
+    let host = harness.start().await;
+    assert_eq!(view(&host).await.restored_from, RestoredFrom::Checkpoint);
     harness.barrier().await;
     let successor = harness.entry(ordered_ids[1]).await;
     assert_eq!(
@@ -38,10 +38,10 @@ async fn uncertain_head_blocks_lane_past_expiry_in_stale_index() {
         "the uncertain head should block its successor"
     );
     wait_until(async || {
-        node.timeline.block_reason(SHARD, harness.entry(ordered_ids[1]).await).await == Some(BlockReason::OrderingHead)
+        host.timeline.block_reason(SHARD, harness.entry(ordered_ids[1]).await).await == Some(BlockReason::OrderingHead)
     })
     .await;
     harness.store.resolve(ordered_ids[0], Resolution::Published, harness.now()).await.unwrap();
     assert_eq!(harness.receiver.next().await, ordered_ids[1]);
-    node.stop().await;
+    host.stop().await;
 }

@@ -7,10 +7,10 @@ use forebay_store::{CancelOutcome, GateChange, GateOrigin, RedriveOutcome, Resol
 use super::*;
 
 impl Harness {
-    pub(super) async fn set_gate(&self, destination: &str, namespace: Option<&str>, gate: Gate) {
+    pub(super) async fn set_gate(&self, destination: &str, tenant: Option<&str>, gate: Gate) {
         let change = GateChange {
             destination: destination.parse().unwrap(),
-            namespace: namespace.map(|namespace| namespace.parse().unwrap()),
+            tenant: tenant.map(|tenant| tenant.parse().unwrap()),
             gate,
             reason: None,
             origin: GateOrigin::Operator,
@@ -44,32 +44,32 @@ impl Harness {
 async fn paused_backlog_survives_restart_and_drains_on_resume() {
     let mut harness = Harness::new().await;
     harness.add_destination("sink", "ok", |_| {});
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.set_gate("sink", None, Gate::Paused).await;
     harness.wait_until_blocked("sink").await;
     let mut ids = harness.emit((0..1_000).map(|_| harness.message("sink", harness.now())).collect()).await;
     harness.barrier().await;
-    node.stop().await;
-    let node = harness.start().await;
+    host.stop().await;
+    let host = harness.start().await;
     harness.barrier().await;
     assert_eq!(harness.entry(ids[0]).await.attempt, 0, "pause should survive the restart");
     harness.set_gate("sink", None, Gate::Open).await;
     ids.sort();
     assert_eq!(harness.receiver.next_sorted(1_000).await, ids);
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
 #[tokio::test(flavor = "multi_thread")]
-async fn closed_gate_blocks_only_its_namespace() {
+async fn closed_gate_blocks_only_its_tenant() {
     let mut harness = Harness::new().await;
     harness.add_destination("sink", "ok", |_| {});
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.set_gate("sink", Some("umbrella"), Gate::Closed).await;
     let id = harness.emit_one("sink", harness.now()).await;
     assert_eq!(harness.receiver.next().await, id);
-    let namespace = harness.entry(id).await.namespace;
-    harness.set_gate("sink", Some(namespace.as_str()), Gate::Closed).await;
+    let tenant = harness.entry(id).await.tenant;
+    harness.set_gate("sink", Some(tenant.as_str()), Gate::Closed).await;
     harness.wait_until_blocked("sink").await;
     let ids = harness.emit((0..10).map(|_| harness.message("sink", harness.now())).collect()).await;
     harness.barrier().await;
@@ -77,8 +77,8 @@ async fn closed_gate_blocks_only_its_namespace() {
         assert_eq!(harness.entry(*id).await.state, MessageState::Scheduled);
     }
     harness.set_gate("sink", None, Gate::Open).await;
-    assert_eq!(harness.receiver.next_sorted(10).await, ids, "opening the destination should open all its namespaces");
-    node.stop().await;
+    assert_eq!(harness.receiver.next_sorted(10).await, ids, "opening the destination should open all its tenants");
+    host.stop().await;
 }
 
 // LAN-3, TL-3
@@ -86,18 +86,18 @@ async fn closed_gate_blocks_only_its_namespace() {
 async fn message_expires_in_paused_lane() {
     let mut harness = Harness::new().await;
     harness.add_destination("sink", "ok", |_| {});
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.set_gate("sink", None, Gate::Paused).await;
     harness.wait_until_blocked("sink").await;
     let message = NewMessage { expire_at: Some(harness.now() + SECOND), ..harness.message("sink", harness.now()) };
     let id = harness.emit(vec![message]).await[0];
     harness.barrier().await;
     assert_eq!(harness.entry(id).await.state, MessageState::Scheduled);
-    node.advance(2 * SECOND);
+    host.advance(2 * SECOND);
     harness.wait_for_state(id, MessageState::Expired).await;
     harness.set_gate("sink", None, Gate::Open).await;
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
@@ -108,14 +108,14 @@ async fn gone_response_pauses_lane_without_losing_messages() {
         destination.limits.messages = 1;
         destination.retry.failures_max = 1;
     });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..5).map(|_| harness.message("gone", harness.now())).collect()).await;
     wait_until(async || !harness.store.gates().await.unwrap().is_empty()).await;
-    node.advance(10 * SECOND);
+    host.advance(10 * SECOND);
     harness.barrier().await;
     let gate = harness.store.gates().await.unwrap().remove(0);
     assert_eq!((gate.destination.as_str(), gate.gate), ("gone", Gate::Paused));
-    assert!(gate.namespace.is_some() && gate.reason.unwrap().contains("410"));
+    assert!(gate.tenant.is_some() && gate.reason.unwrap().contains("410"));
     for id in &ids {
         assert!(!harness.entry(*id).await.state.is_terminal());
     }
@@ -123,13 +123,13 @@ async fn gone_response_pauses_lane_without_losing_messages() {
     harness.set_gate("gone", None, Gate::Open).await;
     for id in ids {
         wait_until(async || {
-            node.advance(SECOND / 10);
+            host.advance(SECOND / 10);
             env::sleep(Duration::from_millis(2)).await;
             harness.entry(id).await.state == MessageState::Published
         })
         .await;
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
@@ -138,7 +138,7 @@ async fn lane_can_be_resumed_despite_late_gone_responses() {
     let mut harness = Harness::new().await;
     // All messages are in flight when the first 410 arrives.
     harness.add_destination("gone", "gone", |destination| destination.limits.messages = 8);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..8).map(|_| harness.message("gone", harness.now())).collect()).await;
     wait_until(async || !harness.store.gates().await.unwrap().is_empty()).await;
     // Late responses may pause the gate again, so keep reopening it. The stored gate is authoritative.
@@ -146,15 +146,15 @@ async fn lane_can_be_resumed_despite_late_gone_responses() {
     for id in ids {
         wait_until(async || {
             harness.set_gate("gone", None, Gate::Open).await;
-            let namespace = harness.entry(id).await.namespace;
-            harness.set_gate("gone", Some(namespace.as_str()), Gate::Open).await;
-            node.advance(SECOND / 10);
+            let tenant = harness.entry(id).await.tenant;
+            harness.set_gate("gone", Some(tenant.as_str()), Gate::Open).await;
+            host.advance(SECOND / 10);
             env::sleep(Duration::from_millis(2)).await;
             harness.entry(id).await.state == MessageState::Published
         })
         .await;
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-4
@@ -163,7 +163,7 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
     const MESSAGES_PER_KEY: usize = 20;
     let mut harness = Harness::new().await;
     harness.add_destination("ordered", "fail", |destination| destination.ordering = Ordering::Hashed { domains: 4 });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let messages: Vec<NewMessage> =
         (0..3 * MESSAGES_PER_KEY).map(|number| harness.ordered(&format!("key-{}", number % 3), "ordered")).collect();
     let keys: Vec<_> = messages.iter().map(|message| (message.id, message.ordering_key.clone())).collect();
@@ -172,12 +172,12 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
     harness.barrier().await;
     let attempted = harness.store.message_entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
     assert!(attempted.count() <= 3, "only the head of each key should be attempted");
-    node.stop().await;
+    host.stop().await;
     harness.receiver.recover();
-    let node = harness.start().await;
+    let host = harness.start().await;
     let mut arrived = Vec::new();
     while arrived.len() < ids.len() {
-        node.advance(SECOND);
+        host.advance(SECOND);
         env::sleep(Duration::from_millis(2)).await;
         while let Ok((id, _)) = harness.receiver.received.try_recv() {
             arrived.push(id);
@@ -188,7 +188,7 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
         let sent: Vec<_> = arrived.iter().filter(has_key).collect();
         assert_eq!(sent, ids.iter().filter(has_key).collect::<Vec<_>>());
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-4, TL-6
@@ -199,19 +199,19 @@ async fn uncertain_head_blocks_lane_until_resolved() {
         destination.ordering = Ordering::Exact;
         destination.uncertain = UncertainPolicy::Hold;
     });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit(vec![harness.ordered("a", "ordered"), harness.ordered("a", "ordered")]).await;
     let other = harness.emit_one("ok", harness.now()).await;
     assert_eq!(harness.receiver.next().await, other);
     harness.wait_for_state(ids[0], MessageState::Uncertain).await;
-    node.stop().await;
+    host.stop().await;
     // The successor must stay blocked after a restart and an index rebuild.
     std::fs::remove_dir_all(harness.fixture.directory.path().join("timeline")).unwrap();
     harness.receiver.recover();
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.barrier().await;
     assert_eq!(harness.entry(ids[1]).await.attempt, 0);
-    let (_, lanes) = node.timeline.inspect().await.remove(0);
+    let (_, lanes) = host.timeline.inspect().await.remove(0);
     let lane = lanes.iter().find(|lane| lane.name.destination.as_str() == "ordered").unwrap();
     assert_eq!(
         (lane.blocked, lane.eligible_from, lane.pending),
@@ -222,7 +222,7 @@ async fn uncertain_head_blocks_lane_until_resolved() {
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], [ids[0], ids[1]]);
     let resolved = harness.store.resolve(ids[0], Resolution::Dead, harness.now()).await.unwrap();
     assert!(matches!(resolved, ResolveOutcome::NotUncertain(_)));
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-4, TL-2
@@ -235,10 +235,10 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
         destination.ordering = Ordering::Exact;
         destination.uncertain = UncertainPolicy::Hold;
     });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit(vec![harness.ordered("a", "ordered"), harness.ordered("a", "ordered")]).await;
     harness.wait_for_state(ids[0], MessageState::Uncertain).await;
-    node.stop().await;
+    host.stop().await;
     std::fs::remove_dir_all(harness.fixture.directory.path().join("timeline")).unwrap();
     let later = harness.now() + 3_600 * SECOND;
     for _ in 0..FILLER_MESSAGES / 500 {
@@ -250,9 +250,9 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
         ResolveOutcome::Resolved
     );
     harness.receiver.recover();
-    let node = harness.start().await;
+    let host = harness.start().await;
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], [ids[0], ids[1]]);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-5, TL-6
@@ -260,7 +260,7 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
 async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     let mut harness = Harness::new().await;
     harness.add_destination("drops", "drop", |destination| destination.retry.initial = 60 * SECOND);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..3).map(|_| harness.message("drops", harness.now())).collect()).await;
     for id in &ids {
         harness.wait_for_state(*id, MessageState::RetryWait).await;
@@ -273,14 +273,14 @@ async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     }
     assert_eq!(harness.receiver.next().await, ids[2], "retry should be immediate");
     harness.wait_for_state(ids[2], MessageState::Published).await;
-    node.advance(120 * SECOND);
-    node.wait_until_active().await;
+    host.advance(120 * SECOND);
+    host.wait_until_active().await;
     harness.barrier().await;
     for (id, state) in [(ids[0], MessageState::Published), (ids[1], MessageState::Dead)] {
         let entry = harness.entry(id).await;
         assert_eq!((entry.state, entry.attempt), (state, 1), "resolved message should not be retried");
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3, TL-5
@@ -288,7 +288,7 @@ async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
 async fn redriven_message_is_sent_in_new_generation() {
     let mut harness = Harness::new().await;
     harness.add_destination("fails", "fail", |destination| destination.retry.failures_max = 1);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let id = harness.emit_one("fails", harness.now()).await;
     harness.wait_for_state(id, MessageState::Dead).await;
     harness.receiver.recover();
@@ -297,5 +297,5 @@ async fn redriven_message_is_sent_in_new_generation() {
         [RedriveOutcome::Redriven { generation: 2 }]
     );
     assert_eq!(harness.receiver.next().await, id);
-    node.stop().await;
+    host.stop().await;
 }

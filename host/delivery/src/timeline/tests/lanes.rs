@@ -7,7 +7,7 @@ use super::*;
 async fn lane_limit_queues_messages_without_consuming_attempts() {
     let mut harness = Harness::new().await;
     harness.add_destination("narrow", "hold", |destination| destination.limits.messages = 3);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..10).map(|_| harness.message("narrow", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(3).await;
     harness.barrier().await;
@@ -22,7 +22,7 @@ async fn lane_limit_queues_messages_without_consuming_attempts() {
     assert_eq!(attempts[7..], [(MessageState::Publishing, 1); 3]);
     harness.receiver.release();
     assert_eq!(harness.receiver.next_sorted(10).await, ids);
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-2
@@ -34,7 +34,7 @@ async fn tarpit_does_not_block_other_destinations() {
     for lane in 0..LANES {
         harness.add_destination(&format!("healthy-{lane}"), "ok", |_| {});
     }
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.emit((0..100).map(|_| harness.message("hold", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(16).await;
     let mut healthy = Vec::new();
@@ -48,7 +48,7 @@ async fn tarpit_does_not_block_other_destinations() {
     assert_eq!(harness.receiver.hanging(), Some(16), "tarpit should stay within its lane limit");
     harness.receiver.release();
     harness.receiver.next_sorted(100).await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-2
@@ -58,8 +58,8 @@ async fn tarpit_with_many_keys_gets_half_of_the_claims() {
     const MESSAGES_PER_DESTINATION: usize = 400;
     let mut harness = Harness::new().await;
     harness.add_destination("tarpit", "hold", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
-    node.wait_until_active().await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
+    host.wait_until_active().await;
     let keyed = (0..MESSAGES_PER_DESTINATION).map(|key| harness.ordered(&format!("key-{key}"), "tarpit")).collect();
     harness.emit(keyed).await;
     harness.receiver.wait_for_hanging(u32::try_from(CLAIMED_MAX / 2).unwrap()).await;
@@ -70,7 +70,7 @@ async fn tarpit_with_many_keys_gets_half_of_the_claims() {
     assert_eq!(harness.receiver.hanging(), Some(u32::try_from(CLAIMED_MAX / 2).unwrap()));
     harness.receiver.release();
     harness.receiver.next_sorted(MESSAGES_PER_DESTINATION).await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
@@ -78,7 +78,7 @@ async fn tarpit_with_many_keys_gets_half_of_the_claims() {
 async fn circuit_opens_and_recovers_without_loss() {
     const MESSAGES: usize = 200;
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..MESSAGES).map(|_| harness.message("fail", harness.now())).collect()).await;
     let count_unattempted = async |harness: &Harness| {
         let entries = harness.store.message_entries(&ids).await.unwrap();
@@ -96,7 +96,7 @@ async fn circuit_opens_and_recovers_without_loss() {
     harness.receiver.recover();
     let mut arrived = 0;
     while arrived < MESSAGES {
-        node.advance(SECOND);
+        host.advance(SECOND);
         env::sleep(Duration::from_millis(5)).await;
         while harness.receiver.received.try_recv().is_ok() {
             arrived += 1;
@@ -105,7 +105,7 @@ async fn circuit_opens_and_recovers_without_loss() {
     for id in ids {
         harness.wait_for_state(id, MessageState::Published).await;
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-1
@@ -113,29 +113,29 @@ async fn circuit_opens_and_recovers_without_loss() {
 async fn retry_after_throttles_the_whole_lane() {
     let mut harness = Harness::new().await;
     harness.add_destination("busy", "busy", |destination| destination.limits.messages = 1);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..5).map(|_| harness.message("busy", harness.now())).collect()).await;
     harness.wait_for_state(ids[0], MessageState::RetryWait).await;
     harness.barrier().await;
-    node.advance(20 * SECOND);
+    host.advance(20 * SECOND);
     harness.barrier().await;
     assert_eq!(harness.entry(ids[1]).await.attempt, 0, "backoff should apply to the whole lane");
-    node.advance(30 * SECOND);
+    host.advance(30 * SECOND);
     harness.wait_for_state(ids[1], MessageState::RetryWait).await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_until_destination_is_configured() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..100).map(|_| harness.message("later", harness.now())).collect()).await;
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
     assert_eq!(harness.entry(ids[0]).await.state, MessageState::Scheduled);
     harness.add_destination("later", "ok", |_| {});
-    let node = harness.start().await;
+    let host = harness.start().await;
     assert_eq!(harness.receiver.next_sorted(100).await, ids);
-    node.stop().await;
+    host.stop().await;
 }

@@ -35,7 +35,7 @@ use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, UncertainPolicy};
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Clock, ManualClock};
 use forebay_platform::outbound::Client;
@@ -62,7 +62,7 @@ struct Harness {
     store: Store,
     receiver: Receiver,
     destinations: Destinations,
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     checkpoint_dir: PathBuf,
     checkpoint_interval: Option<Duration>,
     floors: ResourceFloors,
@@ -70,7 +70,7 @@ struct Harness {
 }
 
 /// A running timeline and its publisher.
-struct TestNode {
+struct TestHost {
     timeline: Timeline,
     publisher: Publisher,
     clock: Arc<ManualClock>,
@@ -93,14 +93,14 @@ impl Harness {
         let (clock, store) = (Arc::clone(&fixture.clock), fixture.store.clone());
         let receiver = Receiver::start(Arc::clone(&clock)).await;
         let checkpoint_dir = fixture.directory.path().join("checkpoints");
-        let (destinations, namespaces) = (Destinations::new(), Namespaces::default());
+        let (destinations, tenants) = (Destinations::new(), TenantDirectory::default());
         let mut harness = Self {
             fixture,
             clock,
             store,
             receiver,
             destinations,
-            namespaces,
+            tenants,
             checkpoint_dir,
             checkpoint_interval: None,
             floors: ResourceFloors::default(),
@@ -129,12 +129,12 @@ impl Harness {
     async fn registry(&self, secrets: Secrets) -> DestinationRegistry {
         let deps = DestinationDeps {
             configured: self.destinations.clone(),
-            namespaces: vec![forebay_store::testing::namespace()],
+            configured_tenants: vec![forebay_store::testing::tenant()],
             in_flight_max: InFlightMax { messages: 1_024, bytes: 64 << 20 },
             check_capacity: Arc::new(|_| None),
             tenants: Tenants::new(
                 self.store.clone(),
-                self.namespaces.clone(),
+                self.tenants.clone(),
                 secrets.clone(),
                 Client::allowing(&[]).into(),
                 env_of(&self.clock),
@@ -145,10 +145,10 @@ impl Harness {
         DestinationRegistry::open(deps).await.unwrap()
     }
 
-    /// Simulates another node that attempts a message and records an uncertain outcome.
-    async fn attempt_on_other_node(&self, id: MessageId) {
-        let node_id = self.fixture.node_id();
-        let lease = self.store.acquire_shard(checkpoints::SHARD, node_id, SECOND, self.now()).await.unwrap().unwrap();
+    /// Simulates another host that attempts a message and records an uncertain outcome.
+    async fn attempt_on_other_host(&self, id: MessageId) {
+        let host_id = self.fixture.host_id();
+        let lease = self.store.acquire_shard(checkpoints::SHARD, host_id, SECOND, self.now()).await.unwrap().unwrap();
         let request = AdmissionRequest { id, generation: 1 };
         let admitted = self.store.admit(lease, vec![request], self.now()).await.unwrap();
         assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
@@ -172,8 +172,8 @@ impl Harness {
         self.clock.now()
     }
 
-    /// Starts a node with the given index directory, clock and claim limit.
-    async fn start_with(&self, dir: &str, clock: Arc<ManualClock>, claimed_max: usize) -> TestNode {
+    /// Starts a host with the given index directory, clock and claim limit.
+    async fn start_with(&self, dir: &str, clock: Arc<ManualClock>, claimed_max: usize) -> TestHost {
         let secrets_directory = self.fixture.directory.path().join("secrets");
         std::fs::create_dir_all(&secrets_directory).unwrap();
         let env = env_of(&clock);
@@ -213,7 +213,7 @@ impl Harness {
                 max: SECOND / 20,
                 failures_max: PANICS_MAX,
             },
-            namespaces: self.namespaces.clone(),
+            tenants: self.tenants.clone(),
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_millis(100),
             checkpoints: CheckpointOptions {
@@ -222,21 +222,21 @@ impl Harness {
                 retained: 2,
             },
         };
-        let node_id = self.fixture.node_id();
+        let host_id = self.fixture.host_id();
         let stop = CancellationToken::new();
         let store = self.store.clone();
         let destinations = registry.subscribe();
         env::spawn("destinations", registry.run(publisher.clone(), stop.clone()));
         let timeline =
-            Timeline::start(options, node_id, destinations, store, publisher.clone(), env, stop.clone()).await.unwrap();
-        TestNode { timeline, publisher, clock, stop }
+            Timeline::start(options, host_id, destinations, store, publisher.clone(), env, stop.clone()).await.unwrap();
+        TestHost { timeline, publisher, clock, stop }
     }
 
-    /// Starts a node with default settings and waits until it is active.
-    async fn start(&self) -> TestNode {
-        let node = self.start_with("timeline", Arc::clone(&self.clock), 1_024).await;
-        node.wait_until_active().await;
-        node
+    /// Starts a host with default settings and waits until it is active.
+    async fn start(&self) -> TestHost {
+        let host = self.start_with("timeline", Arc::clone(&self.clock), 1_024).await;
+        host.wait_until_active().await;
+        host
     }
 
     fn message(&self, destination: &str, due_at: Timestamp) -> NewMessage {
@@ -284,7 +284,7 @@ impl Harness {
     }
 }
 
-impl TestNode {
+impl TestHost {
     /// Advances the clock and wakes the shards.
     fn advance(&self, duration: Duration) {
         self.clock.advance(duration);

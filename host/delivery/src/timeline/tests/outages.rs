@@ -18,12 +18,12 @@ impl Harness {
     }
 
     /// Advances the clock in small steps until all messages satisfy `condition`. Panics if one of them dies.
-    async fn run_until(&self, node: &TestNode, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
+    async fn run_until(&self, node: &TestHost, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
         wait_until(async || {
             let entries = self.store.message_entries(ids).await.unwrap();
             assert!(entries.iter().all(|entry| entry.state != MessageState::Dead), "{entries:?}");
             if entries.iter().all(|entry| entry.state != MessageState::Publishing) {
-                node.advance(SECOND / 2);
+                host.advance(SECOND / 2);
             }
             entries.iter().all(&condition)
         })
@@ -31,10 +31,10 @@ impl Harness {
     }
 
     /// Skips `duration` and waits until every message that became due has failed again.
-    async fn fail_after(&self, node: &TestNode, ids: &[MessageId], duration: Duration) {
-        node.advance(duration);
+    async fn fail_after(&self, node: &TestHost, ids: &[MessageId], duration: Duration) {
+        host.advance(duration);
         let now = self.now();
-        self.run_until(node, ids, |entry| entry.state == MessageState::RetryWait && entry.eligible_at > now).await;
+        self.run_until(host, ids, |entry| entry.state == MessageState::RetryWait && entry.eligible_at > now).await;
     }
 }
 
@@ -50,15 +50,15 @@ async fn outage_of_72_hours_costs_no_message() {
         sinks.push(harness.add_flaky(&name, failure, &is_down).await);
         ids.push(harness.emit_one(&name, START).await);
     }
-    let node = harness.start().await;
+    let host = harness.start().await;
     while harness.now() < START + 72 * 3_600 * SECOND {
-        harness.fail_after(&node, &ids, harness.now().since(START).min(1_800 * SECOND)).await;
+        harness.fail_after(&host, &ids, harness.now().since(START).min(1_800 * SECOND)).await;
     }
     assert!(sinks.iter().all(|sink| sink.received.len() >= 72), "expected at least one attempt per hour");
     is_down.store(false, SeqCst);
-    node.advance(3_600 * SECOND);
-    harness.run_until(&node, &ids, |entry| entry.state == MessageState::Published).await;
-    node.stop().await;
+    host.advance(3_600 * SECOND);
+    harness.run_until(&host, &ids, |entry| entry.state == MessageState::Published).await;
+    host.stop().await;
 }
 
 // LAN-5
@@ -67,14 +67,14 @@ async fn two_seconds_of_404_cost_no_message() {
     let mut harness = Harness::new().await;
     let is_down = Arc::new(AtomicBool::new(true));
     let mut sink = harness.add_flaky("flaky", SinkResponse::status(404), &is_down).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..100).map(|_| harness.message("flaky", harness.now())).collect()).await;
     sink.next().await;
     let end = harness.now() + 2 * SECOND;
-    harness.run_until(&node, &ids, |_| harness.now() >= end).await;
+    harness.run_until(&host, &ids, |_| harness.now() >= end).await;
     is_down.store(false, SeqCst);
-    harness.run_until(&node, &ids, |entry| entry.state == MessageState::Published).await;
-    node.stop().await;
+    harness.run_until(&host, &ids, |entry| entry.state == MessageState::Published).await;
+    host.stop().await;
 }
 
 // LAN-3
@@ -82,13 +82,13 @@ async fn two_seconds_of_404_cost_no_message() {
 async fn retries_of_poison_messages_leave_the_circuit_closed() {
     let mut harness = Harness::new().await;
     harness.add_destination("picky", "reject", |destination| destination.retry.max = SECOND);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..5).map(|_| harness.message("picky", harness.now())).collect()).await;
     for attempt in 1..=5 {
         // The clock stands still meanwhile, so an open circuit would block the round.
         let has_failed = |entry: &MessageEntry| (entry.state, entry.attempt) == (MessageState::RetryWait, attempt);
         wait_until(async || harness.store.message_entries(&ids).await.unwrap().iter().all(has_failed)).await;
-        node.advance(SECOND + SECOND / 4);
+        host.advance(SECOND + SECOND / 4);
     }
-    node.stop().await;
+    host.stop().await;
 }

@@ -17,7 +17,7 @@ async fn owner_paused_past_its_lease_is_fenced() {
     harness.clock.advance(2 * LEASE);
     let new = harness.start_with("new", Arc::clone(&harness.clock), 16).await;
     new.wait_until_active().await;
-    // Both nodes see the messages as due. The old owner is fenced at admission.
+    // Both hosts see the messages as due. The old owner is fenced at admission.
     let messages = (0..50).map(|_| harness.message("ok", START)).collect();
     let ids = harness.emit(messages).await;
     old.timeline.wake();
@@ -48,9 +48,9 @@ async fn shard_is_acquired_after_release() {
 
 // TL-3, TL-7
 #[tokio::test(flavor = "multi_thread")]
-async fn clock_jump_does_not_cost_standalone_node_its_lease() {
+async fn clock_jump_does_not_cost_standalone_host_its_lease() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
     let epoch = harness.store.shards().await.unwrap()[0].epoch;
@@ -60,10 +60,10 @@ async fn clock_jump_does_not_cost_standalone_node_its_lease() {
     let arrived = loop {
         tokio::select! {
             arrived = harness.receiver.next() => break arrived,
-            () = env::sleep(Duration::from_millis(20)) => node.advance(SECOND / 20),
+            () = env::sleep(Duration::from_millis(20)) => host.advance(SECOND / 20),
         }
     };
     assert_eq!((arrived, harness.store.shards().await.unwrap()[0].epoch), (id, epoch));
     harness.receiver.release();
-    node.stop().await;
+    host.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Tests for cleanup, restart and withdrawal after an actor panic.
 
-use forebay_store::testing::namespace;
+use forebay_store::testing::tenant;
 
 use super::*;
 use crate::timeline::failpoint::{self, WritePhase};
@@ -14,12 +14,12 @@ async fn epoch(harness: &Harness) -> u64 {
 }
 
 /// Advances the clock until a shard fault satisfies `predicate`.
-async fn wait_for_fault(node: &TestNode, predicate: impl Fn(&ShardFault) -> bool) -> ShardFault {
+async fn wait_for_fault(node: &TestHost, predicate: impl Fn(&ShardFault) -> bool) -> ShardFault {
     let mut fault = None;
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;
-        fault = node.timeline.faults().into_iter().find(&predicate);
+        fault = host.timeline.faults().into_iter().find(&predicate);
         fault.is_some()
     })
     .await;
@@ -31,13 +31,13 @@ async fn wait_for_fault(node: &TestNode, predicate: impl Fn(&ShardFault) -> bool
 async fn actor_restarts_after_panic_without_loss() {
     for phase in [WritePhase::Before, WritePhase::After] {
         let mut harness = Harness::new().await;
-        let node = harness.start().await;
+        let host = harness.start().await;
         let initial_epoch = epoch(&harness).await;
         failpoint::arm_panics(&index_path(&harness), phase, PANICS_MAX - 1);
         let mut sent = harness.emit((0..20).map(|_| harness.message("ok", harness.now())).collect()).await;
-        let fault = wait_for_fault(&node, |fault| fault.panics == PANICS_MAX - 1).await;
+        let fault = wait_for_fault(&host, |fault| fault.panics == PANICS_MAX - 1).await;
         assert_eq!(fault.reason, "injected actor panic");
-        node.wait_until_active().await;
+        host.wait_until_active().await;
         sent.sort_unstable();
         assert_eq!(harness.receiver.next_sorted(sent.len()).await, sent);
         harness.barrier().await;
@@ -45,13 +45,13 @@ async fn actor_restarts_after_panic_without_loss() {
             harness.wait_for_state(id, MessageState::Published).await;
             assert_eq!(harness.entry(id).await.attempt, 1, "{phase:?}: message should be sent once");
         }
-        assert_eq!(node.timeline.faults()[0].recovery, FaultRecovery::Restarted);
-        assert!(node.timeline.active_faults().is_empty());
+        assert_eq!(host.timeline.faults()[0].recovery, FaultRecovery::Restarted);
+        assert!(host.timeline.active_faults().is_empty());
         assert!(
             epoch(&harness).await >= initial_epoch + u64::from(PANICS_MAX - 1),
             "each restart should reacquire the lease"
         );
-        node.stop().await;
+        host.stop().await;
     }
 }
 
@@ -59,24 +59,24 @@ async fn actor_restarts_after_panic_without_loss() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_waits_for_in_flight_attempts() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let hanging = harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
     let initial_epoch = epoch(&harness).await;
     failpoint::arm_panics(&index_path(&harness), WritePhase::Before, 1);
     let other = harness.emit_one("ok", harness.now()).await;
-    let fault = wait_for_fault(&node, |_| true).await;
+    let fault = wait_for_fault(&host, |_| true).await;
     assert!(matches!(fault.recovery, FaultRecovery::RestartAt(_)), "{fault:?}");
-    let faults = node.timeline.active_faults();
+    let faults = host.timeline.active_faults();
     assert_eq!((faults.len(), faults[0].panics), (1, 1), "fault should be reported");
-    assert!(!node.timeline.all_shards_owned());
+    assert!(!host.timeline.all_shards_owned());
     for _ in 0..20 {
-        node.advance(LEASE);
+        host.advance(LEASE);
         env::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(epoch(&harness).await, initial_epoch, "no new session should start yet");
     harness.receiver.release();
-    node.wait_until_active().await;
+    host.wait_until_active().await;
     assert_eq!(harness.receiver.next_sorted(2).await, {
         let mut both = [hanging, other];
         both.sort_unstable();
@@ -85,41 +85,41 @@ async fn restart_waits_for_in_flight_attempts() {
     harness.wait_for_state(hanging, MessageState::Published).await;
     let detail = harness.store.message(hanging).await.unwrap().unwrap();
     assert_eq!((detail.summary.entry.attempt, detail.uncertain_attempts), (1, 0), "outcome should be recorded");
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_panics_disable_the_shard() {
     let harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     failpoint::arm_panics(&index_path(&harness), WritePhase::Before, u32::MAX);
     let message = harness.emit_one("ok", harness.now()).await;
-    let fault = wait_for_fault(&node, |fault| fault.recovery == FaultRecovery::Down).await;
+    let fault = wait_for_fault(&host, |fault| fault.recovery == FaultRecovery::Down).await;
     assert_eq!(fault.panics, PANICS_MAX);
-    node.timeline.stopped().await;
-    assert!(!node.timeline.all_shards_owned());
-    assert_eq!(node.timeline.active_faults(), [fault]);
+    host.timeline.stopped().await;
+    assert!(!host.timeline.all_shards_owned());
+    assert_eq!(host.timeline.active_faults(), [fault]);
     assert_eq!(harness.store.shards().await.unwrap()[0].owner, None, "lease should be released");
-    node.stop().await;
+    host.stop().await;
 
-    // Restarting the node clears the fault and delivers the backlog.
+    // Restarting the host clears the fault and delivers the backlog.
     failpoint::disarm(&index_path(&harness));
     let mut harness = harness;
-    let node = harness.start().await;
+    let host = harness.start().await;
     assert_eq!(harness.receiver.next().await, message);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
-async fn repeated_panics_move_shard_to_another_node() {
+async fn repeated_panics_move_shard_to_another_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
     let name = {
         let store = &harness.store;
         let mut names = (0..).map(|number| format!("to-{number}"));
-        names.find(|name| store.shard_of(&namespace(), &name.parse().unwrap()) == ShardId(0)).unwrap()
+        names.find(|name| store.shard_of(&tenant(), &name.parse().unwrap()) == ShardId(0)).unwrap()
     };
     harness.add_destination(&name, "ok", |_| {});
     peer.add_destination(&name, "ok", |_| {});
@@ -141,7 +141,7 @@ async fn repeated_panics_move_shard_to_another_node() {
     };
     let arrived = tokio::time::timeout_at(env::deadline(TIMEOUT), arrived)
         .await
-        .expect("timed out waiting for delivery by the second node");
+        .expect("timed out waiting for delivery by the second host");
     assert_eq!(arrived, message);
     let withdrawals = harness.store.withdrawals().await.unwrap();
     assert!(withdrawals.iter().any(|withdrawal| withdrawal.reason.contains("shard actor panicked")), "{withdrawals:?}");

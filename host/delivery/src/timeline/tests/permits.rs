@@ -11,7 +11,7 @@ impl Harness {
     }
 }
 
-impl TestNode {
+impl TestHost {
     pub(super) async fn wait_for_lanes(&self, destination: &str, predicate: impl Fn(&LaneView) -> bool) {
         wait_until(async || {
             let views = self.timeline.inspect().await;
@@ -30,18 +30,18 @@ async fn pause_stops_messages_waiting_for_permits() {
     // One destination may hold half of the permits.
     harness.in_flight_max = 8;
     harness.add_destination("slow", "hold", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let expire_at = Some(harness.now() + 5 * SECOND);
     let message = |key: u32| NewMessage { expire_at, ..harness.ordered(&key.to_string(), "slow") };
     let ids = harness.emit((0..20).map(message).collect()).await;
     harness.receiver.wait_for_hanging(4).await;
     harness.set_gate("slow", None, Gate::Paused).await;
-    node.wait_for_lanes("slow", |lane| lane.gate == Gate::Paused).await;
+    host.wait_for_lanes("slow", |lane| lane.gate == Gate::Paused).await;
     assert_eq!(harness.attempts(&ids).await, 4);
     harness.receiver.release();
     harness.receiver.next_sorted(4).await;
     harness.barrier().await;
-    node.advance(6 * SECOND);
+    host.advance(6 * SECOND);
     let sent = harness.store.message_entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
     let sent: Vec<MessageId> = sent.map(|entry| entry.id).collect();
     for id in ids.iter().filter(|id| !sent.contains(id)) {
@@ -49,7 +49,7 @@ async fn pause_stops_messages_waiting_for_permits() {
     }
     harness.barrier().await;
     assert_eq!(harness.attempts(&ids).await, 4, "only messages in flight before the pause are attempted");
-    node.stop().await;
+    host.stop().await;
 }
 
 // LAN-3
@@ -61,11 +61,11 @@ async fn open_circuit_stops_messages_waiting_for_permits() {
         destination.ordering = Ordering::Exact;
         destination.limits.messages = 8;
     });
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ids = harness.emit((0..60).map(|key| harness.ordered(&key.to_string(), "fails")).collect()).await;
-    node.wait_for_lanes("fails", |lane| lane.circuit == "open" && lane.in_flight_messages == 0).await;
+    host.wait_for_lanes("fails", |lane| lane.circuit == "open" && lane.in_flight_messages == 0).await;
     harness.barrier().await;
     let attempts = harness.attempts(&ids).await;
     assert!((10..=10 + 7).contains(&attempts), "{attempts}");
-    node.stop().await;
+    host.stop().await;
 }

@@ -13,12 +13,12 @@ fn index_path(harness: &Harness) -> std::path::PathBuf {
 }
 
 /// Emits messages due in an hour and waits until they are indexed.
-async fn emit_indexed(harness: &mut Harness, node: &TestNode, count: usize) -> Vec<MessageId> {
+async fn emit_indexed(harness: &mut Harness, node: &TestHost, count: usize) -> Vec<MessageId> {
     let due_at = harness.now() + 3_600 * SECOND;
     let ids = harness.emit((0..count).map(|_| harness.message("ok", due_at)).collect()).await;
     // The barrier follows them in the feed.
     harness.barrier().await;
-    assert!(node.timeline.is_active());
+    assert!(host.timeline.is_active());
     ids
 }
 
@@ -26,27 +26,27 @@ async fn emit_indexed(harness: &mut Harness, node: &TestNode, count: usize) -> V
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_index_is_rebuilt_without_loss() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
-    let ids = emit_indexed(&mut harness, &node, 1_000).await;
-    node.stop().await;
+    let host = harness.start().await;
+    let ids = emit_indexed(&mut harness, &host, 1_000).await;
+    host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.barrier().await;
-    node.advance(3_600 * SECOND);
+    host.advance(3_600 * SECOND);
     assert_eq!(harness.receiver.next_sorted(1_000).await, ids);
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_value_triggers_rebuild_without_loss() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
-    let ids = emit_indexed(&mut harness, &node, 100).await;
+    let host = harness.start().await;
+    let ids = emit_indexed(&mut harness, &host, 100).await;
     let due_at = harness.entry(ids[50]).await.due_at;
     let seq = harness.entry(ids[50]).await.seq;
-    node.stop().await;
+    host.stop().await;
 
     let database = Database::open(&index_path(&harness), &MemoryBudget::new(1 << 20)).unwrap();
     let key = keys::due(LaneNumber(0), Position { at: due_at, order: seq, id: ids[50] });
@@ -57,13 +57,13 @@ async fn corrupt_value_triggers_rebuild_without_loss() {
     database.write(batch).unwrap();
     drop(database);
 
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.barrier().await;
-    node.advance(3_600 * SECOND);
+    host.advance(3_600 * SECOND);
     // The shard restarts, so keep advancing until its clock has stabilized again.
     let mut arrived = Vec::new();
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         while let Ok((id, _)) = harness.receiver.received.try_recv() {
             arrived.push(id);
         }
@@ -72,32 +72,32 @@ async fn corrupt_value_triggers_rebuild_without_loss() {
     .await;
     arrived.sort();
     assert_eq!(arrived, ids);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_resumes_from_applied_position() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
-    let ids = emit_indexed(&mut harness, &node, 100).await;
-    node.stop().await;
+    let host = harness.start().await;
+    let ids = emit_indexed(&mut harness, &host, 100).await;
+    host.stop().await;
     harness.store.cancel(ids[0], harness.now()).await.unwrap();
     let extra = harness.emit_one("ok", harness.now() + 3_600 * SECOND).await;
-    let node = harness.start().await;
-    node.advance(3_601 * SECOND);
+    let host = harness.start().await;
+    host.advance(3_601 * SECOND);
     let mut expected = ids[1..].to_vec();
     expected.push(extra);
     assert_eq!(harness.receiver.next_sorted(100).await, expected);
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
-/// Simulates a node that admits messages and then crashes.
+/// Simulates a host that admits messages and then crashes.
 async fn admit_and_crash(harness: &Harness, ids: &[MessageId]) {
-    let node_id = harness.fixture.node_id();
+    let host_id = harness.fixture.host_id();
     let lease: ShardLease =
-        harness.store.acquire_shard(ShardId(0), node_id, SECOND, harness.now()).await.unwrap().unwrap();
+        harness.store.acquire_shard(ShardId(0), host_id, SECOND, harness.now()).await.unwrap().unwrap();
     let requests = ids.iter().map(|id| AdmissionRequest { id: *id, generation: 1 }).collect();
     let admissions = harness.store.admit(lease, requests, harness.now()).await.unwrap();
     assert!(admissions.iter().all(|admission| *admission == Admission::Admitted { attempt: 1 }));
@@ -117,15 +117,15 @@ async fn recovery_waits_for_trusted_clock() {
     // Start with a clock that is an hour ahead, and correct it before it stabilizes.
     let true_time = harness.now() + 2 * LEASE;
     harness.clock.jump_to(true_time + 3_600 * SECOND);
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     env::sleep(OBSERVATION_WINDOW).await;
     harness.clock.jump_to(true_time);
-    node.wait_until_active().await;
-    node.advance(2 * SECOND);
+    host.wait_until_active().await;
+    host.advance(2 * SECOND);
     assert_eq!(harness.receiver.next().await, ids[0]);
     harness.wait_for_state(ids[0], MessageState::Published).await;
     assert_eq!(harness.entry(ids[0]).await.attempt, 2);
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-6
@@ -138,32 +138,32 @@ async fn recovery_applies_uncertain_policy() {
     let ids = harness.emit(messages.into()).await;
     admit_and_crash(&harness, &ids).await;
 
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     // This waits for the crashed owner's lease to expire.
-    node.wait_until_active().await;
+    host.wait_until_active().await;
     harness.wait_for_state(ids[1], MessageState::Uncertain).await;
     harness.wait_for_state(ids[2], MessageState::Dead).await;
     harness.wait_for_state(ids[3], MessageState::Uncertain).await;
-    node.advance(2 * SECOND);
+    host.advance(2 * SECOND);
     assert_eq!(harness.receiver.next().await, ids[0], "retry should keep the message id");
     harness.wait_for_state(ids[0], MessageState::Published).await;
     assert_eq!(harness.entry(ids[0]).await.attempt, 2);
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
 }
 
 // TL-6
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_drains_and_releases_lease() {
     let harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let id = harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
-    node.stop.cancel();
+    host.stop.cancel();
     harness.receiver.release();
-    node.stop().await;
+    host.stop().await;
     assert_eq!(harness.entry(id).await.state, MessageState::Published);
-    let other = harness.fixture.node_id();
+    let other = harness.fixture.host_id();
     let lease = harness.store.acquire_shard(ShardId(0), other, SECOND, harness.now()).await.unwrap();
     assert!(lease.is_some(), "lease should be available immediately");
 }
@@ -174,7 +174,7 @@ async fn expiry_recovers_unacknowledged_admission() {
     let mut harness = Harness::new().await;
     harness.add_destination("paused", "ok", |_| {});
     harness.set_gate("paused", None, Gate::Paused).await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let expire_at = Some(harness.now() + 5 * SECOND);
     let ids = harness.emit(vec![NewMessage { expire_at, ..harness.message("paused", harness.now()) }]).await;
     harness.barrier().await;
@@ -183,7 +183,7 @@ async fn expiry_recovers_unacknowledged_admission() {
     let requests = vec![AdmissionRequest { id: ids[0], generation: 1 }];
     let admitted = harness.store.admit(lease, requests, harness.now()).await.unwrap();
     assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
-    node.advance(6 * SECOND);
+    host.advance(6 * SECOND);
     harness.wait_for_state(ids[0], MessageState::Expired).await;
-    node.stop().await;
+    host.stop().await;
 }

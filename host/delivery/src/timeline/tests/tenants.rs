@@ -1,17 +1,17 @@
 //! The lanes of tenants that come and go.
 
 use forebay_store::ResourceOp;
-use forebay_store::testing::namespace;
+use forebay_store::testing::tenant;
 
 use super::*;
 use crate::timeline::database::{Database, MemoryBudget};
 use crate::timeline::keys::ColumnFamily;
 
-async fn wait_for_lanes(node: &TestNode, count: usize) {
+async fn wait_for_lanes(node: &TestHost, count: usize) {
     wait_until(async || {
-        node.advance(SECOND / 10);
-        node.timeline.is_active()
-            && node.timeline.inspect().await.first().is_some_and(|(_, lanes)| lanes.len() == count)
+        host.advance(SECOND / 10);
+        host.timeline.is_active()
+            && host.timeline.inspect().await.first().is_some_and(|(_, lanes)| lanes.len() == count)
     })
     .await;
 }
@@ -34,26 +34,26 @@ fn index_records(harness: &Harness) -> Vec<(ColumnFamily, String)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_clears_the_index_and_its_lanes_are_reused() {
     let mut harness = Harness::new().await;
-    harness.namespaces = Namespaces::from_iter([]);
+    harness.tenants = TenantDirectory::from_iter([]);
     harness.add_destination("acme.hooks", "ok", |_| {});
     let mut sizes = Vec::new();
     for _ in 0..2 {
         harness.fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
-        let node = harness.start().await;
+        let host = harness.start().await;
         let sent = harness.emit(vec![harness.ordered("sent", "acme.hooks")]).await;
         assert_eq!(harness.receiver.next().await, sent[0]);
-        wait_for_lanes(&node, 0).await;
+        wait_for_lanes(&host, 0).await;
 
         let (due_at, expire_at) = (harness.now() + 86_400 * SECOND, Some(harness.now() + 90_000 * SECOND));
         let later = |destination| NewMessage { due_at, expire_at, ..harness.ordered("private-key", destination) };
         harness.emit(vec![later("ok"), later("acme.hooks"), later("acme.removed")]).await;
-        wait_for_lanes(&node, 3).await;
+        wait_for_lanes(&host, 3).await;
         harness.fixture.change_tenant(ResourceOp::Remove).await;
-        assert_eq!(harness.store.erase(&[namespace()], &harness.fixture.env).await.unwrap(), []);
-        wait_for_lanes(&node, 0).await;
-        node.stop().await;
+        assert_eq!(harness.store.erase(&[tenant()], &harness.fixture.env).await.unwrap(), []);
+        wait_for_lanes(&host, 0).await;
+        host.stop().await;
         harness.clock.advance(10 * SECOND);
-        assert_eq!(harness.store.erase(&[namespace()], &harness.fixture.env).await.unwrap(), [namespace()]);
+        assert_eq!(harness.store.erase(&[tenant()], &harness.fixture.env).await.unwrap(), [tenant()]);
 
         let records = index_records(&harness);
         for (family, record) in &records {

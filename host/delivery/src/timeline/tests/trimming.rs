@@ -10,12 +10,12 @@ use super::*;
 
 const RETENTION: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 
-async fn restored_from(node: &TestNode) -> RestoredFrom {
+async fn restored_from(node: &TestHost) -> RestoredFrom {
     loop {
-        if let Some((view, _)) = node.timeline.inspect().await.pop() {
+        if let Some((view, _)) = host.timeline.inspect().await.pop() {
             return view.restored_from;
         }
-        node.wait_until_active().await;
+        host.wait_until_active().await;
     }
 }
 
@@ -51,55 +51,55 @@ async fn resolve_and_delete(harness: &Harness, id: MessageId) {
 async fn index_behind_trim_point_is_rebuilt() {
     let mut harness = Harness::new().await;
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let ordered_ids = emit_ordered_pair(&mut harness).await;
-    node.stop().await;
+    host.stop().await;
     harness.clock.advance(2 * LEASE);
-    harness.attempt_on_other_node(ordered_ids[0]).await;
+    harness.attempt_on_other_host(ordered_ids[0]).await;
     // This session indexes the head as uncertain, which blocks the second message.
-    let node = harness.start().await;
+    let host = harness.start().await;
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
     resolve_and_delete(&harness, ordered_ids[0]).await;
 
-    let node = harness.start().await;
-    assert_eq!(restored_from(&node).await, RestoredFrom::Store);
+    let host = harness.start().await;
+    assert_eq!(restored_from(&host).await, RestoredFrom::Store);
     assert_eq!(harness.receiver.next().await, ordered_ids[1], "successor should be unblocked");
     harness.barrier().await;
-    node.stop().await;
+    host.stop().await;
     // The rebuilt index is past the trim point and can be reused.
-    let node = harness.start().await;
-    assert_eq!(restored_from(&node).await, RestoredFrom::Local);
-    node.stop().await;
+    let host = harness.start().await;
+    assert_eq!(restored_from(&host).await, RestoredFrom::Local);
+    host.stop().await;
 }
 
 // RET-4, TL-2
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoint_behind_trim_point_is_rejected() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due_at = harness.now() + 100 * DAY;
     let ids = harness.emit((0..20).map(|_| harness.message("ok", due_at)).collect()).await;
     harness.barrier().await;
-    assert!(matches!(node.timeline.checkpoint(SHARD).await, CheckpointOutcome::Created(_)));
-    node.stop().await;
+    assert!(matches!(host.timeline.checkpoint(SHARD).await, CheckpointOutcome::Created(_)));
+    host.stop().await;
     harness.store.cancel(ids[0], harness.now()).await.unwrap();
     harness.emit_one("ok", due_at).await;
     harness.clock.advance(31 * DAY);
     assert!(run_retention(&harness).await >= 1);
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
-    let node = harness.start().await;
-    assert_eq!(restored_from(&node).await, RestoredFrom::Store);
-    let view = node.timeline.inspect().await.pop().unwrap().0;
+    let host = harness.start().await;
+    assert_eq!(restored_from(&host).await, RestoredFrom::Store);
+    let view = host.timeline.inspect().await.pop().unwrap().0;
     assert_eq!(view.pending, 20, "all live messages should be indexed");
-    node.stop().await;
+    host.stop().await;
 }
 
 // RET-4: a running shard detects the gap on its next feed page.
 #[tokio::test(flavor = "multi_thread")]
 async fn feed_gap_restarts_shard_without_loss() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let later = harness.emit_one("ok", harness.now() + 3_600 * SECOND).await;
     harness.barrier().await;
     let end = harness.store.feed_end(SHARD).await.unwrap();
@@ -107,22 +107,22 @@ async fn feed_gap_restarts_shard_without_loss() {
     tampering.execute(&format!("INSERT INTO shard_trim (shard, seq) VALUES (0, {})", end + 1)).await;
     let next = harness.emit_one("ok", harness.now()).await;
     wait_until(async || {
-        node.advance(SECOND / 10);
+        host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;
         harness.receiver.received.try_recv().is_ok_and(|(id, _)| id == next)
     })
     .await;
-    assert_eq!(restored_from(&node).await, RestoredFrom::Store);
-    node.advance(3_600 * SECOND);
+    assert_eq!(restored_from(&host).await, RestoredFrom::Store);
+    host.advance(3_600 * SECOND);
     assert_eq!(harness.receiver.next().await, later);
-    node.stop().await;
+    host.stop().await;
 }
 
 // RET-4: the entry is dropped when it becomes due, and nothing is sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn entry_of_deleted_message_is_dropped() {
     let mut harness = Harness::new().await;
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due_at = harness.now() + 3_600 * SECOND;
     let ids = harness.emit(vec![harness.message("ok", due_at), harness.message("ok", due_at)]).await;
     harness.barrier().await;
@@ -131,9 +131,9 @@ async fn entry_of_deleted_message_is_dropped() {
     let deleted_seq = harness.entry(ids[0]).await.seq;
     tampering.execute("UPDATE message_counter SET count = count - 1 WHERE state = 0").await;
     tampering.execute(&format!("DELETE FROM message WHERE seq = {deleted_seq}")).await;
-    node.advance(3_600 * SECOND);
+    host.advance(3_600 * SECOND);
     assert_eq!(harness.receiver.next().await, ids[1]);
     harness.barrier().await;
-    wait_until(async || node.timeline.inspect().await.pop().is_some_and(|(view, _)| view.pending == 0)).await;
-    node.stop().await;
+    wait_until(async || host.timeline.inspect().await.pop().is_some_and(|(view, _)| view.pending == 0)).await;
+    host.stop().await;
 }

@@ -20,8 +20,8 @@ async fn control_work_progresses_during_flood() {
     for name in busy.iter().map(String::as_str).chain(["paused"]) {
         harness.add_destination(name, "ok", |_| {});
     }
-    let node = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
-    node.wait_until_active().await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
+    host.wait_until_active().await;
     let epoch = harness.store.shards().await.unwrap()[0].epoch;
     let later = harness.now() + 6 * LEASE;
     // Commands for these messages arrive through the feed and must take effect during the flood.
@@ -38,7 +38,7 @@ async fn control_work_progresses_during_flood() {
             tokio::select! {
                 id = harness.receiver.next() => break id,
                 // Advance the clock so that work deferred by a busy store runs.
-                () = env::sleep(NUDGE_INTERVAL) => node.advance(SECOND / 10),
+                () = env::sleep(NUDGE_INTERVAL) => host.advance(SECOND / 10),
             }
         });
         // Interleave operator commands, and advance the clock far enough to require lease renewals.
@@ -48,7 +48,7 @@ async fn control_work_progresses_during_flood() {
         } else if let Some(id) = cancelled.next() {
             assert_eq!(harness.store.cancel(*id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
         } else if arrived.len().is_multiple_of(400) {
-            node.advance(LEASE / 4);
+            host.advance(LEASE / 4);
         }
     }
     for id in &rescheduled_ids {
@@ -60,23 +60,23 @@ async fn control_work_progresses_during_flood() {
     flood.sort();
     assert_eq!(arrived, flood, "expected exactly-once delivery");
     let paused = harness.emit_one("paused", harness.now()).await;
-    node.advance(LEASE / 4);
+    host.advance(LEASE / 4);
     harness.barrier().await;
     assert_eq!(harness.entry(paused).await.attempt, 0, "pause should be in effect");
     for _ in 0..24 {
-        node.advance(LEASE / 4);
-        node.wait_until_active().await;
+        host.advance(LEASE / 4);
+        host.wait_until_active().await;
     }
     harness.barrier().await;
     for id in &to_cancel {
         assert_eq!(harness.entry(*id).await.state, MessageState::Cancelled);
     }
     assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "lease should never be lost");
-    let (view, _) = node.timeline.inspect().await.pop().unwrap();
+    let (view, _) = host.timeline.inspect().await.pop().unwrap();
     for wait in view.waits {
         assert!(wait.longest <= wait.bound, "{wait:?}");
     }
-    node.stop().await;
+    host.stop().await;
 }
 
 // WRK-3
@@ -90,7 +90,7 @@ async fn infeasible_work_plan_is_rejected() {
         memory_bytes,
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
-        namespaces: Namespaces::default(),
+        tenants: TenantDirectory::default(),
         shard_weights: BTreeMap::new(),
         clock_uncertainty_max: SECOND,
         checkpoints: CheckpointOptions {
@@ -119,7 +119,7 @@ async fn infeasible_work_plan_is_rejected() {
 async fn inspection_and_gates_span_multiple_turns() {
     let mut harness = Harness::new().await;
     harness.add_destination("keyed", "ok", |destination| destination.ordering = Ordering::Exact);
-    let node = harness.start().await;
+    let host = harness.start().await;
     let due_at = harness.now() + 3_600 * SECOND;
     for chunk in 0..3 {
         let keys = (0..1_000).map(|number| Some(format!("{chunk}-{number}")));
@@ -129,16 +129,16 @@ async fn inspection_and_gates_span_multiple_turns() {
     harness.barrier().await;
     harness.set_gate("keyed", None, Gate::Paused).await;
     wait_until(async || {
-        let (view, lanes) = node.timeline.inspect().await.pop().unwrap();
+        let (view, lanes) = host.timeline.inspect().await.pop().unwrap();
         let names: std::collections::BTreeSet<_> = lanes.iter().map(|lane| format!("{:?}", lane.name)).collect();
         assert_eq!((view.lanes, lanes.len(), names.len()), (3_001, 3_001, 3_001), "each lane should be listed once");
         let is_paused = |lane: &LaneView| lane.gate == Gate::Paused && lane.blocked == Some(BlockReason::LanePaused);
         lanes.iter().filter(|lane| lane.name.destination.as_str() == "keyed").all(is_paused)
     })
     .await;
-    let (view, _) = node.timeline.inspect().await.pop().unwrap();
+    let (view, _) = host.timeline.inspect().await.pop().unwrap();
     for wait in view.waits {
         assert!(wait.longest <= wait.bound, "{wait:?}");
     }
-    node.stop().await;
+    host.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Tests of the drain budget shared by nodes on one database.
+//! Tests of the drain budget shared by hosts on one database.
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 const SLOTS: u32 = 8;
 const BUDGET: u32 = 5;
 
-struct Node {
+struct Host {
     harness: Harness,
     executors: Executors,
     scheduler: CentralClaimScheduler,
@@ -14,7 +14,7 @@ struct Node {
     gate: Arc<Semaphore>,
 }
 
-impl Node {
+impl Host {
     fn new(harness: Harness) -> Self {
         let gate = Arc::new(Semaphore::new(0));
         let flow_gate = Arc::clone(&gate);
@@ -49,17 +49,17 @@ const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Denial::BudgetShared);
 
 // PRS-2
 #[tokio::test]
-async fn two_nodes_share_and_fill_one_budget() {
-    let [mut first, mut second] = Node::pair().await;
+async fn two_hosts_share_and_fill_one_budget() {
+    let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 3]).await;
     assert_eq!(first.tick().await, Tick::Drained { rows: 3 });
     first.harness.enqueue(["event"; 20]).await;
-    // Free slots on either node do not consume budget.
+    // Free slots on either host do not consume budget.
     assert_eq!(second.tick().await, Tick::Full { rows: BUDGET - 3 });
     assert_eq!((first.tick().await, second.tick().await), (SHARED_BUDGET_DENIAL, SHARED_BUDGET_DENIAL));
 
     first.finish_all().await;
-    assert_eq!(second.tick().await, Tick::Full { rows: 3 }, "the second node can use the freed budget");
+    assert_eq!(second.tick().await, Tick::Full { rows: 3 }, "the second host can use the freed budget");
     assert_eq!((second.rows(), second.tick().await), (BUDGET, Tick::Denied(Denial::BudgetExhausted)));
     assert_eq!(first.tick().await, SHARED_BUDGET_DENIAL);
 }
@@ -67,13 +67,13 @@ async fn two_nodes_share_and_fill_one_budget() {
 // PRS-2
 #[tokio::test]
 async fn concurrent_claims_never_exceed_the_budget() {
-    let [mut first, mut second] = Node::pair().await;
+    let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 100]).await;
     for _ in 0..4 {
         tokio::join!(first.tick(), second.tick());
         let total = first.rows() + second.rows();
         assert_eq!(total, BUDGET);
-        // Once the budget is reached, neither node claims more.
+        // Once the budget is reached, neither host claims more.
         tokio::join!(first.tick(), second.tick());
         assert_eq!(first.rows() + second.rows(), total);
         tokio::join!(first.finish_all(), second.finish_all());
@@ -82,8 +82,8 @@ async fn concurrent_claims_never_exceed_the_budget() {
 
 // PRS-2, CLM-5
 #[tokio::test]
-async fn dead_node_rows_are_reclaimed_despite_full_budget() {
-    let [mut dead, mut survivor] = Node::pair().await;
+async fn dead_host_rows_are_reclaimed_despite_full_budget() {
+    let [mut dead, mut survivor] = Host::pair().await;
     dead.harness.enqueue(["event"; 20]).await;
     assert_eq!(dead.tick().await, Tick::Full { rows: BUDGET });
     assert_eq!(survivor.tick().await, SHARED_BUDGET_DENIAL);

@@ -1,4 +1,4 @@
-//! Tests of nodes that share a database and are not notified of each other's enqueues.
+//! Tests of hosts that share a database and are not notified of each other's enqueues.
 
 use super::*;
 

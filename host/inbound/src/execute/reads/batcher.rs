@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::{Namespace, ReaderName};
+use forebay_core::model::names::{ReaderName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_tenants::Settings;
@@ -55,7 +55,7 @@ pub(in crate::execute) struct BatchTicket {
 pub(in crate::execute) struct EventReads {
     pub(in crate::execute) flow: Arc<dyn Flow>,
     pub(in crate::execute) generation: GenerationNumber,
-    pub(in crate::execute) namespace: Namespace,
+    pub(in crate::execute) tenant: TenantName,
     pub(in crate::execute) received_at: Timestamp,
     pub(in crate::execute) settings: Option<Arc<Settings>>,
     pub(in crate::execute) reads: Vec<RequestedRead>,
@@ -147,22 +147,22 @@ pub async fn read_all(
     flow: &Arc<dyn Flow>,
     generation: GenerationNumber,
     settings: Option<Arc<Settings>>,
-    events: Vec<(Namespace, Timestamp, Vec<RequestedRead>)>,
+    events: Vec<(TenantName, Timestamp, Vec<RequestedRead>)>,
     transport: Arc<dyn ReadTransport>,
     env: Env,
     deadline: Instant,
 ) -> Vec<EventReadResult> {
-    let batch_reader = BatchReader::new(&flow.manifest().name, transport, Namespaces::default(), env);
+    let batch_reader = BatchReader::new(&flow.manifest().name, transport, TenantDirectory::default(), env);
     let mut receivers = Vec::with_capacity(events.len());
     let mut waiters = Vec::with_capacity(events.len());
-    for (namespace, received_at, specs) in events {
+    for (tenant, received_at, specs) in events {
         let (reply, receiver) = oneshot::channel();
         let flow = Arc::clone(flow);
         waiters.push(Waiter {
             request: EventReads {
                 flow,
                 generation,
-                namespace,
+                tenant,
                 received_at,
                 settings: settings.clone(),
                 reads: specs,
@@ -177,20 +177,20 @@ pub async fn read_all(
     join_all(receivers).await.into_iter().map(|result| result.unwrap_or_else(on_dropped)).collect()
 }
 
-/// Partitions the requests by generation and namespace, and reads the partitions concurrently.
+/// Partitions the requests by generation and tenant, and reads the partitions concurrently.
 async fn read_batch(batch_reader: &BatchReader, waiters: Vec<Waiter>) {
-    let mut partitions: BTreeMap<(GenerationNumber, Namespace), Vec<Waiter>> = BTreeMap::new();
+    let mut partitions: BTreeMap<(GenerationNumber, TenantName), Vec<Waiter>> = BTreeMap::new();
     for waiter in waiters {
-        let partition = (waiter.request.generation, waiter.request.namespace.clone());
+        let partition = (waiter.request.generation, waiter.request.tenant.clone());
         partitions.entry(partition).or_default().push(waiter);
     }
     join_all(partitions.into_values().map(|partition| read_partition(batch_reader, partition))).await;
 }
 
-/// Reads for one generation and namespace. Each event gets its reply as soon as its own keys are resolved.
+/// Reads for one generation and tenant. Each event gets its reply as soon as its own keys are resolved.
 async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let Some(first) = partition.first() else { return };
-    let (flow, namespace) = (Arc::clone(&first.request.flow), first.request.namespace.clone());
+    let (flow, tenant) = (Arc::clone(&first.request.flow), first.request.tenant.clone());
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = partition.iter().map(|waiter| waiter.request.deadline).max().unwrap_or(first.request.deadline);
     let context = ReadContext { now, settings: first.request.settings.clone() };
@@ -205,8 +205,7 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
             continue;
         };
         for keys in keys.chunks(reader.keys_max.max(1) as usize) {
-            let group =
-                ReadGroup { flow: flow.as_ref(), namespace: &namespace, reader, context: context.clone(), deadline };
+            let group = ReadGroup { flow: flow.as_ref(), tenant: &tenant, reader, context: context.clone(), deadline };
             let name = name.clone();
             calls.push(batch_reader.read(group, keys.to_vec()).map(move |results| (name.clone(), results)).boxed());
         }

@@ -1,4 +1,4 @@
-//! Reads a group of keys for one reader and namespace, bisecting calls that a single key may have failed.
+//! Reads a group of keys for one reader and tenant, bisecting calls that a single key may have failed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::{Namespace, PackName, ReaderName};
+use forebay_core::model::names::{PackName, ReaderName, TenantName};
 use forebay_core::model::pack::Reader;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_wasm::{DecodedRecords, ReadContext};
 use futures_util::stream::{Stream, unfold};
@@ -34,7 +34,7 @@ pub(in crate::execute) struct BatchReader {
     pub(super) transport: Arc<dyn ReadTransport>,
     pub(super) env: Env,
     pub(super) metrics: ReadMetrics,
-    namespaces: Namespaces,
+    tenants: TenantDirectory,
     semaphores: Mutex<HashMap<ReaderName, Arc<FairSemaphore>>>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct ReadMetrics {
 /// Context shared by all calls for one set of keys.
 pub(super) struct ReadGroup<'a> {
     pub(super) flow: &'a dyn Flow,
-    pub(super) namespace: &'a Namespace,
+    pub(super) tenant: &'a TenantName,
     pub(super) reader: &'a Reader,
     pub(super) context: ReadContext,
     pub(super) deadline: Instant,
@@ -57,10 +57,10 @@ impl BatchReader {
     pub(in crate::execute) fn new(
         pack: &PackName,
         transport: Arc<dyn ReadTransport>,
-        namespaces: Namespaces,
+        tenants: TenantDirectory,
         env: Env,
     ) -> Self {
-        Self { transport, env, metrics: ReadMetrics { pack: pack.clone() }, namespaces, semaphores: Mutex::default() }
+        Self { transport, env, metrics: ReadMetrics { pack: pack.clone() }, tenants, semaphores: Mutex::default() }
     }
 
     /// Returns the reader's concurrency limiter. Each reader has its own, so a slow one delays no other.
@@ -69,7 +69,7 @@ impl BatchReader {
         if semaphores.len() >= CACHED_SEMAPHORES_MAX {
             semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         }
-        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, self.namespaces.clone(), self.env.clone());
+        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, self.tenants.clone(), self.env.clone());
         Arc::clone(semaphores.entry(reader.clone()).or_insert_with(create))
     }
 
@@ -129,15 +129,15 @@ impl BatchReader {
         keys: &[String],
         bisection: &Bisection,
     ) -> Result<DecodedRecords, ReadCallError> {
-        let ReadGroup { flow, namespace, reader, ref context, deadline } = *group;
+        let ReadGroup { flow, tenant, reader, ref context, deadline } = *group;
         let guest_error = |function| move |failure| ReadCallError::guest(reader, function, failure);
         let request = flow.encode_read(reader, keys, context, deadline).await.map_err(guest_error("encode-read"))?;
         let semaphore = self.semaphore(&reader.name);
         let timeout_error =
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
-        let permit = timeout_at(deadline, semaphore.acquire(namespace)).await.map_err(|_| timeout_error())?;
+        let permit = timeout_at(deadline, semaphore.acquire(tenant)).await.map_err(|_| timeout_error())?;
         let _permit = permit.expect("the semaphore outlives its waiters");
-        let call = ReaderCall { pack: &self.metrics.pack, namespace, reader, request };
+        let call = ReaderCall { pack: &self.metrics.pack, tenant, reader, request };
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response = self.transport.call(call, env::partial_deadline(deadline, numerator, denominator)).await?;
         check_status(reader, response.status, &response.headers, self.env.now())?;

@@ -1,13 +1,13 @@
 //! Batch reads: combines the lookups of prepared events into shared calls.
 //!
 //! ```text
-//!  events ──requests──> batcher ──by reader and namespace──> group ──max_keys each──> encode ─> call ─> decode
+//!  events ──requests──> batcher ──by reader and tenant──> group ──max_keys each──> encode ─> call ─> decode
 //!    ^                                                                                                    │
 //!    └──────────────────────────────── readings or a failure, per event ──────────────────────────────────┘
 //! ```
 //!
 //! Invariants:
-//! - Keys are deduplicated within a batch. Namespaces never share a call, because their secrets differ.
+//! - Keys are deduplicated within a batch. Tenants never share a call, because their secrets differ.
 //! - A bad key fails only the events that requested it. If one key may have failed a whole call, the call is split and
 //!   retried a bounded number of times (see `bisect`).
 //! - An event waits only for its own readers, and never past its own deadline.

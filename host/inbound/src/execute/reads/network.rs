@@ -112,7 +112,7 @@ impl HttpReadTransport {
     /// Builds a header value from the newest secret. Errors are transient, to give the operator time to fix it.
     fn secret_header(&self, call: &ReaderCall<'_>, header: &SecretHeader) -> Result<HeaderValue, ReadCallError> {
         let secret_error = |reason: String| ReadCallError::transient(CallOutcome::NoSecret, call.reader, None, reason);
-        let secrets = self.secrets.get_for_pack(call.namespace, call.pack, &header.secret);
+        let secrets = self.secrets.get_for_pack(call.tenant, call.pack, &header.secret);
         let secrets = secrets.map_err(|error| secret_error(error.to_string()))?;
         let newest = secrets.first().ok_or_else(|| secret_error("secret is empty".to_owned()))?;
         let value = [header.prefix.as_bytes(), newest.expose()].concat();

@@ -202,7 +202,7 @@ impl ReadTransport for MockProvider {
         let body = String::from_utf8(call.request.body.to_vec()).unwrap();
         let keys: Vec<&str> = body.split(',').collect();
         let owned_keys = keys.iter().map(|key| (*key).to_owned()).collect();
-        self.calls.lock().push((call.namespace.to_string(), owned_keys));
+        self.calls.lock().push((call.tenant.to_string(), owned_keys));
         let reply = (self.script)(&keys);
         let reader = call.reader;
         async move {
@@ -430,7 +430,7 @@ async fn readings_and_output_digest_are_recorded() {
 }
 
 #[tokio::test]
-async fn namespaces_do_not_share_calls() {
+async fn tenants_do_not_share_calls() {
     let (harness, provider) = (Harness::new().await, MockProvider::with_all_records());
     let flow = ReadingFlow::with_limits(100, LONG_DEADLINE);
     let events = [("acme", "a"), ("other", "a"), ("acme", "b")]

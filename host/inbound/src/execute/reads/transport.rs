@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::{Namespace, PackName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::parse_retry_after;
@@ -32,8 +32,8 @@ pub trait ReadTransport: Send + Sync {
 pub struct ReaderCall<'a> {
     /// The pack that declares the reader.
     pub pack: &'a PackName,
-    /// The namespace whose secrets are used.
-    pub namespace: &'a Namespace,
+    /// The tenant whose secrets are used.
+    pub tenant: &'a TenantName,
     /// The reader's declaration.
     pub reader: &'a Reader,
     /// The request encoded by the guest.

@@ -90,7 +90,7 @@ fn expected_hmac() -> Vec<u8> {
 
 // ADM-4
 #[test]
-fn body_handshakes_are_distinguished_from_deliveries() {
+fn body_handshakes_are_distinguished_from_webhooks() {
     let respond = |handshake: &Handshake, body: &str| reply_to_body(handshake, body.as_bytes(), || None).unwrap();
     let slack = r#"{"token":"t","challenge":"3eZbrw1a","type":"url_verification"}"#;
     assert_eq!(respond(&Handshake::Slack, slack), Some(HandshakeReply::Text("3eZbrw1a".to_owned())));
@@ -100,7 +100,7 @@ fn body_handshakes_are_distinguished_from_deliveries() {
     );
     let interaction = r#"{"application_id":"1","id":"12","token":"aW","type":1,"user":{"id":"1"},"version":1}"#;
     assert_eq!(respond(&Handshake::Discord, interaction), Some(HandshakeReply::Json(r#"{"type":1}"#.to_owned())));
-    for (handshake, delivery) in [
+    for (handshake, webhook) in [
         (Handshake::Slack, r#"{"type":"event_callback","event":{"type":"url_verification","challenge":"x"}}"#),
         (Handshake::Slack, r#"{"type":"url_verification"}"#),
         (Handshake::Slack, "payload=x"),
@@ -109,6 +109,6 @@ fn body_handshakes_are_distinguished_from_deliveries() {
         (Handshake::Dropbox, slack),
         (meta(), slack),
     ] {
-        assert_eq!(respond(&handshake, delivery), None, "{handshake:?} {delivery}");
+        assert_eq!(respond(&handshake, webhook), None, "{handshake:?} {webhook}");
     }
 }

@@ -14,18 +14,18 @@ fn pointer(text: &str) -> Option<KeyRule> {
     Some(KeyRule::Pointer(text.to_owned()))
 }
 
-fn route(delivery_key: Option<KeyRule>, source_key: Option<KeyRule>) -> Route {
+fn route(dedup_key: Option<KeyRule>, source_key: Option<KeyRule>) -> Route {
     let ordering = if source_key.is_some() { Ordering::Source } else { Ordering::None };
-    Route { delivery_key, source_key, ordering, ..plain_route("hooks") }
+    Route { dedup_key, source_key, ordering, ..plain_route("hooks") }
 }
 
 fn extract(route: &Route, headers: &HeaderMap, body: &[u8]) -> Keys {
     super::extract(route, headers, body, Extent::Request)
 }
 
-fn keys(delivery: Option<&str>, source: Option<&str>) -> Keys {
+fn keys(webhook: Option<&str>, source: Option<&str>) -> Keys {
     Keys {
-        delivery: delivery.map(str::to_owned),
+        webhook: webhook.map(str::to_owned),
         source: source.map(str::to_owned),
         event_type: None,
         queue_class: QueueClass::Default,
@@ -68,8 +68,8 @@ fn route_without_rules_requires_no_keys() {
 
 // ADM-7
 #[test]
-fn missing_delivery_key_is_flagged() {
-    let missing = flagged(&[Anomaly::DeliveryKeyMissing]);
+fn missing_dedup_key_is_flagged() {
+    let missing = flagged(&[Anomaly::DedupKeyMissing]);
     let by_header = route(header(DELIVERY), None);
     let repeated = headers(&[(DELIVERY, b"1"), (DELIVERY, b"1")]);
     for request in [headers(&[]), headers(&[(DELIVERY, b"")]), headers(&[(DELIVERY, b"\xff")]), repeated] {
@@ -82,7 +82,7 @@ fn missing_delivery_key_is_flagged() {
     for body in ["", "id=1", r#"{"id": 1"#] {
         assert_eq!(
             extract(&by_pointer, &HeaderMap::new(), body.as_bytes()),
-            flagged(&[Anomaly::DeliveryKeyMissing, Anomaly::BodyNotJson]),
+            flagged(&[Anomaly::DedupKeyMissing, Anomaly::BodyNotJson]),
             "{body}"
         );
     }
@@ -108,7 +108,7 @@ fn unordered_route_has_no_source_key() {
 #[test]
 fn long_keys_are_hashed_and_stay_distinct() {
     let rule = route(header(DELIVERY), None);
-    let key_for = |key: &str| extract(&rule, &headers(&[(DELIVERY, key.as_bytes())]), b"").delivery.unwrap();
+    let key_for = |key: &str| extract(&rule, &headers(&[(DELIVERY, key.as_bytes())]), b"").webhook.unwrap();
     let longest = "k".repeat(KEY_BYTES_MAX);
     assert_eq!(key_for(&longest), longest);
     let (first, second) = (key_for(&format!("{longest}1")), key_for(&format!("{longest}2")));
@@ -121,7 +121,7 @@ fn keys_with_trailing_spaces_stay_distinct() {
     let rule = route(pointer("/id"), None);
     let key_for = |id: &str| {
         let body = serde_json::json!({ "id": id }).to_string();
-        extract(&rule, &HeaderMap::new(), body.as_bytes()).delivery.unwrap()
+        extract(&rule, &HeaderMap::new(), body.as_bytes()).webhook.unwrap()
     };
     assert_eq!((key_for("a"), key_for(" a")), ("a".to_owned(), " a".to_owned()));
     let mut keys: Vec<String> = ["a ", "a  ", " ", "  "].map(key_for).to_vec();
@@ -158,7 +158,7 @@ fn queue_class_is_fixed_or_selected_by_value() {
 #[test]
 fn composite_key_is_unambiguous() {
     let rule = Some(KeyRule::Pointers(vec!["/a".to_owned(), "/b".to_owned()]));
-    let key = |body: &str| extract(&route(rule.clone(), None), &HeaderMap::new(), body.as_bytes()).delivery;
+    let key = |body: &str| extract(&route(rule.clone(), None), &HeaderMap::new(), body.as_bytes()).webhook;
     assert_eq!(key(r#"{"a":1,"b":"x"}"#), Some("1:1,1:x,".to_owned()));
     // Values that contain the separators must not collide.
     assert_ne!(key(r#"{"a":"1","b":"1:x,"}"#), key(r#"{"a":"1,1:1","b":"x"}"#));
@@ -181,5 +181,5 @@ fn type_fits_its_column() {
 fn json_strings_are_not_form_fields() {
     let route = route(Some(KeyRule::Field("id".to_owned())), None);
     assert_eq!(extract(&route, &HeaderMap::new(), b"a=1&id=x+y"), keys(Some("x y"), None));
-    assert_eq!(extract(&route, &HeaderMap::new(), br#"{"text":"&id=x&"}"#).delivery, None);
+    assert_eq!(extract(&route, &HeaderMap::new(), br#"{"text":"&id=x&"}"#).webhook, None);
 }

@@ -1,6 +1,6 @@
 //! Explains a rejection to the operator, using the route's settings and the request's header names.
 
-use forebay_core::model::names::{Namespace, RouteName, SecretName};
+use forebay_core::model::names::{RouteName, SecretName, TenantName};
 use forebay_core::model::verification::Verification;
 
 use crate::intake::response::Rejection;
@@ -9,18 +9,18 @@ use crate::intake::routes::RouteEntry;
 /// Explains a request that resembles no route. Only valid names are quoted, since other paths may contain a token.
 pub(super) fn for_unknown_path(path: &str) -> String {
     let names = path.strip_prefix("/in/").and_then(|rest| rest.split_once('/'));
-    match names.map(|(namespace, route)| (namespace.parse::<Namespace>(), route.parse::<RouteName>())) {
-        Some((Ok(namespace), Ok(route))) => format!(
-            "Either `{namespace}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
+    match names.map(|(tenant, route)| (tenant.parse::<TenantName>(), route.parse::<RouteName>())) {
+        Some((Ok(tenant), Ok(route))) => format!(
+            "Either `{tenant}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
              the provider's URL and `forebay pack list`."
         ),
-        _ => "The path is not /in/NAMESPACE/ROUTE. This is a scanner, or a proxy rewrites the path.".to_owned(),
+        _ => "The path is not /in/TENANT/ROUTE. This is a scanner, or a proxy rewrites the path.".to_owned(),
     }
 }
 
 /// Explains the rejection of a request that was meant for `entry`.
 pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: &[String]) -> String {
-    let RouteEntry { namespace, route, .. } = entry;
+    let RouteEntry { tenant, route, .. } = entry;
     let secret = route.verification.secret().map_or("", SecretName::as_str);
     match rejection {
         Rejection::SignatureMismatch => {
@@ -34,7 +34,7 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
                 Verification::Plain | Verification::SharedToken { .. } | Verification::Basic { .. } => "",
             };
             format!(
-                "The secret `{secret}` differs from the provider's. Check the file `{namespace}/{secret}` in the \
+                "The secret `{secret}` differs from the provider's. Check the file `{tenant}/{secret}` in the \
                  secrets directory, or `{secret}` if there is none. A stored secret overrides both.{alternative}"
             )
         }
@@ -43,7 +43,7 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
             format!("The secret `{secret}` or the handshake token is missing or malformed. Run `forebay doctor`.")
         }
         Rejection::NoRoute => format!(
-            "The path must be exactly /in/{namespace}/{}. Check its prefix, its case and any extra slashes.",
+            "The path must be exactly /in/{tenant}/{}. Check its prefix, its case and any extra slashes.",
             route.path
         ),
         _ => general_advice(rejection).to_owned(),
@@ -96,11 +96,11 @@ fn general_advice(rejection: Rejection) -> &'static str {
         Rejection::UploadsFull => {
             "Newer uploads displaced this slow one. If the sender is genuine, raise `intake.bytes_max_mib`."
         }
-        Rejection::RequestsFull | Rejection::BytesFull | Rejection::NamespaceFull | Rejection::StoreBusy => {
+        Rejection::RequestsFull | Rejection::BytesFull | Rejection::TenantFull | Rejection::StoreBusy => {
             "Deliveries arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max`, \
              `intake.bytes_max_mib` and the `store.queue_*` limits."
         }
         Rejection::Stopping => "The host was shutting down.",
-        _ => "The delivery could not be stored, or its commit is unconfirmed. Check the host's log and the database.",
+        _ => "The webhook could not be stored, or its commit is unconfirmed. Check the host's log and the database.",
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of accepted, duplicate and rejected deliveries.
+//! Tests of accepted, duplicate and rejected webhooks.
 
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::{AckResponse, KeyRule, Ordering, QueueClassRule, Route};
@@ -7,13 +7,13 @@ use http::StatusCode;
 
 use super::client::request;
 use super::fixture::{
-    Harness, NOW, Setup, base64_signature, delivery, github_route, header_name, plain_route, preset_route, signature,
+    Harness, NOW, Setup, base64_signature, github_route, header_name, plain_route, preset_route, signature, webhook,
 };
 use crate::intake::IntakeOptions;
 
 // ADM-3, MAT-1
 #[tokio::test]
-async fn accepted_delivery_is_stored_and_matches_receipt() {
+async fn accepted_webhook_is_stored_and_matches_receipt() {
     let harness = Harness::start(Setup::default()).await;
     let body = br#"{"repository": {"id": 9007199254740993}, "text": "caf\u00e9"}"#;
     let signature = signature(body);
@@ -35,7 +35,7 @@ async fn accepted_delivery_is_stored_and_matches_receipt() {
     });
     assert_eq!(reply.json(), expected);
     assert_eq!(event.body.as_ref(), body);
-    assert_eq!(event.delivery_key, "d-1");
+    assert_eq!(event.dedup_key, "d-1");
     assert_eq!(event.source_key.as_deref(), Some("9007199254740993"));
     assert_eq!(event.content_type, "application/json; charset=utf-8");
     assert_eq!(event.received_at, NOW);
@@ -49,7 +49,7 @@ async fn accepted_delivery_is_stored_and_matches_receipt() {
 async fn empty_ack_is_sent_after_commit() {
     let route = Route {
         response: AckResponse::Empty(StatusCode::NO_CONTENT),
-        delivery_key: Some(KeyRule::Header(header_name("x-id"))),
+        dedup_key: Some(KeyRule::Header(header_name("x-id"))),
         ..plain_route("empty")
     };
     let harness = Harness::start(Setup { routes: vec![route], ..Setup::default() }).await;
@@ -111,7 +111,7 @@ async fn encoded_body_is_stored_and_flagged() {
 }
 
 #[tokio::test]
-async fn route_without_delivery_key_does_not_deduplicate() {
+async fn route_without_dedup_key_does_not_deduplicate() {
     let harness = Harness::start(Setup::default()).await;
     for _ in 0..2 {
         let reply = harness.send(&request("POST", "/in/acme/plain", &[], b"")).await;
@@ -119,13 +119,13 @@ async fn route_without_delivery_key_does_not_deduplicate() {
     }
     let events = harness.events().await;
     assert_eq!(events.len(), 2);
-    assert!(events.iter().all(|event| event.delivery_key == event.receipt_id.to_string() && event.body.is_empty()));
+    assert!(events.iter().all(|event| event.dedup_key == event.receipt_id.to_string() && event.body.is_empty()));
 }
 
 #[tokio::test]
-async fn delivery_without_source_key_is_stored_and_counted() {
+async fn webhook_without_source_key_is_stored_and_counted() {
     let harness = Harness::start(Setup::default()).await;
-    assert_eq!(harness.send(&delivery("form", b"payload=%7B%7D")).await.status, 202);
+    assert_eq!(harness.send(&webhook("form", b"payload=%7B%7D")).await.status, 202);
     let events = harness.events().await;
     assert_eq!((events.len(), &events[0].source_key), (1, &None));
     assert_eq!(harness.anomaly_count("source_key_missing"), 1);
@@ -135,7 +135,7 @@ async fn delivery_without_source_key_is_stored_and_counted() {
 #[tokio::test]
 async fn redelivery_is_deduplicated() {
     let harness = Harness::start(Setup::default()).await;
-    let raw_request = delivery("d-1", br#"{"repository": {"id": 1}}"#);
+    let raw_request = webhook("d-1", br#"{"repository": {"id": 1}}"#);
     let first = harness.send(&raw_request).await;
     let second = harness.send(&raw_request).await;
     let mut expected = first.json();
@@ -150,18 +150,18 @@ async fn redelivery_is_deduplicated() {
 async fn same_key_with_different_payload_is_new_event() {
     let harness = Harness::start(Setup::default()).await;
     for (body, duplicate) in [(b"[1]", false), (b"[2]", false), (b"[2]", true)] {
-        assert_eq!(harness.send(&delivery("d-1", body)).await.json()["duplicate"], duplicate);
+        assert_eq!(harness.send(&webhook("d-1", body)).await.json()["duplicate"], duplicate);
     }
-    assert_eq!((harness.events().await.len(), harness.anomaly_count("delivery_key_reused")), (2, 1));
+    assert_eq!((harness.events().await.len(), harness.anomaly_count("dedup_key_reused")), (2, 1));
     assert_eq!(harness.metric(r#"forebay_intake_duplicates_total{kind="exact"}"#), 1.0);
 }
 
 // ADM-5
 #[tokio::test]
 async fn body_key_deduplicates_replay_with_forged_headers() {
-    let routes = vec![preset_route("github", "delivery_key = 'body'")];
+    let routes = vec![preset_route("github", "dedup_key = 'body'")];
     let harness = Harness::start(Setup { routes, ..Setup::default() }).await;
-    harness.send(&delivery("d-1", b"{}")).await;
+    harness.send(&webhook("d-1", b"{}")).await;
     let signature = signature(b"{}");
     let forged = [("x-github-delivery", "d-2"), ("x-github-event", "delete"), ("x-hub-signature-256", &signature)];
     assert_eq!(harness.send(&request("POST", "/in/acme/github", &forged, b"{}")).await.json()["duplicate"], true);
@@ -176,7 +176,7 @@ async fn body_key_deduplicates_replay_with_forged_headers() {
 async fn concurrent_duplicates_store_one_event() {
     const SENDERS: usize = 50;
     let harness = Harness::start(Setup::default()).await;
-    let raw_request = delivery("d-1", br#"{"repository": {"id": 1}}"#);
+    let raw_request = webhook("d-1", br#"{"repository": {"id": 1}}"#);
     let replies = futures_util::future::join_all((0..SENDERS).map(|_| harness.send(&raw_request))).await;
     let events = harness.events().await;
     assert_eq!(events.len(), 1);
@@ -187,10 +187,10 @@ async fn concurrent_duplicates_store_one_event() {
     }
 }
 
-// ADM-5: A delivery is identified by namespace, route and key.
+// ADM-5: A webhook is identified by tenant, route and key.
 #[tokio::test]
-async fn delivery_keys_are_scoped_to_route() {
-    let keyed = |path| Route { delivery_key: Some(KeyRule::Header(header_name("x-id"))), ..plain_route(path) };
+async fn dedup_keys_are_scoped_to_route() {
+    let keyed = |path| Route { dedup_key: Some(KeyRule::Header(header_name("x-id"))), ..plain_route(path) };
     let harness = Harness::start(Setup { routes: vec![keyed("one"), keyed("two")], ..Setup::default() }).await;
     for path in ["/in/acme/one", "/in/acme/two"] {
         let reply = harness.send(&request("POST", path, &[("x-id", "1")], path.as_bytes())).await;
@@ -234,7 +234,7 @@ async fn unusual_bodies_and_content_types_are_stored_verbatim() {
     let events = harness.events().await;
     assert_eq!(events.len(), bodies.len());
     for event in events {
-        let index: usize = event.delivery_key.parse().unwrap();
+        let index: usize = event.dedup_key.parse().unwrap();
         assert_eq!(event.body.as_ref(), bodies[index]);
         assert_eq!(event.content_type, if index == 0 { "" } else { "text/x-odd; charset=\"utf-16\"" });
     }
@@ -245,8 +245,8 @@ async fn unusual_bodies_and_content_types_are_stored_verbatim() {
 async fn large_body_is_validated_on_blocking_pool() {
     let harness = Harness::start(Setup::default()).await;
     let body = format!(r#"{{"pad": "{}", "repository": {{"id": 5}}}}"#, "x".repeat(900_000));
-    assert_eq!(harness.send(&delivery("large", body.as_bytes())).await.status, 202);
-    let mut forged = delivery("forged", body.as_bytes());
+    assert_eq!(harness.send(&webhook("large", body.as_bytes())).await.status, 202);
+    let mut forged = webhook("forged", body.as_bytes());
     let last = forged.len() - 1;
     forged[last] = b' ';
     assert_eq!(harness.send(&forged).await.status, 401);

@@ -12,7 +12,7 @@ use forebay_core::model::pack::{
     AckResponse, Coalescing, FailedHeadPolicy, GuestLimits, Manifest, Ordering, QueueClassRule, ReusedKey, Route,
 };
 use forebay_core::model::queue::{QueueClass, QueueClasses};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env;
@@ -44,7 +44,7 @@ pub(in crate::intake) fn plain_route(path: &str) -> Route {
         path: path.parse().unwrap(),
         verification: Verification::Plain,
         event_list: None,
-        delivery_key: None,
+        dedup_key: None,
         reused_key: ReusedKey::NewEvent,
         event_type: None,
         header_aliases: Vec::new(),
@@ -95,7 +95,7 @@ pub(in crate::intake) fn options() -> IntakeOptions {
         upload_bytes_max: 64 * 1024 * 1024,
         requests_max: 256,
         bytes_max: 64 * 1024 * 1024,
-        namespaces: namespaces(&["acme"]),
+        tenants: tenants(&["acme"]),
         body_bytes_max: 1024 * 1024,
         deadline: Duration::from_secs(60),
         public_url: None,
@@ -151,7 +151,7 @@ impl Harness {
         let manifest = Arc::new(manifest(pack().as_str(), setup.routes));
         let active = ActiveGeneration { pack: pack(), number: GENERATION, manifest };
         let routes = RouteTable::empty();
-        routes.replace(&namespaces(&["acme"]), &[active]).unwrap();
+        routes.replace(&tenants(&["acme"]), &[active]).unwrap();
         let secrets = Secrets::open(&secrets_dir, env.clone()).unwrap();
 
         let recorder = PrometheusBuilder::new().build_recorder();
@@ -226,8 +226,8 @@ pub(super) fn base64_signature(message: &[u8]) -> String {
     data_encoding::BASE64.encode(&mac.finalize().into_bytes())
 }
 
-/// Serializes a signed GitHub delivery.
-pub(super) fn delivery(id: &str, body: &[u8]) -> Vec<u8> {
+/// Serializes a signed GitHub webhook.
+pub(super) fn webhook(id: &str, body: &[u8]) -> Vec<u8> {
     let signature = signature(body);
     let headers = [("x-github-delivery", id), ("x-hub-signature-256", &signature), ("x-github-event", "push")];
     request("POST", "/in/acme/github", &headers, body)
@@ -237,6 +237,6 @@ pub(super) fn header_name(name: &'static str) -> HeaderName {
     HeaderName::from_static(name)
 }
 
-pub(in crate::intake) fn namespaces(names: &[&str]) -> Namespaces {
+pub(in crate::intake) fn tenants(names: &[&str]) -> TenantDirectory {
     names.iter().map(|name| (name.parse().unwrap(), 1)).collect()
 }

@@ -7,9 +7,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::client::request;
-use super::fixture::{
-    Harness, NOW, SECRET, Setup, base64_signature, delivery, github_route, plain_route, preset_route,
-};
+use super::fixture::{Harness, NOW, SECRET, Setup, base64_signature, github_route, plain_route, preset_route, webhook};
 
 /// Serializes a Slack request signed with `secret`.
 fn slack_request(body: &[u8], secret: &str) -> Vec<u8> {
@@ -37,7 +35,7 @@ async fn slack_challenge_is_echoed_and_not_stored() {
     assert_eq!(harness.metric("forebay_intake_handshakes_total"), 1.0);
 }
 
-// ADM-4: The X handshake signs any token with the delivery secret.
+// ADM-4: The X handshake signs any token with the webhook secret.
 #[tokio::test]
 async fn x_handshake_is_not_a_signing_oracle() {
     let route = preset_route("x", "");
@@ -63,9 +61,9 @@ async fn x_handshake_is_not_a_signing_oracle() {
 
 // ADM-4
 #[tokio::test]
-async fn meta_route_checks_token_and_accepts_deliveries() {
+async fn meta_route_checks_token_and_accepts_webhooks() {
     let handshake = Some(Handshake::Meta { secret: "token".parse().unwrap() });
-    let route = Route { handshake, delivery_key: Some(KeyRule::Body), ..github_route("github") };
+    let route = Route { handshake, dedup_key: Some(KeyRule::Body), ..github_route("github") };
     let harness = Harness::start(Setup { routes: vec![route, plain_route("plain")], ..Setup::default() }).await;
     let challenge = |route: &str, token: &str| {
         let path = format!("/in/acme/{route}?hub.mode=subscribe&hub.verify_token={token}&hub.challenge=1158201444");
@@ -78,14 +76,14 @@ async fn meta_route_checks_token_and_accepts_deliveries() {
     assert_eq!(harness.send(&challenge("plain", &token)).await.status, 405, "route has no handshake");
     assert_eq!(harness.send(&request("GET", "/in/acme/github", &[], b"")).await.status, 405);
 
-    // The delivery key is the hash of the body.
+    // The dedup key is the hash of the body.
     let body = br#"{"repository":{"id":1}}"#;
-    let first = harness.send(&delivery("one", body)).await;
+    let first = harness.send(&webhook("one", body)).await;
     assert_eq!((first.status, first.json()["duplicate"].as_bool()), (202, Some(false)));
-    let duplicate = harness.send(&delivery("two", body)).await;
+    let duplicate = harness.send(&webhook("two", body)).await;
     assert_eq!((duplicate.status, duplicate.json()["duplicate"].as_bool()), (202, Some(true)));
-    let other = harness.send(&delivery("one", br#"{"repository":{"id":2}}"#)).await;
+    let other = harness.send(&webhook("one", br#"{"repository":{"id":2}}"#)).await;
     assert_eq!((other.status, other.json()["duplicate"].as_bool()), (202, Some(false)));
-    assert!(harness.events().await.iter().all(|event| event.delivery_key.starts_with("sha256:")));
+    assert!(harness.events().await.iter().all(|event| event.dedup_key.starts_with("sha256:")));
     assert_eq!(harness.events().await.len(), 2);
 }

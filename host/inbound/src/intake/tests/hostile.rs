@@ -1,7 +1,7 @@
 //! Tests of slow and hostile clients that share an address with honest senders.
 
 use super::client::{head, request};
-use super::fixture::{Harness, Setup, delivery, options};
+use super::fixture::{Harness, Setup, options, webhook};
 use super::overload::assert_unavailable;
 use crate::intake::IntakeOptions;
 use crate::intake::connections::UNAUTHENTICATED_REQUESTS_MAX;
@@ -20,7 +20,7 @@ async fn start(connections_max: usize) -> Harness {
 
 // ADM-8
 #[tokio::test]
-async fn stalling_at_any_stage_does_not_block_deliveries() {
+async fn stalling_at_any_stage_does_not_block_webhooks() {
     let stages = [
         ("silent", Vec::new()),
         ("head", b"POST /in/acme/github HTTP/1.1\r\nx-slow: ".to_vec()),
@@ -33,7 +33,7 @@ async fn stalling_at_any_stage_does_not_block_deliveries() {
     for (stage, bytes) in stages {
         let harness = start(8).await;
         let mut kept_alive = harness.connect().await;
-        kept_alive.send(&delivery("before", b"1")).await;
+        kept_alive.send(&webhook("before", b"1")).await;
         assert_eq!(kept_alive.reply().await.status, 202);
         let mut stalled = Vec::new();
         for _ in 0..2 * EVICTING_MAX {
@@ -41,8 +41,8 @@ async fn stalling_at_any_stage_does_not_block_deliveries() {
             connection.send(&bytes).await;
             stalled.push(connection);
         }
-        assert_eq!(harness.send(&delivery("new", b"2")).await.status, 202, "{stage}");
-        kept_alive.send(&delivery("after", b"3")).await;
+        assert_eq!(harness.send(&webhook("new", b"2")).await.status, 202, "{stage}");
+        kept_alive.send(&webhook("after", b"3")).await;
         assert_eq!(kept_alive.reply().await.status, 202, "{stage}");
         assert!(harness.metric("forebay_intake_connections") <= 8.0, "{stage}");
     }
@@ -73,7 +73,7 @@ async fn stalled_upload_yields_its_memory() {
     while harness.metric("forebay_intake_upload_bytes") < 100_000.0 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(harness.send(&delivery("large", &vec![b'x'; 100_000])).await.status, 202);
+    assert_eq!(harness.send(&webhook("large", &vec![b'x'; 100_000])).await.status, 202);
     assert_unavailable(&stalled.reply().await);
     assert_eq!(harness.response_count(503, "uploads_full"), 1);
     assert_eq!(harness.metric("forebay_intake_upload_bytes"), 0.0);
@@ -85,7 +85,7 @@ async fn unauthenticated_pipeline_is_cut_off() {
     let harness = start(8).await;
     let mut connection = harness.connect().await;
     let forged = request("POST", PATH, &[], b"{}");
-    connection.send(&[forged.repeat(10), delivery("resets-the-count", b"{}"), forged.repeat(100)].concat()).await;
+    connection.send(&[forged.repeat(10), webhook("resets-the-count", b"{}"), forged.repeat(100)].concat()).await;
     connection.closed().await;
     assert_eq!(harness.response_count(401, "signature_missing"), u64::from(10 + UNAUTHENTICATED_REQUESTS_MAX));
 }

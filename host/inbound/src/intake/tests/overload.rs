@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use forebay_core::model::verification::Verification;
-use forebay_store::testing::namespace;
+use forebay_store::testing::tenant;
 
 use super::client::{Connection, Reply, head, request};
-use super::fixture::{Harness, Setup, delivery, plain_route};
+use super::fixture::{Harness, Setup, plain_route, webhook};
 use crate::intake::IntakeOptions;
 use crate::intake::server::ServerLimits;
 
@@ -36,7 +36,7 @@ pub(super) fn assert_unavailable(reply: &Reply) {
 async fn request_limit_returns_503_and_stores_nothing() {
     let options = IntakeOptions { requests_max: 1, ..Setup::default().options };
     let harness = Harness::start(Setup { options, ..Setup::default() }).await;
-    let first = harness.intake.budget.admit(&namespace(), 0).unwrap();
+    let first = harness.intake.budget.admit(&tenant(), 0).unwrap();
     assert_eq!(harness.metric("forebay_intake_in_flight"), 1.0);
     let mut second = harness.connect().await;
     second.send(&post(BODY)).await;
@@ -64,15 +64,14 @@ async fn byte_limit_returns_503() {
 
 // ADM-2, ADM-8
 #[tokio::test]
-async fn burst_is_limited_to_its_namespace() {
-    let options =
-        IntakeOptions { namespaces: super::fixture::namespaces(&["acme", "other"]), ..Setup::default().options };
+async fn burst_is_limited_to_its_tenant() {
+    let options = IntakeOptions { tenants: super::fixture::tenants(&["acme", "other"]), ..Setup::default().options };
     let harness = Harness::start(Setup { options, ..Setup::default() }).await;
-    for (noisy, status) in [("other".parse().unwrap(), 202), (namespace(), 503)] {
+    for (noisy, status) in [("other".parse().unwrap(), 202), (tenant(), 503)] {
         let _burst: Vec<_> = std::iter::from_fn(|| harness.intake.budget.admit(&noisy, 1).ok()).collect();
         assert_eq!(harness.send(&post(BODY)).await.status, status);
     }
-    assert_eq!(harness.response_count(503, "namespace_full"), 1);
+    assert_eq!(harness.response_count(503, "tenant_full"), 1);
 }
 
 // ADM-1
@@ -116,15 +115,15 @@ async fn unavailable_store_returns_503() {
 
 // ADM-3
 #[tokio::test]
-async fn verified_delivery_survives_client_disconnect() {
+async fn verified_webhook_survives_client_disconnect() {
     let harness = Harness::start(Setup::default()).await;
     let mut work = harness.store.subscribe_work();
     let mut connection = harness.connect().await;
-    connection.send(&delivery("d-1", b"{}")).await;
+    connection.send(&webhook("d-1", b"{}")).await;
     drop(connection);
     work.changed().await.unwrap();
     let events = harness.events().await;
-    assert_eq!((events.len(), events[0].delivery_key.as_str()), (1, "d-1"));
+    assert_eq!((events.len(), events[0].dedup_key.as_str()), (1, "d-1"));
 }
 
 // ADM-2

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_store::testing::{GENERATION, pack};
 
@@ -21,7 +21,7 @@ async fn entries_name_the_cause_and_contain_no_values() {
         ("/in/acme/github", "x-other", "No secret is set at the provider"),
         ("/hooks/in/acme/GitHub/", "x-other", "must be exactly /in/acme/github."),
         ("/in/acme/gihtub", "x-other", "none of its active packs declares the route `gihtub`"),
-        ("/in/acme/github/hunter2", "x-other", "The path is not /in/NAMESPACE/ROUTE"),
+        ("/in/acme/github/hunter2", "x-other", "The path is not /in/TENANT/ROUTE"),
     ] {
         let harness = Harness::start(Setup::default()).await;
         let reply = harness.send(&request("POST", path, &[(header, &wrong)], b"hunter2")).await;
@@ -36,12 +36,12 @@ async fn entries_name_the_cause_and_contain_no_values() {
 
 #[test]
 fn floods_are_bounded_and_do_not_hide_other_reasons() {
-    let namespaces: Vec<Namespace> = (0..1_100).map(|number| format!("n{number}").parse().unwrap()).collect();
+    let tenants: Vec<TenantName> = (0..1_100).map(|number| format!("n{number}").parse().unwrap()).collect();
     let manifest = Arc::new(manifest("pack", vec![plain_route("hook")]));
     let (routes, log) = (RouteTable::empty(), RejectionLog::default());
     routes
         .replace(
-            &namespaces.iter().map(|name| (name.clone(), 1)).collect(),
+            &tenants.iter().map(|name| (name.clone(), 1)).collect(),
             &[ActiveGeneration { pack: pack(), number: GENERATION, manifest }],
         )
         .unwrap();
@@ -54,12 +54,12 @@ fn floods_are_bounded_and_do_not_hide_other_reasons() {
         record(Rejection::Method, "/in/n0/hook", second);
         record(Rejection::NoRoute, &format!("/in/n0/scan-{second}"), second);
     }
-    let counts: Vec<_> = log.list(namespaces.first(), None, 100).iter().map(|entry| entry.count).collect();
+    let counts: Vec<_> = log.list(tenants.first(), None, 100).iter().map(|entry| entry.count).collect();
     assert_eq!(counts, [10, 10, 10, 10, 10, 1]);
     assert_eq!(log.list(None, None, 100).len(), 11);
 
-    for namespace in &namespaces {
-        record(Rejection::Truncated, &format!("/in/{namespace}/hook"), 3_000);
+    for tenant in &tenants {
+        record(Rejection::Truncated, &format!("/in/{tenant}/hook"), 3_000);
     }
     assert_eq!(log.list(None, None, usize::MAX).len(), 1_024);
 }

@@ -1,13 +1,13 @@
 //! Protocol-level tests with chunked, malformed and hostile HTTP.
 
 use super::client::{head, request};
-use super::fixture::{Harness, Setup, delivery, signature};
+use super::fixture::{Harness, Setup, signature, webhook};
 use crate::intake::IntakeOptions;
 use crate::intake::server::HEAD_BYTES_MAX;
 
 const PLAIN: &str = "/in/acme/plain";
 
-/// Serializes a signed delivery with chunked transfer encoding.
+/// Serializes a signed webhook with chunked transfer encoding.
 fn chunked(chunks: &[&str], extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let signature = signature(chunks.concat().as_bytes());
     let headers = [
@@ -200,7 +200,7 @@ async fn invalid_http_is_rejected_and_counted() {
 async fn pipelined_responses_are_in_order() {
     let harness = Harness::start(Setup::default()).await;
     let mut connection = harness.connect().await;
-    let pipelined = [delivery("d-1", b"{}"), request("GET", PLAIN, &[], b""), delivery("d-2", b"{}")].concat();
+    let pipelined = [webhook("d-1", b"{}"), request("GET", PLAIN, &[], b""), webhook("d-2", b"{}")].concat();
     connection.send(&pipelined).await;
     for status in [202, 405, 202] {
         assert_eq!(connection.reply().await.status, status);
@@ -212,7 +212,7 @@ async fn pipelined_responses_are_in_order() {
 async fn half_closed_client_receives_response() {
     let harness = Harness::start(Setup::default()).await;
     let mut connection = harness.connect().await;
-    connection.send(&delivery("d-1", b"{}")).await;
+    connection.send(&webhook("d-1", b"{}")).await;
     connection.shutdown_write().await;
     assert_eq!(connection.reply().await.status, 202);
     connection.closed().await;

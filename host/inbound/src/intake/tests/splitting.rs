@@ -12,18 +12,18 @@ fn pointer(text: &str) -> Option<KeyRule> {
 }
 
 /// Returns a route that expects up to three events per request.
-fn batch_route(delivery_key: Option<KeyRule>) -> Route {
+fn batch_route(dedup_key: Option<KeyRule>) -> Route {
     Route {
         event_list: Some(EventList { pointer: "/events".to_owned(), events_max: 3 }),
-        delivery_key,
+        dedup_key,
         source_key: pointer("/repo"),
-        ordering: Ordering::Delivery,
+        ordering: Ordering::Route,
         ..plain_route("batch")
     }
 }
 
-async fn start(delivery_key: Option<KeyRule>) -> Harness {
-    Harness::start(Setup { routes: vec![batch_route(delivery_key)], ..Setup::default() }).await
+async fn start(dedup_key: Option<KeyRule>) -> Harness {
+    Harness::start(Setup { routes: vec![batch_route(dedup_key)], ..Setup::default() }).await
 }
 
 async fn send(harness: &Harness, body: &str) -> (u16, serde_json::Value) {
@@ -47,7 +47,7 @@ async fn elements_become_events_in_payload_order() {
     let events = oldest_first(&harness).await;
     let ids: Vec<String> = events.iter().map(|event| event.id.to_string()).collect();
     assert_eq!(response["events"], json!(ids), "the receipt lists all events in payload order");
-    let keys: Vec<_> = events.iter().map(|event| (event.delivery_key.as_str(), event.source_key.as_deref())).collect();
+    let keys: Vec<_> = events.iter().map(|event| (event.dedup_key.as_str(), event.source_key.as_deref())).collect();
     assert_eq!(keys, [("a", Some("1")), ("b", None), ("c", Some("2"))]);
     assert_eq!(events[0].body.as_ref(), br#"{"id":"a","repo":1, "n":1e21}"#);
     assert!(events.iter().all(|event| event.receipt_id == events[0].receipt_id));
@@ -66,9 +66,9 @@ async fn elements_become_events_in_payload_order() {
 async fn odd_elements_and_lists_are_stored_and_flagged() {
     let harness = start(pointer("/id")).await;
     for (body, events, anomaly, flagged) in [
-        (r#"{"events":[null,{"id":"a"},null]}"#, 3, "delivery_key_missing", 2),
-        (r#"{"events":[{"id":"b"},{"id":"a","other":1}]}"#, 2, "delivery_key_reused", 1),
-        (r#"{"events":[{"id":"c"},{"id":"c","other":1},{"id":"c"}]}"#, 2, "delivery_key_reused", 1),
+        (r#"{"events":[null,{"id":"a"},null]}"#, 3, "dedup_key_missing", 2),
+        (r#"{"events":[{"id":"b"},{"id":"a","other":1}]}"#, 2, "dedup_key_reused", 1),
+        (r#"{"events":[{"id":"c"},{"id":"c","other":1},{"id":"c"}]}"#, 2, "dedup_key_reused", 1),
         (r#"{"events":[{"id":"d"},{"id":"e"},{"id":"f"},{"id":"g"}]}"#, 4, "too_many_events", 1),
         (r#"{"events":[]}"#, 1, "event_list_missing", 1),
         (r#"{"id":"a"}"#, 1, "event_list_missing", 1),
@@ -87,7 +87,7 @@ async fn header_key_is_suffixed_with_event_position() {
     let body = r#"{"events":[{"repo":1},{"repo":1}]}"#;
     assert_eq!(send(&harness, body).await.0, 202);
     assert_eq!(send(&harness, body).await.1["duplicate"], true);
-    let keys: Vec<_> = oldest_first(&harness).await.into_iter().map(|event| event.delivery_key).collect();
+    let keys: Vec<_> = oldest_first(&harness).await.into_iter().map(|event| event.dedup_key).collect();
     assert_eq!(keys, ["r-1#0", "r-1#1"]);
 }
 

@@ -1,17 +1,17 @@
-//! Tests of deliveries whose commit is unconfirmed.
+//! Tests of webhooks whose commit is unconfirmed.
 
 use forebay_store::testing::CommitFault;
 use serde_json::json;
 
 use super::client::request;
-use super::fixture::{Harness, Setup, delivery};
+use super::fixture::{Harness, Setup, webhook};
 
 // ADM-3, ADM-5
 #[tokio::test]
 async fn unconfirmed_commit_returns_503_and_retry_stores_once() {
     for fault in CommitFault::ALL {
         let harness = Harness::start(Setup::default()).await;
-        let raw_request = delivery("d-1", br#"{"repository": {"id": 1}}"#);
+        let raw_request = webhook("d-1", br#"{"repository": {"id": 1}}"#);
         harness.store.inject_fault(fault);
         let reply = harness.send(&raw_request).await;
         assert_eq!((reply.status, reply.code().as_str()), (503, "unknown"), "{fault:?}");
@@ -34,7 +34,7 @@ async fn unconfirmed_commit_without_key_may_duplicate() {
     harness.store.inject_fault(CommitFault::AfterCommit);
     let reply = harness.send(&raw_request).await;
     let message = reply.json()["error"]["message"].as_str().unwrap().to_owned();
-    assert!(message.contains("without a delivery key it may be stored twice"), "{message}");
+    assert!(message.contains("without a dedup key it may be stored twice"), "{message}");
     assert_eq!(harness.send(&raw_request).await.status, 202);
     assert_eq!(harness.events().await.len(), 2);
 }

@@ -3,7 +3,7 @@
 import { post, send, withQuery } from "../api.js";
 import { copyable } from "../components.js";
 import { inspect } from "../dialog.js";
-import { NAME_FIELD, changes, namespaceField } from "../fields.js";
+import { NAME_FIELD, changes, tenantField } from "../fields.js";
 import { actionButton, stateMessage } from "./common.js";
 
 /** Session storage key of the credential whose authorization is in progress. */
@@ -44,13 +44,13 @@ const SPEC_FIELDS = Object.entries({
   ],
 }).flatMap(([type, fields]) => fields.map((field) => ({ ...field, when: (values) => values.type === type })));
 
-const resource = ({ name, namespace }, suffix = "") =>
-  withQuery(`/api/v1/credentials/${name}${suffix}`, namespace ? { namespace } : { shared: true });
-const target = ({ name, namespace }) => `${name} ${namespace ? `--namespace ${namespace}` : "--shared"}`;
+const resource = ({ name, tenant }, suffix = "") =>
+  withQuery(`/api/v1/credentials/${name}${suffix}`, tenant ? { tenant } : { shared: true });
+const target = ({ name, tenant }) => `${name} ${tenant ? `--tenant ${tenant}` : "--shared"}`;
 
 /** Returns the button that replaces a credential, or creates one if it has no `name`. */
-export function setCredential({ name, namespace, type }) {
-  const identity = name ? [] : [NAME_FIELD, namespaceField(namespace, "Leave empty for a shared credential.")];
+export function setCredential({ name, tenant, type }) {
+  const identity = name ? [] : [NAME_FIELD, tenantField(tenant, "Leave empty for a shared credential.")];
   return actionButton(name ? "Replace…" : "New credential…", name ? "primary" : "create", {
     operation: "set_credential",
     title: name ? `Replace ${name}` : "New credential",
@@ -59,7 +59,7 @@ export function setCredential({ name, namespace, type }) {
     fields: [...identity, { name: "type", label: "Type", value: type, options: TYPES }, ...SPEC_FIELDS],
     run: async (values) => {
       const spec = { type: values.type, password: values.password, ...changes(SPEC_FIELDS, values) };
-      const saved = await send("PUT", resource({ name, namespace, ...values }), spec);
+      const saved = await send("PUT", resource({ name, tenant, ...values }), spec);
       return `Credential ${saved.name} is saved.${saved.state === "needs_authorization" ? " Select “Connect” to authorize it." : ""}`;
     },
   });

@@ -1,7 +1,7 @@
 // Destination and binding actions.
 
 import { send, withQuery } from "../api.js";
-import { NAME_FIELD, changes, namespaceField } from "../fields.js";
+import { NAME_FIELD, changes, tenantField } from "../fields.js";
 import { actionButton, shellQuote } from "./common.js";
 
 const choices = (...values) => [["", "default"], ...values.map((value) => [value, String(value)])];
@@ -48,14 +48,14 @@ async function save(method, name, query, settings) {
 }
 
 /** Returns the button that creates a destination. */
-export function createDestination(namespace) {
-  const settings = [{ ...URL_FIELD, required: true }, ...settingFields((values) => values.namespace)];
-  const fullName = (values) => [values.namespace, values.name || "NAME"].filter(Boolean).join(".");
+export function createDestination(tenant) {
+  const settings = [{ ...URL_FIELD, required: true }, ...settingFields((values) => values.tenant)];
+  const fullName = (values) => [values.tenant, values.name || "NAME"].filter(Boolean).join(".");
   return actionButton("New destination…", "create", {
     operation: "put_destination",
     title: "New destination",
     label: "Create",
-    fields: [NAME_FIELD, namespaceField(namespace, "Leave empty to share it between all tenants."), ...settings],
+    fields: [NAME_FIELD, tenantField(tenant, "Leave empty to share it between all tenants."), ...settings],
     command: (values) => setCommand(fullName(values), changes(settings, values)),
     run: (values) => save("PUT", fullName(values), { version: 0 }, changes(settings, values)),
   });
@@ -118,11 +118,11 @@ export function bindDestination(name) {
     operation: "bind_destination",
     title: `Bind ${name} for a tenant`,
     paragraphs: ["Replaces the tenant's overrides. Empty fields use the destination's settings."],
-    fields: [{ ...namespaceField(), required: true }, ...overrides],
+    fields: [{ ...tenantField(), required: true }, ...overrides],
     run: async (values) => {
       await send(
         "PUT",
-        `${resource(name)}/bindings/${encodeURIComponent(values.namespace)}`,
+        `${resource(name)}/bindings/${encodeURIComponent(values.tenant)}`,
         changes(overrides, values),
       );
       return "The binding is saved.";
@@ -131,14 +131,14 @@ export function bindDestination(name) {
 }
 
 /** Returns the button that removes a tenant's overrides. */
-export function unbindDestination(name, namespace) {
+export function unbindDestination(name, tenant) {
   return actionButton("Unbind…", "danger", {
     operation: "unbind_destination",
-    title: `Unbind ${name} for ${namespace}`,
+    title: `Unbind ${name} for ${tenant}`,
     paragraphs: ["The tenant's messages, including pending ones, will use the destination's own URL and settings."],
-    command: `forebay destination unbind ${name} --namespace ${namespace}`,
+    command: `forebay destination unbind ${name} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", `${resource(name)}/bindings/${namespace}`);
+      await send("DELETE", `${resource(name)}/bindings/${tenant}`);
       return "The binding is removed.";
     },
   });

@@ -1,21 +1,21 @@
-// Lane actions. Targets are named as in the CLI: NAMESPACE/DESTINATION, or DESTINATION for all namespaces.
+// Lane actions. Targets are named as in the CLI: TENANT/DESTINATION, or DESTINATION for all tenants.
 
 import { post } from "../api.js";
 import { badge } from "../components.js";
 import { h } from "../dom.js";
-import { namespaceField } from "../fields.js";
-import { ownNamespace } from "../session.js";
+import { tenantField } from "../fields.js";
+import { ownTenant } from "../session.js";
 import { actionButton, shellQuote } from "./common.js";
 
-const laneName = ({ namespace, destination }) => (namespace ? `${namespace}/${destination}` : destination);
-const describeTarget = ({ namespace, destination }) =>
-  namespace ? `from namespace ${namespace} to ${destination}` : `from all namespaces to ${destination}`;
+const laneName = ({ tenant, destination }) => (tenant ? `${tenant}/${destination}` : destination);
+const describeTarget = ({ tenant, destination }) =>
+  tenant ? `from tenant ${tenant} to ${destination}` : `from all tenants to ${destination}`;
 
 /** Formats the `--reason` flag, quoted for a POSIX shell. */
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
 
 function setGate(target, gate, text, kind, effect, command) {
-  if (ownNamespace() && !target.namespace) return null;
+  if (ownTenant() && !target.tenant) return null;
   const withReason = gate !== "open";
   return actionButton(text, kind, {
     operation: "set_gate",
@@ -26,7 +26,7 @@ function setGate(target, gate, text, kind, effect, command) {
     run: async ({ reason }) => {
       const result = await post("/api/v1/lanes/gate", {
         destination: target.destination,
-        ...(target.namespace ? { namespace: target.namespace } : {}),
+        ...(target.tenant ? { tenant: target.tenant } : {}),
         gate,
         ...(reason?.trim() ? { reason: reason.trim() } : {}),
       });
@@ -70,10 +70,10 @@ export function resumeLane(target) {
   return setGate(target, "open", "Resume…", "primary", "Delivery of due messages resumes.", "resume");
 }
 
-/** Returns the button that sets the gate of any destination, for one namespace or for all. */
+/** Returns the button that sets the gate of any destination, for one tenant or for all. */
 export function setAnyGate() {
-  const target = ({ namespace, destination }) =>
-    laneName({ namespace: namespace.trim(), destination: destination.trim() || "DESTINATION" });
+  const target = ({ tenant, destination }) =>
+    laneName({ tenant: tenant.trim(), destination: destination.trim() || "DESTINATION" });
   const commands = { paused: "pause", closed: "close", open: "resume" };
   return actionButton("Set a gate…", "primary", {
     operation: "set_gate",
@@ -83,7 +83,7 @@ export function setAnyGate() {
     ],
     fields: [
       { name: "destination", label: "Destination" },
-      namespaceField("", "Leave empty for all tenants."),
+      tenantField("", "Leave empty for all tenants."),
       {
         name: "gate",
         label: "Gate",
@@ -98,12 +98,12 @@ export function setAnyGate() {
     ],
     command: (values) =>
       `forebay lane ${commands[values.gate]} ${target(values)}${values.gate === "open" ? "" : reasonFlag(values.reason)}`,
-    run: async ({ destination, namespace, gate, reason }) => {
+    run: async ({ destination, tenant, gate, reason }) => {
       const optional = (name, text) => (text.trim() ? { [name]: text.trim() } : {});
       const result = await post("/api/v1/lanes/gate", {
         destination: destination.trim(),
         gate,
-        ...optional("namespace", namespace),
+        ...optional("tenant", tenant),
         ...optional("reason", reason),
       });
       return h("p", null, `The gate of ${laneName(result)} is `, badge(result.gate), ".");

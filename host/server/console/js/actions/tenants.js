@@ -99,10 +99,10 @@ export function deleteTenant({ name }) {
 }
 
 /** Returns the button that replaces a secret, or creates one if `name` is omitted. */
-export function setSecret(namespace, name) {
+export function setSecret(tenant, name) {
   return actionButton(name ? "Replace…" : "New secret…", "primary", {
     operation: "set_secret",
-    title: name ? `Replace ${name}` : `New secret for ${namespace}`,
+    title: name ? `Replace ${name}` : `New secret for ${tenant}`,
     paragraphs: ["Routes verify webhooks with secrets, and destinations sign messages with them."],
     label: "Save",
     fields: [
@@ -112,32 +112,32 @@ export function setSecret(namespace, name) {
     ],
     run: async (input) => {
       const values = [input.value, input.previous].filter(Boolean);
-      await send("PUT", `${resource(namespace)}/secrets/${name ?? input.name}`, { values });
+      await send("PUT", `${resource(tenant)}/secrets/${name ?? input.name}`, { values });
       return "The secret is saved.";
     },
   });
 }
 
 /** Returns the button that deletes a secret. */
-export function removeSecret(namespace, name) {
+export function removeSecret(tenant, name) {
   return actionButton("Remove…", "danger", {
     operation: "remove_secret",
     title: `Remove ${name}`,
     paragraphs: [
       "Unless a secret file replaces it, routes that need it reject webhooks, and messages that need it wait.",
     ],
-    command: `forebay secret remove ${name} --namespace ${namespace}`,
+    command: `forebay secret remove ${name} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", `${resource(namespace)}/secrets/${name}`);
+      await send("DELETE", `${resource(tenant)}/secrets/${name}`);
       return "The secret is removed.";
     },
   });
 }
 
 /** Returns the button that overrides a pack's settings for a tenant. */
-export function editPackSettings(namespace, pack) {
+export function editPackSettings(tenant, pack) {
   if (!can("patch_settings")) return null;
-  const [path, title] = [`/api/v1/packs/${pack}/settings/${namespace}`, `Settings of ${pack} for ${namespace}`];
+  const [path, title] = [`/api/v1/packs/${pack}/settings/${tenant}`, `Settings of ${pack} for ${tenant}`];
   const open = ({ defaults, overrides }) => {
     const fields = Object.entries(defaults).map(([name, placeholder]) => ({
       name,

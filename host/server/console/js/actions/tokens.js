@@ -3,7 +3,7 @@
 import { post, send, withQuery } from "../api.js";
 import { copyable } from "../components.js";
 import { h } from "../dom.js";
-import { NAME_FIELD, namespaceField } from "../fields.js";
+import { NAME_FIELD, tenantField } from "../fields.js";
 import { now } from "../format.js";
 import { actionButton } from "./common.js";
 
@@ -26,26 +26,26 @@ export function createToken(tenant) {
     fields: [
       NAME_FIELD,
       { name: "roles", label: "Role", options: ROLES },
-      namespaceField(tenant, "Leave empty for all tenants."),
+      tenantField(tenant, "Leave empty for all tenants."),
       { name: "days", label: "Expires in (days)", type: "number", placeholder: "never" },
     ],
-    run: async ({ name, roles, namespace, days }) => {
+    run: async ({ name, roles, tenant, days }) => {
       const request = { name, roles: roles.split(","), expires_at: days ? new Date(now() + days * DAY_MS) : undefined };
-      const { token } = await post(withQuery("/api/v1/tokens", { namespace }), request);
+      const { token } = await post(withQuery("/api/v1/tokens", { tenant }), request);
       return [h("p", null, "Copy the token now. It will not be shown again."), copyable(token)];
     },
   });
 }
 
 /** Returns the button that revokes a token. */
-export function revokeToken({ name, namespace }) {
+export function revokeToken({ name, tenant }) {
   return actionButton("Revoke…", "danger", {
     operation: "revoke_token",
     title: `Revoke ${name}`,
     paragraphs: ["All hosts refuse the token within seconds. This cannot be undone."],
-    command: `forebay token revoke ${name}${namespace ? ` --namespace ${namespace}` : ""}`,
+    command: `forebay token revoke ${name}${tenant ? ` --tenant ${tenant}` : ""}`,
     run: async () => {
-      await send("DELETE", withQuery(`/api/v1/tokens/${name}`, { namespace }));
+      await send("DELETE", withQuery(`/api/v1/tokens/${name}`, { tenant }));
       return "The token is revoked.";
     },
   });

@@ -108,14 +108,14 @@ export function replayWorkItem(item) {
 }
 
 /** Returns the button that deletes the state of a source. */
-export function deleteState({ namespace, pack, key }) {
+export function deleteState({ tenant, pack, key }) {
   return actionButton("Delete…", "danger", {
     operation: "delete_state",
     title: `Delete the state of ${key}`,
     paragraphs: ["The next flow of this source starts without state. Timers are unaffected. This cannot be undone."],
-    command: `forebay state delete ${pack} ${shellQuote(key)} --namespace ${namespace}`,
+    command: `forebay state delete ${pack} ${shellQuote(key)} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", withQuery("/api/v1/state", { namespace, pack, key }));
+      await send("DELETE", withQuery("/api/v1/state", { tenant, pack, key }));
       return "The state is deleted.";
     },
   });

@@ -4,13 +4,13 @@ import { createToken, revokeToken } from "../actions/tokens.js";
 import { badge, heading, hint, notice, rowActions, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { now } from "../format.js";
-import { NAMESPACE_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { isSignedIn } from "../session.js";
 
 const TOKEN_COLUMNS = [
   ["Token", ({ name }) => name, "wide primary"],
   ["Roles", ({ roles }) => roles.join(", "), "fit"],
-  ["Tenant", ({ namespace }) => namespace ?? "(all)", "fit"],
+  ["Tenant", ({ tenant }) => tenant ?? "(all)", "fit"],
   ["Created", ({ created_at }) => time(created_at), "fit"],
   ["Created by", ({ created_by }) => created_by, "fit"],
   ["Expires", ({ expires_at: at }) => (Date.parse(at) <= now() ? badge("expired") : (time(at) ?? "never")), "fit"],
@@ -18,17 +18,17 @@ const TOKEN_COLUMNS = [
 ];
 
 export async function tokens({ path, query, get }) {
-  const filter = filterOf(query, [NAMESPACE_FILTER]);
+  const filter = filterOf(query, [TENANT_FILTER]);
   const page = await fetchPage(get, "/api/v1/tokens", filter);
   const empty = emptyText("tokens", query, page, "Give each person and application its own.");
   return [
     heading("Tokens", {
       description: "Access to the API and this console, limited by role and tenant.",
-      actions: [isSignedIn() && createToken(filter.namespace)],
+      actions: [isSignedIn() && createToken(filter.tenant)],
     }),
     isSignedIn() ? null : notice("info", "This host does not require authentication. Set admin.token to use tokens."),
-    filters(path, query, [NAMESPACE_FILTER]),
-    table("Tokens", TOKEN_COLUMNS, page.items, (token) => `${token.namespace}/${token.name}`, empty),
+    filters(path, query, [TENANT_FILTER]),
+    table("Tokens", TOKEN_COLUMNS, page.items, (token) => `${token.tenant}/${token.name}`, empty),
     pager(path, query, page.next),
   ];
 }
@@ -36,7 +36,7 @@ export async function tokens({ path, query, get }) {
 const AUDIT_FILTERS = [
   { name: "actor", label: "Actor" },
   { name: "operation", label: "Operation", placeholder: "create_token, …" },
-  NAMESPACE_FILTER,
+  TENANT_FILTER,
   ...TIME_FILTERS,
 ];
 
@@ -45,7 +45,7 @@ const AUDIT_COLUMNS = [
   ["Operation", ({ operation }) => operation, "fit primary"],
   ["Result", ({ status }) => (status ? badge(String(status), status < 400 ? "good" : "bad") : badge("unknown")), "fit"],
   ["Actor", ({ actor, address }) => [actor, hint(address)], "fit"],
-  ["Tenant", ({ namespace }) => namespace, "fit"],
+  ["Tenant", ({ tenant }) => tenant, "fit"],
   ["Target", ({ path, details }) => [h("code", null, path.replace("/api/v1/", "")), hint(describe(details))], "wide"],
 ];
 

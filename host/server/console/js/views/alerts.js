@@ -37,7 +37,7 @@ function readinessAlerts({ ready, reasons }) {
 function rejectionAlerts(entries) {
   const latest = entries.find((entry) => entry.route);
   if (!latest || now() - Date.parse(latest.last_at) > REJECTION_ALERT_MS) return [];
-  const text = `A recent request to ${latest.namespace}/${latest.route} was rejected with status ${latest.status}.`;
+  const text = `A recent request to ${latest.tenant}/${latest.route} was rejected with status ${latest.status}.`;
   return [{ tone: "warn", label: "rejected", text, href: "#/rejections", hint: latest.likely_cause }];
 }
 
@@ -175,13 +175,13 @@ function circuitAlert(lane) {
   };
 }
 
-function credentialAlert({ name, namespace, state, error }) {
-  const text = `Credential ${namespace ? `${namespace}/` : ""}${name} is not ready.`;
+function credentialAlert({ name, tenant, state, error }) {
+  const text = `Credential ${tenant ? `${tenant}/` : ""}${name} is not ready.`;
   return { tone: stateTone(state), label: state, text, href: "#/credentials", hint: error };
 }
 
 function gateAlert(gate) {
-  const target = gate.namespace ? `${gate.namespace}/${gate.destination}` : gate.destination;
+  const target = gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination;
   const reason = gate.reason ? `: ${gate.reason}` : "";
   return {
     tone: gate.gate === "closed" ? "bad" : "warn",
@@ -192,8 +192,8 @@ function gateAlert(gate) {
   };
 }
 
-function laneHref({ namespace, destination }) {
-  return `#/lanes?${new URLSearchParams({ ...(namespace ? { namespace } : {}), destination })}`;
+function laneHref({ tenant, destination }) {
+  return `#/lanes?${new URLSearchParams({ ...(tenant ? { tenant } : {}), destination })}`;
 }
 
 /** Truncates a list of alerts and appends one that counts the rest. */

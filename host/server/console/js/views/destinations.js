@@ -12,35 +12,35 @@ import { pauseLane, resumeLane } from "../actions/lanes.js";
 import { withQuery } from "../api.js";
 import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
 import { count, duration } from "../format.js";
-import { NAMESPACE_FILTER, fetchPage, filters, pager } from "../lists.js";
-import { ownNamespace } from "../session.js";
+import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
+import { ownTenant } from "../session.js";
 import { messageTable } from "./messages.js";
 
 export async function destinations({ path, query, get }) {
-  const namespace = ownNamespace() ?? query.get("namespace");
+  const tenant = ownTenant() ?? query.get("tenant");
   return [
     heading("Destinations", {
-      description: namespace
-        ? `Endpoints that belong to ${namespace}.`
+      description: tenant
+        ? `Endpoints that belong to ${tenant}.`
         : "Endpoints that all tenants share. Filter by a tenant to see its own.",
-      actions: [createDestination(namespace)],
+      actions: [createDestination(tenant)],
     }),
-    filters(path, query, [{ ...NAMESPACE_FILTER, placeholder: "shared" }]),
-    await destinationTable(get, namespace),
+    filters(path, query, [{ ...TENANT_FILTER, placeholder: "shared" }]),
+    await destinationTable(get, tenant),
   ];
 }
 
-/** Fetches and renders a tenant's own destinations, or the shared ones if `namespace` is null. */
-export async function destinationTable(get, namespace) {
+/** Fetches and renders a tenant's own destinations, or the shared ones if `tenant` is null. */
+export async function destinationTable(get, tenant) {
   const [{ items }, lanes] = await Promise.all([
-    get(withQuery("/api/v1/destinations", { namespace })),
-    get(withQuery("/api/v1/lanes", { namespace, degraded: true })),
+    get(withQuery("/api/v1/destinations", { tenant })),
+    get(withQuery("/api/v1/lanes", { tenant, degraded: true })),
   ]);
   const columns = [
     ["Destination", ({ name }) => link(name, `/destinations/${name}`), "clip primary"],
     ["Status", (item) => status(item, lanes), "fit"],
     ["URL", ({ settings }) => clip(settings?.url), "clip"],
-    namespace
+    tenant
       ? ["Subscribes to", ({ settings }) => clip(settings?.subscribe?.join(", ")), "clip"]
       : ["Defined in", origin, "fit"],
     ["Signing secret", ({ settings }) => settings?.secret, "fit"],
@@ -58,7 +58,7 @@ export async function destination({ id, path, query, get }) {
     get(withQuery("/api/v1/messages", { destination: id, limit: 8 })),
     ownerOf(id) ? null : fetchPage(get, `${resource}/bindings`, { after: query.get("after") }),
   ]);
-  const target = { destination: id, namespace: ownerOf(id) };
+  const target = { destination: id, tenant: ownerOf(id) };
   const gate = gateOf(item, lanes);
   return [
     heading(id, {
@@ -83,14 +83,14 @@ export async function destination({ id, path, query, get }) {
   ];
 }
 
-/** A tenant's own destination is named `NAMESPACE.NAME`. */
+/** A tenant's own destination is named `TENANT.NAME`. */
 const ownerOf = (name) => (name.includes(".") ? name.split(".")[0] : null);
 
 const origin = (item) => (item.origin === "configuration" ? "Configuration file" : "API");
 
 /** Returns the gate that holds all messages to a destination, if any. */
 function gateOf({ name }, { gates }) {
-  return gates.find((gate) => gate.destination === name && [null, ownerOf(name)].includes(gate.namespace));
+  return gates.find((gate) => gate.destination === name && [null, ownerOf(name)].includes(gate.tenant));
 }
 
 function status(item, lanes) {
@@ -125,17 +125,17 @@ function settingList(item) {
 
 function bindingTable(name, bindings) {
   const columns = [
-    ["Tenant", ({ namespace }) => link(namespace, `/tenants/${namespace}`), "fit primary"],
+    ["Tenant", ({ tenant }) => link(tenant, `/tenants/${tenant}`), "fit primary"],
     ["URL", ({ url }) => url, "wide"],
     ["Credential", ({ credential }) => credential, "fit"],
     ["Rate limit", ({ rate_limit }) => rate_limit, "fit"],
-    rowActions(({ namespace }) => [unbindDestination(name, namespace)]),
+    rowActions(({ tenant }) => [unbindDestination(name, tenant)]),
   ];
   return table(
     "Bindings",
     columns,
     bindings,
-    ({ namespace }) => namespace,
+    ({ tenant }) => tenant,
     "No tenant overrides the URL, credential or rate limit.",
   );
 }

@@ -56,11 +56,11 @@ export async function event({ id, get }) {
         ["Received", time(detail.received_at)],
         [
           "Route",
-          link(`${detail.namespace}/${detail.route}`, "/events", { namespace: detail.namespace, route: detail.route }),
+          link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route }),
         ],
         ["Pack", generation(detail)],
         ["Source", sourceLink(detail)],
-        ["Delivery key", h("code", null, detail.delivery_key)],
+        ["Dedup key", h("code", null, detail.dedup_key)],
         ["Duplicates", String(detail.duplicates)],
         ["Anomalies", detail.anomalies.join(", ") || null],
         ["Receipt", h("code", null, detail.receipt_id)],

@@ -2,15 +2,15 @@
 
 import { REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
-import { NAMESPACE_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
 import { can } from "../session.js";
 import { WORK_STATES, stateLabel } from "../states.js";
 
 const FILTERS = [
   { name: "state", label: "State", options: WORK_STATES },
   { name: "type", label: "Event type" },
-  { name: "key", label: "Source or delivery key" },
-  NAMESPACE_FILTER,
+  { name: "key", label: "Source or dedup key" },
+  TENANT_FILTER,
   { name: "pack", label: "Pack", more: true },
   { name: "route", label: "Route", more: true },
   { name: "failure", label: "Failure", placeholder: "panic, rejected, …", more: true },
@@ -42,7 +42,7 @@ export function eventTable(rows, empty, selectColumn) {
     ["Received", (event) => time(event.received_at), "fit"],
     ["Type", (event) => idLink(event.id, event.type ?? "(no type)"), "clip primary"],
     ["State", state, "fit"],
-    ["Route", (event) => clip(`${event.namespace}/${event.route}`), "clip"],
+    ["Route", (event) => clip(`${event.tenant}/${event.route}`), "clip"],
     ["Source", (event) => clip(event.source_key), "clip"],
     ["ID", (event) => idLink(event.id), "fit optional"],
   ];

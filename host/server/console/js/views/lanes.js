@@ -6,15 +6,15 @@ import { withQuery } from "../api.js";
 import { badge, heading, link, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
-import { NAMESPACE_FILTER, filters } from "../lists.js";
+import { TENANT_FILTER, filters } from "../lists.js";
 import { circuitTone } from "../states.js";
 
-const FILTERS = [NAMESPACE_FILTER, { name: "destination", label: "Destination" }];
+const FILTERS = [TENANT_FILTER, { name: "destination", label: "Destination" }];
 
 export async function lanes({ path, query, get }) {
-  const filter = { namespace: query.get("namespace"), destination: query.get("destination") };
+  const filter = { tenant: query.get("tenant"), destination: query.get("destination") };
   const response = await get(withQuery("/api/v1/lanes", filter));
-  const isFiltered = Boolean(filter.namespace || filter.destination);
+  const isFiltered = Boolean(filter.tenant || filter.destination);
   return [
     heading("Lanes", {
       description:
@@ -36,27 +36,27 @@ export async function lanes({ path, query, get }) {
 
 function gateTable(gates) {
   const columns = [
-    ["Destination", (gate) => (gate.namespace ? `${gate.namespace}/${gate.destination}` : gate.destination), "fit"],
-    ["Tenant", (gate) => gate.namespace ?? "all", "fit"],
+    ["Destination", (gate) => (gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination), "fit"],
+    ["Tenant", (gate) => gate.tenant ?? "all", "fit"],
     ["Gate", (gate) => badge(gate.gate), "fit"],
     ["Reason", (gate) => gate.reason, "wide"],
     ["Since", (gate) => time(gate.changed_at), "fit"],
     rowActions((gate) => [resumeLane(gate)]),
   ];
-  return table("Paused and closed gates", columns, gates, (gate) => `${gate.namespace ?? ""}/${gate.destination}`, "");
+  return table("Paused and closed gates", columns, gates, (gate) => `${gate.tenant ?? ""}/${gate.destination}`, "");
 }
 
 function laneTable(rows, gates, isFiltered) {
-  const target = ({ namespace, destination }) => ({ namespace, destination });
+  const target = ({ tenant, destination }) => ({ tenant, destination });
   // A lane without its own gate is resumed through the destination-wide gate.
   const resumeTarget = (lane) => {
-    const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.namespace === lane.namespace);
+    const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.tenant === lane.tenant);
     return hasOwnGate ? target(lane) : { destination: lane.destination };
   };
   const actions = (lane) => [
     lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
     lane.gate === "closed" ? null : closeLane(target(lane)),
-    applyToAll(REDRIVE, { namespace: lane.namespace, destination: lane.destination, state: "dead" }),
+    applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "dead" }),
   ];
   const columns = [
     ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide primary"],

@@ -31,7 +31,7 @@ export async function message({ id, get }) {
     section(
       "Message",
       propertyList([
-        ["Lane", link(diagnosis.lane, "/lanes", { namespace: detail.namespace, destination: detail.destination })],
+        ["Lane", link(diagnosis.lane, "/lanes", { tenant: detail.tenant, destination: detail.destination })],
         ["Shard", link(String(diagnosis.shard), "/shards")],
         ["Adapter", detail.adapter],
         ["Event", idLink(detail.event_id)],

@@ -3,7 +3,7 @@
 import { CANCEL, REDRIVE, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
 import { relative } from "../format.js";
-import { NAMESPACE_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
 import { can } from "../session.js";
 import { MESSAGE_STATES } from "../states.js";
 
@@ -11,7 +11,7 @@ const FILTERS = [
   { name: "state", label: "State", options: MESSAGE_STATES },
   { name: "type", label: "Event type" },
   { name: "destination", label: "Destination" },
-  NAMESPACE_FILTER,
+  TENANT_FILTER,
   { name: "event", label: "Event ID", more: true },
   { name: "key", label: "Key", more: true },
   { name: "failure", label: "Failure", placeholder: "404, 5xx, no_response", more: true },
@@ -46,7 +46,7 @@ export function messageTable(rows, empty, selectColumn) {
     ["Created", (message) => time(message.created_at), "fit"],
     ["Type", (message) => idLink(message.id, message.type ?? "(no type)"), "clip primary"],
     ["State", (message) => [badge(message.state), aside(due(message))], "fit"],
-    ["Destination", (message) => clip(`${message.namespace}/${message.destination}`), "clip"],
+    ["Destination", (message) => clip(`${message.tenant}/${message.destination}`), "clip"],
     ["Attempts", (message) => message.attempt, "number optional"],
     ["ID", (message) => idLink(message.id), "fit optional"],
   ];

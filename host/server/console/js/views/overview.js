@@ -4,7 +4,7 @@ import { bar } from "../charts.js";
 import { badge, heading, hint, link, panel, section } from "../components.js";
 import { h } from "../dom.js";
 import { count, now } from "../format.js";
-import { can, ownNamespace } from "../session.js";
+import { can, ownTenant } from "../session.js";
 import { MESSAGE_STATES, WORK_STATES, stateLabel, stateTone } from "../states.js";
 import { collectAlerts } from "./alerts.js";
 import { FIRST_EVENT_HINT, eventTable } from "./events.js";
@@ -75,7 +75,7 @@ async function tenantPart(get) {
   const [dead, uncertain] = failures.map((page) => page.items.length);
   return {
     heading: {
-      description: `Recent activity of ${ownNamespace()}. Only the latest 100 failures of each kind are counted.`,
+      description: `Recent activity of ${ownTenant()}. Only the latest 100 failures of each kind are counted.`,
     },
     status: { stats: { messages: { dead, uncertain } }, shards: [], packs: [] },
     content: panel(

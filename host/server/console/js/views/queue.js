@@ -10,7 +10,7 @@ const ROWS = 50;
 export async function queue({ id, get }) {
   const { items } = await get("/api/v1/packs");
   const packs = [...new Set(items.map((generation) => generation.pack))].sort();
-  const description = "Lane heads by namespace and claim order. Work items blocked behind them are only counted.";
+  const description = "Lane heads by tenant and claim order. Work items blocked behind them are only counted.";
   if (packs.length === 0)
     return [
       heading("Queue", { description }),

@@ -4,13 +4,13 @@ import { withQuery } from "../api.js";
 import { badge, heading, table, time, withCode } from "../components.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
-import { NAMESPACE_FILTER, filters } from "../lists.js";
+import { TENANT_FILTER, filters } from "../lists.js";
 
-const FILTERS = [NAMESPACE_FILTER, { name: "route", label: "Route" }];
+const FILTERS = [TENANT_FILTER, { name: "route", label: "Route" }];
 
 const COLUMNS = [
   ["Last seen", (entry) => time(entry.last_at), "fit"],
-  ["Route", (entry) => (entry.route ? `${entry.namespace}/${entry.route}` : null), "fit"],
+  ["Route", (entry) => (entry.route ? `${entry.tenant}/${entry.route}` : null), "fit"],
   ["Response", (entry) => badge(`${entry.status} ${entry.reason}`, "warn"), "fit"],
   [
     "Likely cause",
@@ -26,7 +26,7 @@ const COLUMNS = [
 export async function rejections({ path, query, get }) {
   const filter = Object.fromEntries(FILTERS.map(({ name }) => [name, query.get(name)]));
   const { items } = await get(withQuery("/api/v1/rejections", filter));
-  const key = (entry) => [entry.namespace, entry.route, entry.reason, entry.at].join("/");
+  const key = (entry) => [entry.tenant, entry.route, entry.reason, entry.at].join("/");
   return [
     heading("Rejections", { description: "Webhook requests that this host rejected, most recent first." }),
     filters(path, query, FILTERS),

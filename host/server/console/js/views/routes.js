@@ -3,31 +3,31 @@
 import { withQuery } from "../api.js";
 import { badge, copyable, heading, hint, link, notice, table } from "../components.js";
 import { generation } from "../format.js";
-import { NAMESPACE_FILTER, filters } from "../lists.js";
-import { ownNamespace } from "../session.js";
+import { TENANT_FILTER, filters } from "../lists.js";
+import { ownTenant } from "../session.js";
 
 export async function routes({ path, query, get }) {
-  const tenants = ownNamespace() ? [] : (await get("/api/v1/tenants")).items.map(({ name }) => name);
-  const namespace = ownNamespace() ?? query.get("namespace") ?? tenants[0];
+  const tenants = ownTenant() ? [] : (await get("/api/v1/tenants")).items.map(({ name }) => name);
+  const tenant = ownTenant() ?? query.get("tenant") ?? tenants[0];
   return [
     heading("Routes", { description: "The URLs that providers send webhooks to. Each tenant has its own." }),
-    filters(path, query, [{ ...NAMESPACE_FILTER, placeholder: namespace, suggestions: tenants }]),
-    namespace ? await routeTable(get, namespace) : notice("info", "Create a tenant first."),
+    filters(path, query, [{ ...TENANT_FILTER, placeholder: tenant, suggestions: tenants }]),
+    tenant ? await routeTable(get, tenant) : notice("info", "Create a tenant first."),
   ];
 }
 
 /** Fetches and renders the routes of a tenant. */
-export async function routeTable(get, namespace) {
-  const { items, public_url } = await get(withQuery("/api/v1/routes", { namespace }));
+export async function routeTable(get, tenant) {
+  const { items, public_url } = await get(withQuery("/api/v1/routes", { tenant }));
   const columns = [
-    ["Route", (route) => link(route.name, "/events", { namespace, route: route.name }), "fit primary"],
+    ["Route", (route) => link(route.name, "/events", { tenant, route: route.name }), "fit primary"],
     ["URL", (route) => [copyable(route.url), hint(route.problem)], "wide"],
     ["Verification", verification, "fit"],
     ["Secret", (route) => route.secret, "fit"],
     ["Pack", generation, "fit"],
   ];
   return [
-    table("Routes", columns, items, (route) => route.name, `No routes are open for ${namespace}.`),
+    table("Routes", columns, items, (route) => route.name, `No routes are open for ${tenant}.`),
     hint(
       items.length > 0 &&
         !public_url &&

@@ -29,7 +29,7 @@ function faultNotices(shard) {
   const notices = shard.withdrawals.map((withdrawal) =>
     notice(
       "warn",
-      `Shard ${shard.shard}: host ${withdrawal.node} failed to open it and will not retry before `,
+      `Shard ${shard.shard}: host ${withdrawal.host} failed to open it and will not retry before `,
       time(withdrawal.until),
       `: ${withdrawal.reason}`,
     ),

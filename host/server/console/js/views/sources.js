@@ -8,31 +8,31 @@ import { fetchPage, pager } from "../lists.js";
 import { eventTable } from "./events.js";
 
 export async function sources({ path, query, get }) {
-  const { namespace, pack, after } = Object.fromEntries(query);
-  const page = await fetchPage(get, "/api/v1/states", { namespace, pack, after });
+  const { tenant, pack, after } = Object.fromEntries(query);
+  const page = await fetchPage(get, "/api/v1/states", { tenant, pack, after });
   const columns = [
-    ["Source", ({ key }) => link(key, "/source", { namespace, pack, key }), "wide primary"],
+    ["Source", ({ key }) => link(key, "/source", { tenant, pack, key }), "wide primary"],
     ["Size", (state) => bytes(state.bytes), "number"],
     ["Updated", (state) => time(state.updated_at), "fit"],
     ["Expires", (state) => time(state.expire_at), "fit"],
   ];
   return [
-    heading("Sources", { description: `Sources for which ${pack} keeps state in ${namespace}.` }),
+    heading("Sources", { description: `Sources for which ${pack} keeps state in ${tenant}.` }),
     table("Sources", columns, page.items, ({ key }) => key, "No source has state."),
     pager(path, query, page.next),
   ];
 }
 
 export async function source({ query, get }) {
-  const { namespace, pack, key } = Object.fromEntries(query);
-  const id = { namespace, pack, key };
+  const { tenant, pack, key } = Object.fromEntries(query);
+  const id = { tenant, pack, key };
   const [state, events] = await Promise.all([
     get(withQuery("/api/v1/state", id)).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
     fetchPage(get, "/api/v1/events", { ...id, limit: 10 }),
   ]);
   return [
     heading(`Source ${key}`, {
-      description: link(`All sources of ${pack} in ${namespace}`, "/sources", { namespace, pack }),
+      description: link(`All sources of ${pack} in ${tenant}`, "/sources", { tenant, pack }),
     }),
     panel(
       "State",

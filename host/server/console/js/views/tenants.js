@@ -15,7 +15,7 @@ import { h } from "../dom.js";
 import { count } from "../format.js";
 import { emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { canOpen, sectionOf } from "../navigation.js";
-import { can, ownNamespace } from "../session.js";
+import { can, ownTenant } from "../session.js";
 import { destinationTable } from "./destinations.js";
 import { routeTable } from "./routes.js";
 
@@ -36,11 +36,11 @@ const COLUMNS = [
 ];
 
 export async function tenants({ path, query, get }) {
-  if (ownNamespace()) return tenant({ id: ownNamespace(), path, query, get });
+  if (ownTenant()) return tenant({ id: ownTenant(), path, query, get });
   const page = await fetchPage(get, "/api/v1/tenants", filterOf(query, FILTERS));
   return [
     heading("Tenants", {
-      description: "Each tenant is a namespace with its own routes, data, secrets and share of capacity.",
+      description: "Each tenant is a tenant with its own routes, data, secrets and share of capacity.",
       actions: [createTenant()],
     }),
     filters(path, query, FILTERS),
@@ -49,25 +49,25 @@ export async function tenants({ path, query, get }) {
   ];
 }
 
-export async function tenant({ id: namespace, path, query, get }) {
-  const resource = `/api/v1/tenants/${encodeURIComponent(namespace)}`;
+export async function tenant({ id: tenant, path, query, get }) {
+  const resource = `/api/v1/tenants/${encodeURIComponent(tenant)}`;
   const item = await get(resource);
   if (item.state === "deleting") {
     const { events = 0, messages = 0 } = item.erasure ?? {};
     return [
-      heading(namespace, { state: badge(item.state) }),
+      heading(tenant, { state: badge(item.state) }),
       notice("warn", `Erased so far: ${count(events)} events and ${count(messages)} messages.`),
     ];
   }
   const [routes, destinations, secrets, packs] = await Promise.all([
-    routeTable(get, namespace),
-    destinationTable(get, namespace),
+    routeTable(get, tenant),
+    destinationTable(get, tenant),
     fetchPage(get, `${resource}/secrets`, { after: query.get("after") }),
     activePacks(get, item),
   ]);
   const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
   return [
-    heading(namespace, {
+    heading(tenant, {
       state: badge(item.state),
       description: `Weight ${item.weight} · Packs: ${packList(item)}`,
       actions: [toggleSuspension(item), ...(item.configured ? [] : [editTenant(item), deleteTenant(item)])],
@@ -75,12 +75,12 @@ export async function tenant({ id: namespace, path, query, get }) {
     h(
       "nav",
       { class: "tabs", "aria-label": "Related" },
-      related.map((view) => link(sectionOf(view).name, view, { namespace })),
+      related.map((view) => link(sectionOf(view).name, view, { tenant })),
     ),
     section("Routes", routes),
-    panel("Destinations", [createDestination(namespace)], destinations),
-    panel("Secrets", [setSecret(namespace)], secretTable(namespace, secrets.items), pager(path, query, secrets.next)),
-    section("Packs", packTable(namespace, packs)),
+    panel("Destinations", [createDestination(tenant)], destinations),
+    panel("Secrets", [setSecret(tenant)], secretTable(tenant, secrets.items), pager(path, query, secrets.next)),
+    section("Packs", packTable(tenant, packs)),
   ];
 }
 
@@ -92,26 +92,26 @@ async function activePacks(get, { packs }) {
   return [...new Set(active.map(({ pack }) => pack))].filter((pack) => packs?.includes(pack) ?? true);
 }
 
-function secretTable(namespace, secrets) {
+function secretTable(tenant, secrets) {
   const columns = [
     ["Secret", ({ name }) => name, "wide primary"],
     ["Values", ({ values }) => values, "number"],
     ["Changed", ({ changed_at }) => time(changed_at), "fit"],
-    rowActions(({ name }) => [setSecret(namespace, name), removeSecret(namespace, name)]),
+    rowActions(({ name }) => [setSecret(tenant, name), removeSecret(tenant, name)]),
   ];
   return table("Secrets", columns, secrets, ({ name }) => name, "No stored secrets. Secret files are not listed.");
 }
 
-function packTable(namespace, packs) {
+function packTable(tenant, packs) {
   const columns = [
     ["Pack", (pack) => pack, "wide primary"],
-    ["State", (pack) => link("Sources", "/sources", { namespace, pack }), "fit"],
+    ["State", (pack) => link("Sources", "/sources", { tenant, pack }), "fit"],
     [
       "Timers",
-      (pack) => link("Pending timers", "/messages", { namespace, destination: `flow:${pack}`, state: "scheduled" }),
+      (pack) => link("Pending timers", "/messages", { tenant, destination: `flow:${pack}`, state: "scheduled" }),
       "fit",
     ],
-    rowActions((pack) => [editPackSettings(namespace, pack)]),
+    rowActions((pack) => [editPackSettings(tenant, pack)]),
   ];
   return table("Packs", columns, packs, (pack) => pack, "No active packs.");
 }

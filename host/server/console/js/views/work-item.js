@@ -46,7 +46,7 @@ export async function workItem({ id, get }) {
       propertyList([
         ["Event", idLink(item.event_id)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
-        ["Tenant", item.namespace],
+        ["Tenant", item.tenant],
         ["Type", item.work_type.replaceAll("_", " ")],
         ["Queue class", item.queue_class],
         ["Source", sourceLink(item)],
@@ -71,8 +71,8 @@ export async function workItem({ id, get }) {
 }
 
 /** Renders a link to the state and events of a source. */
-export function sourceLink({ namespace, pack, source_key: key }) {
-  return key && link(key, "/source", { namespace, pack, key });
+export function sourceLink({ tenant, pack, source_key: key }) {
+  return key && link(key, "/source", { tenant, pack, key });
 }
 
 /** Renders the last failure of a work item. */

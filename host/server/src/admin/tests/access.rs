@@ -108,7 +108,7 @@ async fn invalid_requests_return_descriptive_errors() {
         ("GET", "/api/v1/events/42", ""),
         ("GET", "/api/v1/work-items/evt_00000000000000000000000000000000", ""),
         ("GET", "/api/v1/events?state=finished", ""),
-        ("GET", "/api/v1/events?namespace=A", ""),
+        ("GET", "/api/v1/events?tenant=A", ""),
         ("GET", "/api/v1/events?limit=0", ""),
         ("GET", "/api/v1/events?limit=1001", ""),
         ("GET", "/api/v1/events?after=msg_00000000000000000000000000000000", ""),
@@ -135,7 +135,7 @@ async fn invalid_requests_return_descriptive_errors() {
         400 {"error":{"code":"invalid","message":"`42` is not an event id: expected `evt_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"`evt_00000000000000000000000000000000` is not a work item id: expected `wi_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"parameter `state`: must be one of ready, delayed, blocked, processing, waiting, done, dead"}}
-        400 {"error":{"code":"invalid","message":"parameter `namespace`: `A` is not a valid namespace name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
+        400 {"error":{"code":"invalid","message":"parameter `tenant`: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `after`: `msg_00000000000000000000000000000000` is not an event id: expected `evt_` and 32 hex digits"}}

@@ -53,7 +53,7 @@ impl TestServer {
 
     /// Performs Publish Admission for a message.
     async fn admit(&self, id: MessageId) {
-        let lease = self.store.acquire_shard(ShardId(0), self.fixture.node_id(), LEASE, NOW).await.unwrap().unwrap();
+        let lease = self.store.acquire_shard(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
         let generation = self.store.message_entries(&[id]).await.unwrap()[0].generation;
         self.store.admit(lease, vec![AdmissionRequest { id, generation }], NOW).await.unwrap();
     }
@@ -73,7 +73,7 @@ async fn events_are_paginated_newest_first() {
         newest_first.insert(0, server.deliver(&format!("delivery-{number}"), b"{}").await.to_string());
     }
     let mut ids = Vec::new();
-    let mut path = "/api/v1/events?limit=2&namespace=acme&pack=github&route=push".to_owned();
+    let mut path = "/api/v1/events?limit=2&tenant=acme&pack=github&route=push".to_owned();
     loop {
         let page = get_json(&server, &path).await;
         let items = page["items"].as_array().unwrap();
@@ -86,7 +86,7 @@ async fn events_are_paginated_newest_first() {
     }
     assert_eq!(ids, newest_first);
     assert_eq!(get_json(&server, "/api/v1/events?state=blocked").await["items"].as_array().unwrap().len(), 4);
-    assert_eq!(get_json(&server, "/api/v1/events?namespace=globex").await, json!({"items": [], "next": null}));
+    assert_eq!(get_json(&server, "/api/v1/events?tenant=globex").await, json!({"items": [], "next": null}));
 }
 
 #[tokio::test]

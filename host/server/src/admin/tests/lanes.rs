@@ -37,7 +37,7 @@ impl TestServer {
     }
 
     async fn record_outcome(&self, id: MessageId, after: AfterAttempt, uncertain: bool) {
-        let lease = self.store.acquire_shard(ShardId(0), self.fixture.node_id(), LEASE, NOW).await.unwrap().unwrap();
+        let lease = self.store.acquire_shard(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
         self.store.admit(lease, vec![AdmissionRequest { id, generation: 1 }], NOW).await.unwrap();
         let error = Some("HTTP 400".to_owned());
         let (attempt, refunded, status) = (1, false, Some(400));
@@ -67,7 +67,7 @@ impl TestServer {
 async fn gate_is_listed_and_reported_as_block_reason() {
     let server = TestServer::start(None).await;
     let id = server.emit_due().await;
-    let namespace = server.store.message_entries(&[id]).await.unwrap()[0].namespace.clone();
+    let tenant = server.store.message_entries(&[id]).await.unwrap()[0].tenant.clone();
     let diagnosis = server.diagnosis(id).await;
     assert_eq!((&diagnosis["reason"], &diagnosis["state"]), (&json!("recovering"), &json!("scheduled")));
     let pause = json!({"destination": "crm", "gate": "paused", "reason": "maintenance"});
@@ -75,10 +75,10 @@ async fn gate_is_listed_and_reported_as_block_reason() {
     let diagnosis = server.diagnosis(id).await;
     assert_eq!(diagnosis["reason"], json!("lane_paused"));
     assert!(
-        diagnosis["advice"].as_str().unwrap().contains(&format!("forebay lane resume {namespace}/crm")),
+        diagnosis["advice"].as_str().unwrap().contains(&format!("forebay lane resume {tenant}/crm")),
         "{diagnosis}"
     );
-    let close = json!({"destination": "crm", "namespace": namespace.as_str(), "gate": "closed"});
+    let close = json!({"destination": "crm", "tenant": tenant.as_str(), "gate": "closed"});
     assert_eq!(server.post("/api/v1/lanes/gate", &close.to_string()).await.status, 200);
     assert_eq!(server.diagnosis(id).await["reason"], json!("lane_closed"), "the stricter gate takes precedence");
     let lanes = server.json("/api/v1/lanes?destination=crm").await;
@@ -182,10 +182,10 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
 #[tokio::test]
 async fn shard_list_includes_owner() {
     let server = TestServer::start(None).await;
-    let node = server.fixture.node_id();
-    server.store.acquire_shard(ShardId(0), node, LEASE, NOW).await.unwrap().unwrap();
+    let host = server.fixture.host_id();
+    server.store.acquire_shard(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let shards = server.json("/api/v1/shards").await["items"].take();
-    assert_eq!(shards[0]["owner"], json!(node.to_string()));
+    assert_eq!(shards[0]["owner"], json!(host.to_string()));
     assert_eq!((&shards[0]["shard"], &shards[0]["epoch"], &shards[0]["local"]), (&json!(0), &json!(1), &Value::Null));
     assert_eq!((&shards[0]["checkpoint"], &shards[0]["withdrawals"]), (&Value::Null, &json!([])));
 }
@@ -217,15 +217,15 @@ fn shard_fault_describes_recovery_state() {
 #[tokio::test]
 async fn shard_list_includes_checkpoint_and_withdrawals() {
     let server = TestServer::start(None).await;
-    let node = server.fixture.node_id();
-    let lease = server.store.acquire_shard(ShardId(0), node, LEASE, NOW).await.unwrap().unwrap();
+    let host = server.fixture.host_id();
+    let lease = server.store.acquire_shard(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let (shard, epoch, digest) = (lease.shard, lease.epoch, [7; 32]);
     let row = CheckpointRow { shard, epoch, number: 1, applied: 70, bytes: 4_096, digest, created_at: NOW };
     server.store.record_checkpoint(lease, row, 1).await.unwrap().unwrap();
-    server.store.withdraw(ShardId(0), node, LEASE, "the disk is broken".to_owned(), NOW).await.unwrap();
+    server.store.withdraw(ShardId(0), host, LEASE, "the disk is broken".to_owned(), NOW).await.unwrap();
     let shards = server.json("/api/v1/shards").await["items"].take();
     assert_eq!((&shards[0]["checkpoint"]["applied"], &shards[0]["checkpoint"]["bytes"]), (&json!(70), &json!(4_096)));
-    assert_eq!(shards[0]["withdrawals"][0]["node"], json!(node.to_string()));
+    assert_eq!(shards[0]["withdrawals"][0]["host"], json!(host.to_string()));
     assert_eq!(shards[0]["withdrawals"][0]["reason"], json!("the disk is broken"));
     // The timeline is not running, and only shard 0 exists.
     assert_eq!(server.post("/api/v1/shards/0/checkpoint", "").await.status, 503);

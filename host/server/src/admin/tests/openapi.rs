@@ -34,7 +34,7 @@ fn with_ids(path: &str) -> String {
     let kind = kind.into_iter().find(|(part, _)| path.contains(part)).map_or("", |(_, kind)| kind);
     path.replace("{id}", &prefixed_id(kind))
         .replace("{pack}", "missing")
-        .replace("{namespace}", "missing")
+        .replace("{tenant}", "missing")
         .replace("{name}", "missing")
         .replace("{shard}", "7777")
 }

@@ -11,13 +11,13 @@ use super::{one_of, rfc3339, syntax, variant_names};
 /// Response to `GET /api/v1/whoami`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Identity {
-    /// `NAME` or `NAMESPACE/NAME` of an API token, `admin.token`, or `(local)` if no token is configured.
+    /// `NAME` or `TENANT/NAME` of an API token, `admin.token`, or `(local)` if no token is configured.
     pub name: String,
     /// Granted roles.
     pub roles: Vec<String>,
-    /// The only namespace that the caller may access, or null for all.
+    /// The only tenant that the caller may access, or null for all.
     #[schema(required = true)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// When the token expires, or null if it does not.
     #[schema(required = true)]
     pub expires_at: Option<String>,
@@ -29,7 +29,7 @@ pub struct Identity {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewToken {
-    /// A name that is unique within the namespace.
+    /// A name that is unique within the tenant.
     #[schema(value_type = syntax::Name)]
     pub name: String,
     /// Roles to grant.
@@ -45,9 +45,9 @@ pub struct NewToken {
 pub struct Token {
     /// Token name.
     pub name: String,
-    /// The only namespace that the token may access, or null for all.
+    /// The only tenant that the token may access, or null for all.
     #[schema(required = true)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// Granted roles.
     pub roles: Vec<String>,
     /// When the token was created.
@@ -77,9 +77,9 @@ pub struct AuditEntry {
     pub operation: String,
     /// Request path, without the query.
     pub path: String,
-    /// Namespace of the caller or of the request's target, if either has one.
+    /// Tenant of the caller or of the request's target, if either has one.
     #[schema(required = true)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// Query parameters and body fields. Values that could be sensitive are replaced by `…`.
     #[schema(value_type = Object)]
     pub details: Map<String, Value>,
@@ -96,7 +96,7 @@ impl From<forebay_tenants::Token> for Token {
     fn from(token: forebay_tenants::Token) -> Self {
         Self {
             name: token.name.to_string(),
-            namespace: token.namespace.as_ref().map(ToString::to_string),
+            tenant: token.tenant.as_ref().map(ToString::to_string),
             roles: token.roles.iter().map(Role::to_string).collect(),
             created_at: rfc3339(token.created_at),
             created_by: token.created_by,
@@ -115,7 +115,7 @@ impl From<forebay_store::AuditEntry> for AuditEntry {
             address: entry.address,
             operation: entry.operation,
             path: entry.path,
-            namespace: entry.namespace.as_ref().map(ToString::to_string),
+            tenant: entry.tenant.as_ref().map(ToString::to_string),
             details: serde_json::from_str(&entry.details).unwrap_or_default(),
             status: entry.status,
         }

@@ -48,12 +48,12 @@ pub struct CutoverRequest {
 pub struct LegacyEvent {
     /// Event ID.
     pub id: String,
-    /// Owning namespace.
-    pub namespace: String,
+    /// Owning tenant.
+    pub tenant: String,
     /// Route that received the event.
     pub route: String,
     /// Deduplication key.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Ordering key, if the route has one.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event.
@@ -158,9 +158,9 @@ impl From<store::LegacySummary> for LegacyEvent {
     fn from(event: store::LegacySummary) -> Self {
         Self {
             id: event.id,
-            namespace: event.namespace.to_string(),
+            tenant: event.tenant.to_string(),
             route: event.route.to_string(),
-            delivery_key: event.delivery_key,
+            dedup_key: event.dedup_key,
             source_key: event.source_key,
             event_type: event.event_type,
             received_at: rfc3339(event.received_at),

@@ -33,7 +33,7 @@ pub struct DestinationStatus {
     /// Reason why this host does not use the settings stored through the API, if any.
     #[schema(required = true)]
     pub error: Option<String>,
-    /// Namespaces for which this host has no usable secret for the destination.
+    /// Tenants for which this host has no usable secret for the destination.
     pub missing_secrets: Vec<MissingSecret>,
     /// Number of unfinished messages. Null in list responses.
     #[schema(required = true)]
@@ -60,13 +60,13 @@ pub struct DestinationSettings {
     /// Name of the credential to send.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential: Option<String>,
-    /// Whether a namespace without that credential uses the shared one.
+    /// Whether a tenant without that credential uses the shared one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow_shared_credential: Option<bool>,
-    /// Request rate of each namespace, such as `100/10s`.
+    /// Request rate of each tenant, such as `100/10s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<String>,
-    /// Request rate of all namespaces together.
+    /// Request rate of all tenants together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_rate_limit: Option<String>,
     /// Timeout for one attempt, in milliseconds.
@@ -92,17 +92,17 @@ pub struct DestinationSettings {
     /// Number of ordering domains if `ordering` is `hashed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ordering_domains: Option<u16>,
-    /// Scheduling weight relative to the namespace's other destinations.
+    /// Scheduling weight relative to the tenant's other destinations.
     pub weight: u32,
-    /// Number of shards that each namespace's messages are spread over.
+    /// Number of shards that each tenant's messages are spread over.
     pub partitions: u16,
 }
 
 /// A secret that is unavailable on this host.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct MissingSecret {
-    /// Namespace that needs the secret.
-    pub namespace: String,
+    /// Tenant that needs the secret.
+    pub tenant: String,
     /// Reason why the secret is unavailable.
     pub reason: String,
 }
@@ -163,7 +163,7 @@ impl From<DestinationEntry> for DestinationStatus {
             error: error.or(overridden),
             missing_secrets: missing_secrets
                 .into_iter()
-                .map(|(namespace, reason)| MissingSecret { namespace: namespace.to_string(), reason })
+                .map(|(tenant, reason)| MissingSecret { tenant: tenant.to_string(), reason })
                 .collect(),
             pending: None,
             created_at: stored_row.as_ref().map(|row| rfc3339(row.created_at)),

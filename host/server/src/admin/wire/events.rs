@@ -11,14 +11,14 @@ use super::{Body, HeaderValue, MessageSummary, WorkItem, rfc3339, work_state};
 pub struct EventSummary {
     /// Event ID (`evt_…`).
     pub id: String,
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Pack name.
     pub pack: String,
     /// Route on which the webhook arrived.
     pub route: String,
     /// Deduplication key. Deliveries with the same key are the same event.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Source key, or null if the route does not define one.
     #[schema(required = true)]
     pub source_key: Option<String>,
@@ -26,7 +26,7 @@ pub struct EventSummary {
     #[serde(rename = "type")]
     #[schema(required = true)]
     pub event_type: Option<String>,
-    /// Anomalies of the delivery, such as `delivery_key_missing`.
+    /// Anomalies of the delivery, such as `dedup_key_missing`.
     pub anomalies: Vec<String>,
     /// When the event was admitted.
     pub received_at: String,
@@ -56,8 +56,8 @@ pub struct EventDetail {
     pub id: String,
     /// ID of the delivery's receipt.
     pub receipt_id: String,
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Pack name.
     pub pack: String,
     /// Pack generation that admitted the event. Unrelated to the `generation` field in `messages`.
@@ -65,7 +65,7 @@ pub struct EventDetail {
     /// Route on which the webhook arrived.
     pub route: String,
     /// Deduplication key. Deliveries with the same key are the same event.
-    pub delivery_key: String,
+    pub dedup_key: String,
     /// Source key, or null if the route does not define one.
     #[schema(required = true)]
     pub source_key: Option<String>,
@@ -73,7 +73,7 @@ pub struct EventDetail {
     #[serde(rename = "type")]
     #[schema(required = true)]
     pub event_type: Option<String>,
-    /// Anomalies of the delivery, such as `delivery_key_missing`.
+    /// Anomalies of the delivery, such as `dedup_key_missing`.
     pub anomalies: Vec<String>,
     /// When the event was admitted.
     pub received_at: String,
@@ -129,10 +129,10 @@ impl From<forebay_store::EventSummary> for EventSummary {
     fn from(event: forebay_store::EventSummary) -> Self {
         Self {
             id: event.id.to_string(),
-            namespace: event.namespace.to_string(),
+            tenant: event.tenant.to_string(),
             pack: event.pack.to_string(),
             route: event.route.to_string(),
-            delivery_key: event.delivery_key,
+            dedup_key: event.dedup_key,
             source_key: event.source_key,
             received_at: rfc3339(event.received_at),
             event_type: event.event_type,
@@ -154,11 +154,11 @@ impl From<forebay_store::EventDetail> for EventDetail {
         Self {
             id: event.id.to_string(),
             receipt_id: event.receipt_id.to_string(),
-            namespace: event.namespace.to_string(),
+            tenant: event.tenant.to_string(),
             pack: event.pack.to_string(),
             generation: event.generation.0,
             route: event.route.to_string(),
-            delivery_key: event.delivery_key,
+            dedup_key: event.dedup_key,
             source_key: event.source_key,
             received_at: rfc3339(event.received_at),
             payload_sha256: data_encoding::HEXLOWER.encode(&event.payload_digest),

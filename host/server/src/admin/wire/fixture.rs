@@ -57,8 +57,8 @@ pub struct InvalidBody;
 pub struct Scenario {
     /// Initial time, in RFC 3339.
     pub start: Option<String>,
-    /// Namespace of the events.
-    pub namespace: Option<String>,
+    /// Tenant of the events.
+    pub tenant: Option<String>,
     /// Overrides of the pack's settings.
     pub settings: BTreeMap<String, String>,
     /// Initial state by source key.
@@ -122,8 +122,8 @@ pub struct StoredEvent {
     pub generation: u32,
     /// Attempt number.
     pub attempt: u32,
-    /// Delivery key.
-    pub delivery_key: String,
+    /// Dedup key.
+    pub dedup_key: String,
     /// Content type.
     pub content_type: String,
     /// Arrival time, in RFC 3339.
@@ -139,7 +139,7 @@ impl From<Recording> for Scenario {
             id: event.id.to_string(),
             generation: event.generation.0,
             attempt,
-            delivery_key: event.delivery_key,
+            dedup_key: event.dedup_key,
             content_type: event.content_type,
             received_at: rfc3339(event.received_at),
             timer_id: timer.as_ref().map(|timer| timer.id.to_string()),
@@ -168,7 +168,7 @@ impl From<Recording> for Scenario {
         }
         Self {
             start: Some(rfc3339(timer.map_or(event.received_at, |timer| timer.due_at))),
-            namespace: Some(event.namespace.to_string()),
+            tenant: Some(event.tenant.to_string()),
             settings: settings.as_deref().cloned().unwrap_or_default(),
             state: event.source_key.zip(state.as_deref().map(Content::with_bytes)).into_iter().collect(),
             scenario: vec![entry],

@@ -67,7 +67,7 @@ pub struct Journal {
     /// State of the source as the flow saw it, or null if there was none.
     #[schema(required = true)]
     pub state: Option<Body>,
-    /// The namespace's overrides of the pack's settings, as the flow saw them.
+    /// The tenant's overrides of the pack's settings, as the flow saw them.
     pub settings: BTreeMap<String, String>,
     /// Steps in the order in which the flow requested them.
     pub steps: Vec<JournalStep>,
@@ -127,8 +127,8 @@ pub struct StateSummary {
 /// The state of a source.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct StateDetail {
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Pack name.
     pub pack: String,
     /// Source key.
@@ -213,7 +213,7 @@ impl From<forebay_store::StateSummary> for StateSummary {
 impl StateDetail {
     pub(in crate::admin) fn new(source: &SourceId, state: &SourceState) -> Self {
         Self {
-            namespace: source.namespace.to_string(),
+            tenant: source.tenant.to_string(),
             pack: source.pack.to_string(),
             key: source.key.clone(),
             updated_at: rfc3339(state.updated_at),

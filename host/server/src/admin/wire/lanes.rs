@@ -28,10 +28,10 @@ pub const LANES_LISTED_MAX: usize = 1_000;
 /// A Destination Lane.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Lane {
-    /// Lane name: `namespace/destination`, followed by `#domain` or `:key` for an ordered lane.
+    /// Lane name: `tenant/destination`, followed by `#domain` or `:key` for an ordered lane.
     pub lane: String,
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Destination name.
     pub destination: String,
     /// Whether messages are delivered in order, one at a time.
@@ -85,8 +85,8 @@ pub struct ServiceGap {
     pub claims: u64,
     /// Duration of the wait, in milliseconds.
     pub gap_ms: u64,
-    /// Namespace of the lane.
-    pub namespace: String,
+    /// Tenant of the lane.
+    pub tenant: String,
     /// Destination of the lane.
     pub destination: String,
 }
@@ -99,7 +99,7 @@ impl From<ServiceWindow> for ServiceGap {
             ended_at: rfc3339(window.ended_at),
             claims: window.claims,
             gap_ms: window.gap_max_ms,
-            namespace: window.namespace.to_string(),
+            tenant: window.tenant.to_string(),
             destination: window.destination.to_string(),
         }
     }
@@ -110,12 +110,12 @@ impl From<ServiceWindow> for ServiceGap {
 pub struct GateStatus {
     /// Destination name.
     pub destination: String,
-    /// Namespace, or null if the gate applies to all namespaces.
+    /// Tenant, or null if the gate applies to all tenants.
     #[schema(required = true)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// Gate state: `paused` or `closed`.
     pub gate: String,
-    /// Reason recorded when the gate was set. A namespace's token sees it only for its own destinations.
+    /// Reason recorded when the gate was set. A tenant's token sees it only for its own destinations.
     #[schema(required = true)]
     pub reason: Option<String>,
     /// When the gate was last changed.
@@ -129,10 +129,10 @@ pub struct SetGate {
     /// Destination name.
     #[schema(value_type = syntax::DestinationName)]
     pub destination: String,
-    /// Namespace to apply the gate to. Defaults to all namespaces.
+    /// Tenant to apply the gate to. Defaults to all tenants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<syntax::Name>)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// New gate state: `open`, `paused` or `closed`.
     #[schema(schema_with = gate)]
     pub gate: String,
@@ -149,7 +149,7 @@ impl From<LaneView> for Lane {
     fn from(lane: LaneView) -> Self {
         Self {
             lane: lane.name.to_string(),
-            namespace: lane.name.namespace.to_string(),
+            tenant: lane.name.tenant.to_string(),
             destination: lane.name.destination.to_string(),
             ordered: lane.name.ordering != OrderingDomain::Unordered,
             shard: lane.shard.0,
@@ -171,7 +171,7 @@ impl From<GateRow> for GateStatus {
     fn from(gate: GateRow) -> Self {
         Self {
             destination: gate.destination.to_string(),
-            namespace: gate.namespace.map(|namespace| namespace.to_string()),
+            tenant: gate.tenant.map(|tenant| tenant.to_string()),
             gate: gate.gate.as_str().to_owned(),
             reason: gate.reason,
             changed_at: rfc3339(gate.changed_at),

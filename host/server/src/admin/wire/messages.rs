@@ -22,9 +22,9 @@ pub struct MessageSummary {
     #[serde(rename = "type")]
     #[schema(required = true)]
     pub event_type: Option<String>,
-    /// Namespace name.
-    pub namespace: String,
-    /// Delivery adapter: `http` for a destination, or `flow` for an action of the emitting pack.
+    /// Tenant name.
+    pub tenant: String,
+    /// Webhook adapter: `http` for a destination, or `flow` for an action of the emitting pack.
     pub adapter: String,
     /// The destination, or `flow:PACK` for an action.
     pub destination: String,
@@ -176,7 +176,7 @@ impl From<store::MessageSummary> for MessageSummary {
             event_id: entry.event_id.map(|id| id.to_string()),
             work_item_id: entry.work_item_id.map(|id| id.to_string()),
             event_type: summary.event_type,
-            namespace: entry.namespace.to_string(),
+            tenant: entry.tenant.to_string(),
             adapter: if entry.destination.is_flow() { "flow" } else { "http" }.to_owned(),
             destination: entry.destination.to_string(),
             state: entry.state.as_str().to_owned(),

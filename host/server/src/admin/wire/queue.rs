@@ -10,7 +10,7 @@ use super::rfc3339;
 /// Response to `GET /api/v1/packs/{pack}/queue`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Queue {
-    /// Lane heads and work items without a lane, in claim order. Ready items are grouped by namespace.
+    /// Lane heads and work items without a lane, in claim order. Ready items are grouped by tenant.
     pub items: Vec<QueuedItem>,
     /// Number of work items blocked behind a lane head, including dead heads.
     pub blocked: u64,
@@ -23,8 +23,8 @@ pub struct QueuedItem {
     pub id: String,
     /// Event ID.
     pub event_id: String,
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Pack generation that runs the work item.
     pub generation: u32,
     /// Work type: `connector_event` or `workflow_action_apply`.
@@ -45,13 +45,13 @@ pub struct QueuedItem {
 }
 
 impl Queue {
-    /// Builds the response. `loaded` lists the generations that this node can execute.
+    /// Builds the response. `loaded` lists the generations that this host can execute.
     pub(crate) fn new(snapshot: QueuePreview, loaded: &[GenerationNumber]) -> Self {
         let item = |item: PeekedItem| QueuedItem {
             explanation: explain(&item, loaded.contains(&item.generation)),
             id: item.id.to_string(),
             event_id: item.event_id.to_string(),
-            namespace: item.namespace.to_string(),
+            tenant: item.tenant.to_string(),
             generation: item.generation.0,
             work_type: item.work_type.as_str().to_owned(),
             queue_class: item.queue_class.as_str().to_owned(),

@@ -22,9 +22,9 @@ pub struct Rejection {
     pub last_at: String,
     /// Number of requests, including this one.
     pub count: u64,
-    /// Namespace name, or null if the path resembles no route.
+    /// Tenant name, or null if the path resembles no route.
     #[schema(required = true)]
-    pub namespace: Option<String>,
+    pub tenant: Option<String>,
     /// Route name, or null if the path resembles no route.
     #[schema(required = true)]
     pub route: Option<String>,
@@ -40,13 +40,12 @@ pub struct Rejection {
 
 impl From<RejectedRequest> for Rejection {
     fn from(entry: RejectedRequest) -> Self {
-        let (namespace, route) =
-            entry.route.map(|(namespace, route)| (namespace.to_string(), route.to_string())).unzip();
+        let (tenant, route) = entry.route.map(|(tenant, route)| (tenant.to_string(), route.to_string())).unzip();
         Self {
             at: rfc3339(entry.at),
             last_at: rfc3339(entry.last_at),
             count: entry.count,
-            namespace,
+            tenant,
             route,
             status: entry.status.as_u16(),
             reason: entry.reason.to_owned(),

@@ -13,7 +13,7 @@ pub struct Routes {
     pub public_url: Option<String>,
 }
 
-/// An open route of a namespace.
+/// An open route of a tenant.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Route {
     /// Route name.

@@ -79,7 +79,7 @@ pub struct SendMessage {
     /// On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordering_key: Option<String>,
-    /// Makes retries safe: the namespace's first use of a key is the only one that stores anything.
+    /// Makes retries safe: the tenant's first use of a key is the only one that stores anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,

@@ -20,7 +20,7 @@ pub struct Shards {
 pub struct Shard {
     /// Shard number.
     pub shard: u16,
-    /// ID of the owning node, or null if the shard is unowned.
+    /// ID of the owning host, or null if the shard is unowned.
     #[schema(required = true)]
     pub owner: Option<String>,
     /// Ownership epoch, incremented on every change of owner.
@@ -32,8 +32,8 @@ pub struct Shard {
     /// Latest checkpoint, if any.
     #[schema(required = true)]
     pub checkpoint: Option<Checkpoint>,
-    /// Nodes that failed to open the shard and have temporarily withdrawn from owning it.
-    pub withdrawals: Vec<NodeWithdrawal>,
+    /// Hosts that failed to open the shard and have temporarily withdrawn from owning it.
+    pub withdrawals: Vec<HostWithdrawal>,
     /// Panic status of the shard's actor on this host, or null if it has not panicked since startup.
     #[serde(default)]
     #[schema(required = true)]
@@ -71,14 +71,14 @@ pub struct Checkpoint {
     pub created_at: String,
 }
 
-/// A node's temporary withdrawal from a shard that it failed to open.
+/// A host's temporary withdrawal from a shard that it failed to open.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct NodeWithdrawal {
-    /// Node ID.
+pub struct HostWithdrawal {
+    /// Host ID.
     pub node: String,
-    /// Earliest time at which the node will retry.
+    /// Earliest time at which the host will retry.
     pub until: String,
-    /// Error that prevented the node from opening the shard.
+    /// Error that prevented the host from opening the shard.
     pub reason: String,
 }
 
@@ -146,9 +146,9 @@ impl From<CheckpointRow> for Checkpoint {
     }
 }
 
-impl From<Withdrawal> for NodeWithdrawal {
+impl From<Withdrawal> for HostWithdrawal {
     fn from(row: Withdrawal) -> Self {
-        Self { node: row.node.to_string(), until: rfc3339(row.until), reason: row.reason }
+        Self { node: row.host.to_string(), until: rfc3339(row.until), reason: row.reason }
     }
 }
 

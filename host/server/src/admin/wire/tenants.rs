@@ -1,147 +1,92 @@
-//! Request and response types for credentials, bindings and pack settings.
+//! Request and response types for tenants and their secrets.
 
-use std::collections::BTreeMap;
-
-use forebay_core::model::names::Namespace;
-use forebay_tenants::CredentialStatus;
-pub use forebay_tenants::{ClientAuth, CredentialSpec, OAuth2Spec};
-use serde::{Deserialize, Serialize};
+use forebay_store::ErasureProgress;
+use forebay_tenants::SecretStatus;
+use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::destinations::redact_url;
 use super::{rfc3339, syntax};
 
-/// The status of a credential. Its contents are never returned.
+/// A tenant and its settings.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Credential {
-    /// Credential name.
+pub struct Tenant {
+    /// Tenant name.
     pub name: String,
-    /// Owning namespace, or null for a shared credential.
-    #[schema(required = true)]
-    pub namespace: Option<String>,
-    /// `bearer`, `basic`, `api_key` or `oauth2`. Null if the credential is unreadable.
-    #[schema(required = true)]
-    pub r#type: Option<String>,
-    /// `ready`, `needs_authorization`, `failing` (token requests are being retried) or `unreadable` (on this host).
+    /// `active`, `suspended` or `deleting`.
     pub state: String,
-    /// The latest error.
+    /// Whether the tenant is in this host's configuration file, and so cannot be deleted.
+    pub configured: bool,
+    /// Scheduling weight.
+    pub weight: u32,
+    /// The packs whose routes and schedules apply, or null for all.
     #[schema(required = true)]
-    pub error: Option<String>,
-    /// When the current access token expires.
+    pub packs: Option<Vec<String>>,
+    /// Progress of the deletion, if there is one.
     #[schema(required = true)]
-    pub expires_at: Option<String>,
-    /// ID of the key that encrypts the credential.
+    pub erasure: Option<Erasure>,
+}
+
+/// Progress of a tenant's deletion.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Erasure {
+    /// When the tenant was deleted.
+    pub started_at: String,
+    /// Number of events erased so far.
+    pub events: u64,
+    /// Number of messages erased so far.
+    pub messages: u64,
+}
+
+/// Request body for `PUT` and `PATCH`. Null selects a key's default.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TenantSettings {
+    /// Scheduling weight. Defaults to the entry in `tenant_weights`, or 1.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>, minimum = 1, maximum = 1000)]
+    pub weight: Option<Option<u32>>,
+    /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<syntax::Name>>)]
+    pub packs: Option<Option<Vec<String>>>,
+}
+
+/// Distinguishes a null from an omitted key.
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// A stored secret, without its values.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct StoredSecret {
+    /// Secret name.
+    pub name: String,
+    /// Number of values, or 0 if this host cannot decrypt them.
+    pub values: usize,
+    /// ID of the key that encrypts them.
     #[schema(required = true)]
     pub key_id: Option<String>,
-    /// When the credential was last set or refreshed.
+    /// When the secret was last changed.
     pub changed_at: String,
 }
 
-/// Request to start an OAuth2 authorization.
+/// The values of a secret. The API accepts them but never returns them.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct BeginAuthorization {
-    /// Where the provider sends the user afterwards. Must be registered with the provider.
-    pub redirect_uri: String,
+pub struct SecretValues {
+    /// Newest first. Each verifies webhooks, and each signs messages.
+    #[schema(min_items = 1, max_items = 8)]
+    pub values: Vec<String>,
 }
 
-/// An OAuth2 authorization in progress.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Authorization {
-    /// URL that the user must open within an hour.
-    pub url: String,
-}
-
-/// The query parameters of the provider's redirect.
-#[derive(Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct FinishAuthorization {
-    /// Authorization code.
-    pub code: String,
-    /// Value that ties the redirect to the authorization.
-    pub state: String,
-}
-
-/// Progress of a key rotation.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Rekeyed {
-    /// ID of the current key.
-    pub key_id: String,
-    /// Number of credentials that this request re-encrypted. Repeat the request until it is 0.
-    pub rekeyed: usize,
-    /// Number of credentials that still use another key.
-    pub remaining: usize,
-}
-
-/// A namespace's overrides for a destination. Omitted keys keep the destination's setting.
-#[derive(Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct BindingUpdate {
-    /// Base URL.
-    pub url: Option<String>,
-    /// Name of one of the namespace's credentials.
-    #[schema(value_type = Option<syntax::Name>)]
-    pub credential: Option<String>,
-    /// Request rate, such as `100/10s`.
-    #[schema(value_type = Option<syntax::RateLimit>)]
-    pub rate_limit: Option<String>,
-}
-
-/// A namespace's overrides for a destination. Null means that the destination's setting applies.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Binding {
-    /// Namespace name.
-    pub namespace: String,
-    /// Scheme, host and port of the base URL. The rest is redacted.
-    #[schema(required = true)]
-    pub url: Option<String>,
-    /// Credential name.
-    #[schema(required = true)]
-    pub credential: Option<String>,
-    /// Request rate.
-    #[schema(required = true)]
-    pub rate_limit: Option<String>,
-}
-
-/// Changes to a namespace's pack settings.
-#[derive(Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SettingsUpdate {
-    /// Values to set. Null restores the pack's default, and omitted settings are unchanged.
-    pub overrides: BTreeMap<String, Option<String>>,
-}
-
-/// A pack's settings in one namespace.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct PackSettings {
-    /// The `[settings]` of the active generation.
-    pub defaults: BTreeMap<String, String>,
-    /// The namespace's own values.
-    pub overrides: BTreeMap<String, String>,
-}
-
-impl From<CredentialStatus> for Credential {
-    fn from(status: CredentialStatus) -> Self {
-        Self {
-            name: status.id.name.to_string(),
-            namespace: status.id.namespace.as_ref().map(ToString::to_string),
-            r#type: status.kind.map(str::to_owned),
-            state: <&str>::from(status.state).to_owned(),
-            error: status.error,
-            expires_at: status.expires_at.map(rfc3339),
-            key_id: status.key_id,
-            changed_at: rfc3339(status.changed_at),
-        }
+impl From<ErasureProgress> for Erasure {
+    fn from(ErasureProgress { started_at, events, messages }: ErasureProgress) -> Self {
+        Self { started_at: rfc3339(started_at), events, messages }
     }
 }
 
-impl Binding {
-    pub(crate) fn new(namespace: &Namespace, binding: Option<&forebay_tenants::Binding>) -> Self {
-        Self {
-            namespace: namespace.to_string(),
-            url: binding.and_then(|binding| binding.url.as_ref()).map(redact_url),
-            credential: binding.and_then(|binding| binding.credential.as_ref()).map(ToString::to_string),
-            rate_limit: binding.and_then(|binding| binding.rate_limit.as_ref()).map(ToString::to_string),
-        }
+impl From<SecretStatus> for StoredSecret {
+    fn from(SecretStatus { name, values, key_id, changed_at }: SecretStatus) -> Self {
+        Self { name, values, key_id, changed_at: rfc3339(changed_at) }
     }
 }

@@ -14,8 +14,8 @@ pub struct WorkItem {
     pub event_id: String,
     /// Work type: `connector_event` or `workflow_action_apply`.
     pub work_type: String,
-    /// Namespace name.
-    pub namespace: String,
+    /// Tenant name.
+    pub tenant: String,
     /// Pack name.
     pub pack: String,
     /// Pack generation that runs the work item.
@@ -96,7 +96,7 @@ impl From<forebay_store::WorkItemDetail> for WorkItem {
             id: item.id.to_string(),
             event_id: item.event_id.to_string(),
             work_type: item.work_type.as_str().to_owned(),
-            namespace: item.namespace.to_string(),
+            tenant: item.tenant.to_string(),
             pack: item.pack.to_string(),
             generation: item.generation.0,
             source_key: item.source_key,

@@ -151,21 +151,17 @@ fn open_secrets(launch: &LaunchOptions, env: &Env) -> Result<Secrets, SecretErro
     Secrets::open(&directories::secrets(launch), env.clone())
 }
 
-/// Reports a failure if the secret is unavailable in all namespaces. If some have it, this is only a warning, since it
+/// Reports a failure if the secret is unavailable in all tenants. If some have it, this is only a warning, since it
 /// may be intended for those alone.
 fn secret_finding(requirement: &SecretRequirement) -> Option<Finding> {
     const NAME: &str = "secrets";
     let (_, reason) = requirement.failures.first()?;
     let detail = format!("{}: {reason}", requirement.consumer);
-    Some(if requirement.failures.len() == requirement.namespace_count {
+    Some(if requirement.failures.len() == requirement.tenant_count {
         Finding::failure(NAME, detail, "provide the secret; work that needs it is rejected or delayed")
     } else {
-        let namespaces: Vec<&str> = requirement.failures.iter().map(|(namespace, _)| namespace.as_str()).collect();
-        Finding::warning(
-            NAME,
-            detail,
-            format_args!("ignore if these namespaces do not need it: {}", namespaces.join(", ")),
-        )
+        let tenants: Vec<&str> = requirement.failures.iter().map(|(tenant, _)| tenant.as_str()).collect();
+        Finding::warning(NAME, detail, format_args!("ignore if these tenants do not need it: {}", tenants.join(", ")))
     })
 }
 

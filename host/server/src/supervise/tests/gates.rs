@@ -4,7 +4,7 @@ use std::sync::atomic::{self, AtomicBool};
 use std::time::Duration;
 
 use forebay_core::compat::CutoverStep;
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::ManualClaimResult;
 use forebay_inbound::compat::{LegacyParts, WorkItemClaims};
@@ -179,7 +179,7 @@ impl WorkItemClaims for CustomClaims {
 async fn service_that_ignores_work_types_stops_the_pool() {
     let harness = Harness::new().await;
     let claims = Arc::new(CustomClaims { store: harness.store.clone(), is_scoped: AtomicBool::new(true) });
-    let (repository, owner) = (harness.store.clone(), NodeId::from_bytes([1; 16]));
+    let (repository, owner) = (harness.store.clone(), HostId::from_bytes([1; 16]));
     let parts = LegacyParts { claims: Arc::clone(&claims) as _, loader: None, repository, owner, distributed: false };
     let supervisor = start_with(&harness, SupervisorDeps { service: parts.build().unwrap(), ..deps(&harness) }).await;
     process_event(&harness, "under the scheduler lease").await;

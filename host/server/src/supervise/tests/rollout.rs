@@ -5,14 +5,14 @@ use forebay_core::model::names::PackName;
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::Fixture;
-use forebay_store::{Delivery, DrainTarget, EnqueueOutcome, NewEvent};
+use forebay_store::{DrainTarget, EnqueueOutcome, NewEvent, Webhook};
 use forebay_wasm::testing::example;
 
 use super::*;
 use crate::supervise::{GenerationSwitch, InstalledPack, RolloutError};
 
-/// A single node with a store, a guest engine and a supervisor.
-pub(super) struct TestNode {
+/// A single host with a store, a guest engine and a supervisor.
+pub(super) struct TestHost {
     pub(super) fixture: Fixture,
     pub(super) supervisor: Supervisor,
     guests: GuestHost,
@@ -32,7 +32,7 @@ pub(super) fn with_manifest(edit: impl FnOnce(String) -> String) -> Bytes {
     PackFile::encode(&edit(pack.manifest_text), &pack.component).unwrap().into()
 }
 
-impl TestNode {
+impl TestHost {
     pub(super) async fn start(fixture: Fixture) -> Self {
         Self::start_with(fixture, Vec::new()).await
     }
@@ -98,7 +98,7 @@ impl TestNode {
     }
 
     pub(super) async fn deliver(&self, generation: u32, event: NewEvent) {
-        let delivery = Delivery {
+        let delivery = Webhook {
             pack: hostile(),
             generation: GenerationNumber(generation),
             route: "hostile".parse().unwrap(),
@@ -123,51 +123,51 @@ fn active_and_previous(switch: &GenerationSwitch) -> (Option<u32>, Option<u32>) 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn rollouts_keep_serving_and_unload_old_generations() {
-    let node = TestNode::start(Fixture::new().await).await;
+    let host = TestHost::start(Fixture::new().await).await;
     for number in 1..=6 {
-        let switch = node.roll_out(version(number)).await;
+        let switch = host.roll_out(version(number)).await;
         assert_eq!(active_and_previous(&switch), (Some(number), (number > 1).then(|| number - 1)));
-        node.deliver_until_done(number, &format!("under-{number}")).await;
+        host.deliver_until_done(number, &format!("under-{number}")).await;
         // An event admitted just before the switch completes on the old generation.
-        node.deliver_until_done(number.saturating_sub(1).max(1), &format!("late-{number}")).await;
+        host.deliver_until_done(number.saturating_sub(1).max(1), &format!("late-{number}")).await;
     }
-    node.expire_linger().await;
-    while node.guests.usage().generations > 1 {
+    host.expire_linger().await;
+    while host.guests.usage().generations > 1 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(node.supervisor.shared.generations.all(), [(hostile(), GenerationNumber(6))]);
-    assert_eq!(node.guests.usage().instances, 0);
-    assert!(node.supervisor.readiness().ready, "{:?}", node.supervisor.readiness());
+    assert_eq!(host.supervisor.shared.generations.all(), [(hostile(), GenerationNumber(6))]);
+    assert_eq!(host.guests.usage().instances, 0);
+    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
     // A retired generation is reloaded when new work refers to it.
-    node.deliver_until_done(2, "replayed").await;
-    node.supervisor.drain().await;
+    host.deliver_until_done(2, "replayed").await;
+    host.supervisor.drain().await;
 }
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_activates_earlier_generation() {
-    let node = TestNode::start(Fixture::new().await).await;
+    let host = TestHost::start(Fixture::new().await).await;
     for number in 1..=3 {
-        node.roll_out(version(number)).await;
+        host.roll_out(version(number)).await;
     }
-    let never_active = node.install(version(4)).await.unwrap();
+    let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
     let rollback =
-        async |to: Option<u32>| node.supervisor.rollouts().rollback(&hostile(), to.map(GenerationNumber)).await;
+        async |to: Option<u32>| host.supervisor.rollouts().rollback(&hostile(), to.map(GenerationNumber)).await;
     assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(2), Some(3)));
-    node.deliver_until_done(2, "after the rollback").await;
+    host.deliver_until_done(2, "after the rollback").await;
     assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(1), Some(2)));
     let error = rollback(None).await.unwrap_err().to_string();
     assert!(error.ends_with("no earlier generation was ever active"), "{error}");
     assert_eq!(active_and_previous(&rollback(Some(3)).await.unwrap()), (Some(3), Some(1)));
-    node.supervisor.drain().await;
+    host.supervisor.drain().await;
 }
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_pack_is_rejected_and_old_generation_serves() {
-    let node = TestNode::start(Fixture::new().await).await;
-    node.roll_out(version(1)).await;
+    let host = TestHost::start(Fixture::new().await).await;
+    host.roll_out(version(1)).await;
     let too_much_memory = with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"));
     let no_component = PackFile::encode(&example("hostile").manifest_text, b"not a component").unwrap();
     let cases = [
@@ -176,73 +176,73 @@ async fn invalid_pack_is_rejected_and_old_generation_serves() {
         (Bytes::from_static(b"PK\x03\x04"), "it is a zip file"),
     ];
     for (file, reason) in cases {
-        let error = node.install(file).await.unwrap_err().to_string();
+        let error = host.install(file).await.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
-    assert_eq!(node.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1, "nothing is stored");
+    assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1, "nothing is stored");
 
-    // Simulate an install by a node with higher limits. This node cannot load the generation, so it must not activate
+    // Simulate an install by a host with higher limits. This host cannot load the generation, so it must not activate
     // it.
     let pack = PackFile::parse(&with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"))).unwrap();
-    let staged = node.supervisor.rollouts().stage(pack, forebay_store::InstallMode::Staged).await.unwrap();
-    let error = node.supervisor.rollouts().activate(&hostile(), staged.installed.number, None).await.unwrap_err();
+    let staged = host.supervisor.rollouts().stage(pack, forebay_store::InstallMode::Staged).await.unwrap();
+    let error = host.supervisor.rollouts().activate(&hostile(), staged.installed.number, None).await.unwrap_err();
     assert!(
         matches!(&error, RolloutError::Rejected(reason) if reason.contains("failed to load generation")),
         "{error}"
     );
-    assert_eq!(node.active().await, Some(1));
-    node.deliver_until_done(1, "still serving").await;
-    node.supervisor.drain().await;
+    assert_eq!(host.active().await, Some(1));
+    host.deliver_until_done(1, "still serving").await;
+    host.supervisor.drain().await;
 }
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn activation_rejects_route_conflict() {
-    let node = TestNode::start(Fixture::new().await).await;
-    node.roll_out(version(1)).await;
+    let host = TestHost::start(Fixture::new().await).await;
+    host.roll_out(version(1)).await;
     let other =
-        node.install(with_manifest(|text| text.replace("name = \"hostile\"", "name = \"other\""))).await.unwrap();
-    let error = node.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap_err();
+        host.install(with_manifest(|text| text.replace("name = \"hostile\"", "name = \"other\""))).await.unwrap();
+    let error = host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap_err();
     assert!(matches!(&error, RolloutError::Rejected(reason) if reason.contains("both declare the route")), "{error}");
-    node.supervisor.rollouts().deactivate(&hostile()).await.unwrap();
-    node.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap();
-    node.supervisor.drain().await;
+    host.supervisor.rollouts().deactivate(&hostile()).await.unwrap();
+    host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap();
+    host.supervisor.drain().await;
 }
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_activates_new_file_but_preserves_rollback() {
     let parse = |number| PackFile::parse(&version(number)).unwrap();
-    let node = TestNode::start_with(Fixture::new().await, vec![parse(1)]).await;
-    assert_eq!(node.active().await, Some(1));
-    node.supervisor.drain().await;
+    let host = TestHost::start_with(Fixture::new().await, vec![parse(1)]).await;
+    assert_eq!(host.active().await, Some(1));
+    host.supervisor.drain().await;
 
-    let node = TestNode::start_with(node.fixture, vec![parse(2)]).await;
-    while node.active().await != Some(2) {
+    let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
+    while host.active().await != Some(2) {
         tokio::task::yield_now().await;
     }
-    node.supervisor.rollouts().rollback(&hostile(), None).await.unwrap();
-    node.supervisor.drain().await;
+    host.supervisor.rollouts().rollback(&hostile(), None).await.unwrap();
+    host.supervisor.drain().await;
 
-    let node = TestNode::start_with(node.fixture, vec![parse(2)]).await;
-    node.deliver_until_done(1, "after the rollback").await;
-    assert_eq!(node.active().await, Some(1));
-    node.supervisor.drain().await;
+    let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
+    host.deliver_until_done(1, "after the rollback").await;
+    assert_eq!(host.active().await, Some(1));
+    host.supervisor.drain().await;
 }
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_requires_target_with_same_routes() {
-    let node = TestNode::start(Fixture::new().await).await;
+    let host = TestHost::start(Fixture::new().await).await;
     let unloadable =
         PackFile::parse(&with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"))).unwrap();
-    node.supervisor.rollouts().stage(unloadable, forebay_store::InstallMode::Staged).await.unwrap();
-    let event = node.fixture.event("stuck", None, r#"{"do":"note","text":"fine"}"#);
+    host.supervisor.rollouts().stage(unloadable, forebay_store::InstallMode::Staged).await.unwrap();
+    let event = host.fixture.event("stuck", None, r#"{"do":"note","text":"fine"}"#);
     let id = event.work_item_id;
-    node.deliver(1, event).await;
-    node.roll_out(with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""))).await;
-    node.roll_out(version(3)).await;
-    let drain = async |to| node.supervisor.rollouts().drain_generation(&hostile(), GenerationNumber(1), to).await;
+    host.deliver(1, event).await;
+    host.roll_out(with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""))).await;
+    host.roll_out(version(3)).await;
+    let drain = async |to| host.supervisor.rollouts().drain_generation(&hostile(), GenerationNumber(1), to).await;
     let to = |number| DrainTarget::Generation(GenerationNumber(number));
     let error = drain(to(2)).await.unwrap_err().to_string();
     assert!(error.contains("does not declare `hostile`, which generation 1 does"), "{error}");
@@ -250,18 +250,18 @@ async fn drain_requires_target_with_same_routes() {
     assert!(matches!(drain(to(9)).await, Err(RolloutError::NotFound(_))));
     let drained = drain(to(3)).await.unwrap();
     assert_eq!((drained.rows, drained.remaining), (1, 0));
-    while node.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {
+    while host.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {
         tokio::task::yield_now().await;
     }
-    node.supervisor.drain().await;
+    host.supervisor.drain().await;
 }
 
 // GST-6, MAT-2
 #[tokio::test(flavor = "multi_thread")]
-async fn activation_propagates_to_all_nodes() {
+async fn activation_propagates_to_all_hosts() {
     let fixture = Fixture::on_server().await;
     let second_fixture = fixture.peer(0).await;
-    let (first, second) = (TestNode::start(fixture).await, TestNode::start(second_fixture).await);
+    let (first, second) = (TestHost::start(fixture).await, TestHost::start(second_fixture).await);
     for number in 1..=3 {
         first.roll_out(version(number)).await;
         second.supervisor.tick().await;
@@ -285,16 +285,16 @@ async fn activation_propagates_to_all_nodes() {
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_file_that_fails_to_load_is_a_note_until_replaced() {
-    let node = TestNode::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;
-    node.deliver_until_done(1, "before").await;
-    node.supervisor.drain().await;
-    let node = TestNode::start_with(node.fixture, vec![unloadable_pack("hostile", "hostile")]).await;
-    node.deliver_until_done(1, "still serving").await;
-    while node.supervisor.notes().is_empty() {
+    let host = TestHost::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;
+    host.deliver_until_done(1, "before").await;
+    host.supervisor.drain().await;
+    let host = TestHost::start_with(host.fixture, vec![unloadable_pack("hostile", "hostile")]).await;
+    host.deliver_until_done(1, "still serving").await;
+    while host.supervisor.notes().is_empty() {
         tokio::task::yield_now().await;
     }
-    assert!(node.supervisor.readiness().ready, "{:?}", node.supervisor.readiness());
-    node.roll_out(version(3)).await;
-    assert!(node.supervisor.notes().is_empty());
-    node.supervisor.drain().await;
+    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
+    host.roll_out(version(3)).await;
+    assert!(host.supervisor.notes().is_empty());
+    host.supervisor.drain().await;
 }

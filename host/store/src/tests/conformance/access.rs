@@ -15,7 +15,7 @@ async fn owners_are_returned_in_order() {
     let foreign = fixture.enqueue_for("umbrella", QueueClass::Default, 1).await[0];
     let missing = MessageId::from_bytes([0; 16]);
     let rows = [RowId::Event(event), RowId::Message(missing), RowId::WorkItem(foreign), RowId::Message(message)];
-    let expected = [Some(namespace()), None, "umbrella".parse().ok(), Some(namespace())];
+    let expected = [Some(tenant()), None, "umbrella".parse().ok(), Some(tenant())];
     assert_eq!(fixture.store.owners(&rows).await.unwrap(), expected);
 }
 
@@ -32,7 +32,7 @@ async fn audit_entries_are_updated_listed_and_purged() {
         address: "::1".to_owned(),
         operation: format!("operation_{n}"),
         path: "/".to_owned(),
-        namespace: (n == 1).then(namespace),
+        tenant: (n == 1).then(tenant),
         details: "{}".to_owned(),
         status: None,
     });
@@ -47,7 +47,7 @@ async fn audit_entries_are_updated_listed_and_purged() {
     let first = list(all(), None).await;
     assert_eq!([first.items, list(all(), first.next).await.items].concat(), entries);
     for filter in [
-        AuditFilter { namespace: Some(namespace()), ..all() },
+        AuditFilter { tenant: Some(tenant()), ..all() },
         AuditFilter { actor: Some("token-1".to_owned()), ..all() },
         AuditFilter { operation: Some("operation_1".to_owned()), ..all() },
         AuditFilter { since: Some(entries[1].at), until: Some(entries[0].at), ..all() },

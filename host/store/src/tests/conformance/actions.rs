@@ -10,7 +10,7 @@ const APPLY: [WorkType; 1] = [WorkType::WorkflowActionApply];
 
 /// Stores an action and acquires its shard.
 async fn emit_action(fixture: &Fixture, action: NewMessage) -> (MessageId, ShardLease) {
-    let (id, shard) = (action.id, fixture.store.shard_of(&namespace(), &action.destination));
+    let (id, shard) = (action.id, fixture.store.shard_of(&tenant(), &action.destination));
     fixture.emit(vec![action]).await;
     (id, acquire(fixture, shard.0).await)
 }
@@ -126,7 +126,7 @@ async fn dead_action_is_listed_and_replayed_once() {
 #[tokio::test]
 async fn pending_action_pins_its_generation() {
     let fixture = start().await;
-    let shard = fixture.store.shard_of(&namespace(), &fixture.action("later", NOW).destination);
+    let shard = fixture.store.shard_of(&tenant(), &fixture.action("later", NOW).destination);
     let (moved, cancelled) = (fixture.action("later", NOW + LEASE), fixture.action("later", NOW + LEASE));
     fixture.emit(vec![moved.clone(), cancelled.clone()]).await;
     let second = fixture.install(2).await.number;

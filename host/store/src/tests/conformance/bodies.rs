@@ -18,9 +18,9 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
     let event =
         |body: &Vec<u8>| NewEvent { body: body.clone().into(), ..fixture.event(&body.len().to_string(), None, "") };
     let headers = vec![Header { name: "x-long".to_owned(), value: vec![b'x'; 4_000].into() }];
-    let delivery = Delivery { headers: headers.clone(), ..fixture.delivery(bodies.iter().map(event).collect()) };
-    let ids: Vec<_> = delivery.events.iter().map(|event| event.id).collect();
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = Webhook { headers: headers.clone(), ..fixture.webhook(bodies.iter().map(event).collect()) };
+    let ids: Vec<_> = webhook.events.iter().map(|event| event.id).collect();
+    fixture.store.enqueue(webhook).await.unwrap();
     let events = fixture.store.load_events(&ids).await.unwrap();
     assert!(events.iter().map(|event| &event.body).eq(&bodies) && events[0].headers == headers);
 
@@ -33,7 +33,7 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
         let variant = NewEvent { body: bodies[3].clone().into(), ..fixture.event("0", None, "other") };
         fixture
             .store
-            .enqueue(Delivery { reused_key: ReusedKey::Variant, ..fixture.delivery(vec![variant]) })
+            .enqueue(Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![variant]) })
             .await
             .unwrap();
     }

@@ -8,7 +8,7 @@ use super::*;
 async fn concurrent_claims_do_not_overlap() {
     let fixture = Arc::new(start().await);
     let events = (0..300).map(|n| fixture.event(&format!("d-{n}"), None, "body")).collect();
-    fixture.store.enqueue(fixture.delivery(events)).await.unwrap();
+    fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
     let calls: Vec<_> = (0..40)
         .map(|_| {
             let fixture = Arc::clone(&fixture);
@@ -34,10 +34,10 @@ async fn claim_filters_by_pack_and_generation() {
     let fixture = start().await;
     let (_, old) = fixture.deliver("d-1", None).await;
     let second = fixture.install(2).await.number;
-    let mut delivery = fixture.delivery(vec![fixture.event("d-2", None, "body")]);
-    delivery.generation = second;
-    let new = delivery.events[0].work_item_id;
-    fixture.store.enqueue(delivery).await.unwrap();
+    let mut webhook = fixture.webhook(vec![fixture.event("d-2", None, "body")]);
+    webhook.generation = second;
+    let new = webhook.events[0].work_item_id;
+    fixture.store.enqueue(webhook).await.unwrap();
 
     let mut other_pack = fixture.claim_request(10);
     other_pack.pack = "gitlab".parse().unwrap();
@@ -211,11 +211,11 @@ async fn next_claimable_at_ignores_earlier_deadlines() {
     fixture.deliver("d-1", None).await;
     let abandoned = fixture.claim(1).await.pop().unwrap();
     fixture.advance(LEASE * 2);
-    let mut delivery = fixture.delivery(vec![fixture.event("d-2", None, "body")]);
-    delivery.generation = fixture.install(2).await.number;
+    let mut webhook = fixture.webhook(vec![fixture.event("d-2", None, "body")]);
+    webhook.generation = fixture.install(2).await.number;
     let mut newer = fixture.claim_request(1);
-    newer.generations = vec![delivery.generation];
-    fixture.store.enqueue(delivery).await.unwrap();
+    newer.generations = vec![webhook.generation];
+    fixture.store.enqueue(webhook).await.unwrap();
     let leased = fixture.store.claim(newer).await.unwrap().pop().unwrap();
 
     let next = async |from| fixture.store.next_claimable_at(&pack(), from).await.unwrap();

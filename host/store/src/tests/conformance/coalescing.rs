@@ -12,8 +12,8 @@ async fn deliver(fixture: &Fixture, key: &str) -> WorkItemId {
 async fn deliver_as(fixture: &Fixture, key: &str, queue_class: QueueClass) -> WorkItemId {
     let event = NewEvent { queue_class, ..fixture.event(key, Some("repo"), key) };
     let id = event.work_item_id;
-    let delivery = Delivery { coalescing: Coalescing::LatestBySource, ..fixture.delivery(vec![event]) };
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = Webhook { coalescing: Coalescing::LatestBySource, ..fixture.webhook(vec![event]) };
+    fixture.store.enqueue(webhook).await.unwrap();
     id
 }
 
@@ -151,9 +151,9 @@ async fn event_from_other_route_is_not_superseded() {
     let item = fixture.claim(1).await.pop().unwrap();
     let event = fixture.event("d-2", Some("repo"), "d-2");
     let other = event.work_item_id;
-    let delivery = fixture.delivery(vec![event]);
+    let webhook = fixture.webhook(vec![event]);
     let (route, coalescing) = ("other".parse().unwrap(), Coalescing::LatestBySource);
-    fixture.store.enqueue(Delivery { route, coalescing, ..delivery }).await.unwrap();
+    fixture.store.enqueue(Webhook { route, coalescing, ..webhook }).await.unwrap();
     let last = deliver(&fixture, "d-3").await;
     assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::Applied);
     assert_eq!(fixture.drain().await, [other, last]);
@@ -188,8 +188,8 @@ async fn strict_order_coalesces_only_up_to_another_source() {
     let fixture = start().await;
     let mut items = Vec::new();
     for (key, source) in ["a", "a", "a", "b", "a"].into_iter().enumerate() {
-        let (id, delivery) = fixture.strict_delivery("strict", &key.to_string(), Some(source));
-        fixture.store.enqueue(Delivery { coalescing: Coalescing::LatestBySource, ..delivery }).await.unwrap();
+        let (id, webhook) = fixture.strict_webhook("strict", &key.to_string(), Some(source));
+        fixture.store.enqueue(Webhook { coalescing: Coalescing::LatestBySource, ..webhook }).await.unwrap();
         items.push(id);
     }
     let first = fixture.claim(9).await.pop().unwrap();

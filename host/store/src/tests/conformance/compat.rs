@@ -12,7 +12,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const FENCED: &str =
     "execution_owner = 'work_item' AND status = 'skipped' AND claimed_by IS NULL AND claimed_at IS NULL";
 
-/// A store in a cutover, and the connection of a plain SQL worker. Events are named by their delivery keys.
+/// A store in a cutover, and the connection of a plain SQL worker. Events are named by their dedup keys.
 struct Cutover {
     fixture: Fixture,
     sql: RawConnection,
@@ -50,13 +50,13 @@ impl Cutover {
     /// Delivers events of one source.
     async fn deliver<const N: usize>(&self, coalescing: Coalescing, keys: [&str; N]) -> [WorkItemId; N] {
         let events = keys.map(|key| self.fixture.event(key, Some("repo"), key));
-        self.fixture.store.enqueue(Delivery { coalescing, ..self.fixture.delivery(events.to_vec()) }).await.unwrap();
+        self.fixture.store.enqueue(Webhook { coalescing, ..self.fixture.webhook(events.to_vec()) }).await.unwrap();
         events.map(|event| event.work_item_id)
     }
 
     async fn set(&mut self, key: &str, status: &str) {
         let set = format!("status = '{status}', claimed_by = 'old', claimed_at = {}", self.fixture.now().as_millis());
-        self.sql.execute(&format!("UPDATE legacy_event SET {set} WHERE delivery_key = '{key}'")).await;
+        self.sql.execute(&format!("UPDATE legacy_event SET {set} WHERE dedup_key = '{key}'")).await;
     }
 
     async fn count(&mut self, filter: &str) -> i64 {
@@ -65,7 +65,7 @@ impl Cutover {
 
     async fn scan(&self, scan: LegacyScan) -> Vec<String> {
         let events = self.fixture.store.legacy_events(&pack(), scan, 10, self.fixture.now()).await.unwrap();
-        events.into_iter().map(|event| event.delivery_key).collect()
+        events.into_iter().map(|event| event.dedup_key).collect()
     }
 
     async fn claim(&self, only: Option<EventId>) -> Option<LegacyEvent> {
@@ -108,7 +108,7 @@ async fn first_claim_fences_the_event_and_retries_require_the_fence() {
     assert_eq!(test.count("claimed_by = 'old'").await, 1, "a retry does not write the Event");
 
     test.sql
-        .execute("UPDATE legacy_event SET execution_owner = 'event', status = 'pending' WHERE delivery_key = 'b'")
+        .execute("UPDATE legacy_event SET execution_owner = 'event', status = 'pending' WHERE dedup_key = 'b'")
         .await;
     assert_eq!(test.fixture.claim(1).await, []);
     assert_eq!(test.status().await.reopened, 1);
@@ -163,7 +163,7 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
         test.set(key, status).await;
     }
     assert_eq!(test.stats().await, "{Ready: 2, Done: 2, Dead: 1}, exact 0, cheap 2");
-    test.sql.execute("DELETE FROM legacy_event WHERE delivery_key = 'd'").await;
+    test.sql.execute("DELETE FROM legacy_event WHERE dedup_key = 'd'").await;
     for (id, state) in [(a, WorkState::Done), (b, WorkState::Done), (c, WorkState::Dead), (d, WorkState::Dead)] {
         assert_eq!(test.fixture.claim(9).await, []);
         let item = test.fixture.store.work_item(id).await.unwrap().unwrap();
@@ -272,8 +272,8 @@ async fn work_items_fence_every_guarded_operation() {
 async fn guard_and_statistics_follow_the_schema_stage() {
     let mut test = Cutover::mixed().await;
     let project = async |test: &Cutover, key: &str, source: &str| {
-        let delivery = test.fixture.delivery(vec![test.fixture.event(key, Some(source), key)]);
-        test.fixture.store.enqueue(Delivery { coalescing: Coalescing::SourceProjection, ..delivery }).await.unwrap();
+        let webhook = test.fixture.webhook(vec![test.fixture.event(key, Some(source), key)]);
+        test.fixture.store.enqueue(Webhook { coalescing: Coalescing::SourceProjection, ..webhook }).await.unwrap();
     };
     project(&test, "finished", "x").await;
     test.fixture.drain().await;
@@ -306,7 +306,7 @@ async fn only_unmarked_claims_need_the_scheduler_lease() {
     fixture.enqueue_for("acme", QueueClass::Default, 9).await;
     let store = &fixture.store;
     let acquire =
-        async || store.acquire_scheduler_lease(&pack(), fixture.node_id(), LEASE, fixture.now()).await.unwrap();
+        async || store.acquire_scheduler_lease(&pack(), fixture.host_id(), LEASE, fixture.now()).await.unwrap();
     let renew =
         async |lease: &SchedulerLease| store.renew_scheduler_lease(lease.clone(), LEASE, fixture.now()).await.unwrap();
     let claim = async |lease: &SchedulerLease| {
@@ -344,7 +344,7 @@ async fn wrong_and_blocked_steps_change_nothing() {
     assert_eq!(test.fixture.claim(1).await, []);
     test.fixture
         .store
-        .acquire_scheduler_lease(&pack(), test.fixture.node_id(), LEASE, test.fixture.now())
+        .acquire_scheduler_lease(&pack(), test.fixture.host_id(), LEASE, test.fixture.now())
         .await
         .unwrap();
     test.assert_refuses(CutoverStep::Finish, "scheduler lease").await;
@@ -364,7 +364,7 @@ async fn backfill_keeps_arrival_order_under_traffic() {
     let fixture = &test.fixture;
     let events: Vec<_> = (0..300).map(|key| fixture.event(&key.to_string(), Some("repo"), "{}")).collect();
     fixture.enqueue(events.clone()).await;
-    fixture.store.enqueue(fixture.delivery(events[299..].to_vec())).await.unwrap();
+    fixture.store.enqueue(fixture.webhook(events[299..].to_vec())).await.unwrap();
     assert_eq!(test.sql.count("SELECT count(*) FROM work_item").await, 0, "not even for a redelivery");
     assert_eq!(test.status().await.uncovered, 300);
     assert_eq!(fixture.store.scan_coverage(&CoverageScan::default()).await.unwrap().gap(&pack()), None);
@@ -390,13 +390,13 @@ async fn events_that_legacy_workers_completed_expire() {
     test.fixture.store.record_legacy_completions(&pack(), &test.fixture.env).await.unwrap();
     test.fixture.advance(31 * DAY);
     assert_eq!(run_retention(&test.fixture, &POLICY).await.events, 1);
-    assert_eq!((test.count("1 = 1").await, test.count("delivery_key = 'b'").await), (3, 0));
+    assert_eq!((test.count("1 = 1").await, test.count("dedup_key = 'b'").await), (3, 0));
 }
 
 #[tokio::test]
 async fn ticks_are_not_offered_to_legacy_workers() {
     let mut test = Cutover::legacy().await;
-    let tick = test.fixture.delivery(vec![test.fixture.event("tick", None, "{}")]);
-    test.fixture.store.enqueue(Delivery { is_tick: true, ..tick }).await.unwrap();
+    let tick = test.fixture.webhook(vec![test.fixture.event("tick", None, "{}")]);
+    test.fixture.store.enqueue(Webhook { is_tick: true, ..tick }).await.unwrap();
     assert_eq!((test.count("1 = 1").await, test.status().await.unfinished_work_items), (0, 1));
 }

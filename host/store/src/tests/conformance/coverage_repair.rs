@@ -52,7 +52,7 @@ async fn repair_creates_only_missing_work_items() {
     let stats = fixture.store.stats().await.unwrap();
     assert_eq!((stats.work_items[&WorkState::Ready], stats.work_items[&WorkState::Blocked]), (3, 1_198));
 
-    // Repaired items join their lanes in delivery order, behind existing items.
+    // Repaired items join their lanes in webhook order, behind existing items.
     assert_eq!(fixture.state(covered).await, WorkState::Ready);
     let heads = fixture.claim(10).await;
     let events: Vec<EventId> = heads.iter().map(|item| item.event_id).collect();
@@ -63,7 +63,7 @@ async fn repair_creates_only_missing_work_items() {
     assert_eq!(
         RawConnection::open(&fixture).await.count(overtaken).await,
         400,
-        "only the existing item should be out of delivery order"
+        "only the existing item should be out of webhook order"
     );
 }
 
@@ -77,8 +77,8 @@ async fn repair_applies_route_rules() {
     };
     for route in ["projected", "latest"] {
         let ordering = if route == "projected" { Ordering::None } else { Ordering::Source };
-        let delivery = Delivery { route: route.parse().unwrap(), ordering, ..fixture.delivery(events(route)) };
-        fixture.store.enqueue(delivery).await.unwrap();
+        let webhook = Webhook { route: route.parse().unwrap(), ordering, ..fixture.webhook(events(route)) };
+        fixture.store.enqueue(webhook).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
     for table in ["work_item", "lane", "work_item_counter"] {

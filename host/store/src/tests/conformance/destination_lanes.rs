@@ -9,10 +9,10 @@ use crate::{GateChange, GateOrigin, GateRow, RedriveOutcome, Resolution, Resolve
 
 const NOW: Timestamp = START;
 
-fn change(destination: &str, namespace: Option<&str>, gate: Gate, origin: GateOrigin) -> GateChange {
+fn change(destination: &str, tenant: Option<&str>, gate: Gate, origin: GateOrigin) -> GateChange {
     GateChange {
         destination: destination.parse().unwrap(),
-        namespace: namespace.map(|namespace| namespace.parse().unwrap()),
+        tenant: tenant.map(|tenant| tenant.parse().unwrap()),
         gate,
         reason: Some(format!("{origin:?}")),
         origin,
@@ -21,9 +21,8 @@ fn change(destination: &str, namespace: Option<&str>, gate: Gate, origin: GateOr
 }
 
 async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<String>)> {
-    let to_tuple = |row: GateRow| {
-        (row.destination.to_string(), row.namespace.map(|namespace| namespace.to_string()), row.gate, row.reason)
-    };
+    let to_tuple =
+        |row: GateRow| (row.destination.to_string(), row.tenant.map(|tenant| tenant.to_string()), row.gate, row.reason);
     fixture.store.gates().await.unwrap().into_iter().map(to_tuple).collect()
 }
 
@@ -32,13 +31,13 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
 #[tokio::test]
 async fn gate_persists_until_opened() {
     let fixture = start().await;
-    fixture.store.ensure_namespaces(&["umbrella".parse().unwrap()], NOW).await.unwrap();
+    fixture.store.ensure_tenants(&["umbrella".parse().unwrap()], NOW).await.unwrap();
     let mut changes = fixture.store.subscribe_gates();
-    let set = async |destination, namespace, gate, origin| {
-        fixture.store.set_gate(change(destination, namespace, gate, origin)).await.unwrap();
+    let set = async |destination, tenant, gate, origin| {
+        fixture.store.set_gate(change(destination, tenant, gate, origin)).await.unwrap();
     };
-    let row = |namespace: Option<&str>, gate, origin: &str| {
-        ("sink".to_owned(), namespace.map(str::to_owned), gate, Some(origin.to_owned()))
+    let row = |tenant: Option<&str>, gate, origin: &str| {
+        ("sink".to_owned(), tenant.map(str::to_owned), gate, Some(origin.to_owned()))
     };
     set("sink", None, Gate::Paused, GateOrigin::Operator).await;
     assert!(changes.has_changed().unwrap());
@@ -60,7 +59,7 @@ async fn gate_persists_until_opened() {
     assert_eq!(gates(&fixture).await, [row(None, Gate::Closed, "Operator"), all[2].clone()]);
     set("other", None, Gate::Open, GateOrigin::Operator).await;
     set("sink", None, Gate::Open, GateOrigin::Operator).await;
-    assert_eq!(gates(&fixture).await, [], "opening a destination opens it for every namespace");
+    assert_eq!(gates(&fixture).await, [], "opening a destination opens it for every tenant");
     assert!(changes.has_changed().unwrap());
 }
 

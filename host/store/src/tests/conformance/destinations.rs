@@ -116,7 +116,7 @@ async fn purge_takes_dependent_resources_along() {
     let fixture = start().await;
     change(&fixture, "crm", set("{}"), None).await;
     for (kind, name) in [("binding", "crm"), ("binding", "erp"), ("secret", "crm")] {
-        let key = crate::ResourceKey::new(kind, Some(&namespace()), name);
+        let key = crate::ResourceKey::new(kind, Some(&tenant()), name);
         let change = crate::ResourceChange { key, op: set("{}"), expected: None, count_max: None, now: START };
         fixture.store.change_resource(change).await.unwrap();
     }
@@ -130,9 +130,9 @@ async fn purge_takes_dependent_resources_along() {
 #[tokio::test]
 async fn rate_reservations_queue_per_bucket() {
     let fixture = start().await;
-    let reservation = |namespace: &str| RateReservation {
+    let reservation = |tenant: &str| RateReservation {
         destination: "crm".parse().unwrap(),
-        namespace: namespace.parse().ok(),
+        tenant: tenant.parse().ok(),
         limit: "1/s".parse().unwrap(),
         requests: 1,
         now: fixture.now(),

@@ -1,9 +1,9 @@
-//! Deletion and erasure of namespaces.
+//! Deletion and erasure of tenants.
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retention::DAY;
 
@@ -14,7 +14,7 @@ use crate::engine::values::Values;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
 const HOST_TABLES: &str = "audit_entry claim_budget component_chunk coverage_mark cutover gate_head generation \
-    incident_report message_counter node pack resource_head resource_purge scheduler_lease schema_migration sequence shard \
+    incident_report message_counter host pack resource_head resource_purge scheduler_lease schema_migration sequence shard \
     shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter";
 
 /// Returns the row count of every table in the schema, except for the host's.
@@ -27,22 +27,22 @@ async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
     );
     let tables: Vec<String> = raw.connection().read_all(list_tables, Values::default()).await.unwrap();
     for table in tables.into_iter().filter(|table| HOST_TABLES.split(' ').all(|host| host != table)) {
-        let filter = if table == "send_counter" { "WHERE namespace <> ''" } else { "" };
+        let filter = if table == "send_counter" { "WHERE tenant <> ''" } else { "" };
         let count = raw.count(&format!("SELECT count(*) FROM {table} {filter}")).await;
         counts.insert(table, count);
     }
     counts
 }
 
-fn send_request(fixture: &Fixture, namespace: &Namespace, messages: Vec<NewMessage>) -> SendRequest {
-    let items = vec![SendItem { key: Some(SendKey::new(namespace, "key", [0; 32])), messages }];
-    SendRequest { namespace: namespace.clone(), items, backlog_max: None, now: fixture.now() }
+fn send_request(fixture: &Fixture, tenant: &TenantName, messages: Vec<NewMessage>) -> SendRequest {
+    let items = vec![SendItem { key: Some(SendKey::new(tenant, "key", [0; 32])), messages }];
+    SendRequest { tenant: tenant.clone(), items, backlog_max: None, now: fixture.now() }
 }
 
 /// Makes the writes that a host can still attempt long after a deletion.
-async fn write_stragglers(fixture: &Fixture, namespace: &Namespace) {
+async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
     let (store, now, destination) = (&fixture.store, fixture.now(), || "api".parse().unwrap());
-    let schedule = ScheduleId { namespace: namespace.clone(), pack: pack(), name: "poll".parse().unwrap() };
+    let schedule = ScheduleId { tenant: tenant.clone(), pack: pack(), name: "poll".parse().unwrap() };
     store.record_ticks(vec![(schedule, RecordedTick { at: now, cadence: String::new() })]).await.unwrap();
     let window = ServiceWindow {
         shard: ShardId(0),
@@ -50,17 +50,17 @@ async fn write_stragglers(fixture: &Fixture, namespace: &Namespace) {
         ended_at: now,
         claims: 1,
         gap_max_ms: 1,
-        namespace: namespace.clone(),
+        tenant: tenant.clone(),
         destination: destination(),
     };
     store.record_service_windows(vec![window]).await.unwrap();
-    let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, namespace, "api");
+    let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, tenant, "api");
     store.raise_incidents(vec![incident], DAY, now).await.unwrap();
     let (gate, origin) = (Gate::Paused, GateOrigin::Destination);
     store
         .set_gate(GateChange {
             destination: destination(),
-            namespace: Some(namespace.clone()),
+            tenant: Some(tenant.clone()),
             gate,
             reason: None,
             origin,
@@ -68,25 +68,25 @@ async fn write_stragglers(fixture: &Fixture, namespace: &Namespace) {
         })
         .await
         .unwrap();
-    let (name, op) = (format!("{namespace}.hooks").parse().unwrap(), ResourceOp::Set("{}".to_owned()));
+    let (name, op) = (format!("{tenant}.hooks").parse().unwrap(), ResourceOp::Set("{}".to_owned()));
     store.change_destination(DestinationChange { name, op, expected: None, now }).await.unwrap();
 }
 
-async fn use_rate_limit(fixture: &Fixture, namespace: &Namespace) {
+async fn use_rate_limit(fixture: &Fixture, tenant: &TenantName) {
     let (destination, limit) = ("api".parse().unwrap(), "1/s".parse().unwrap());
     let reservation =
-        RateReservation { destination, namespace: Some(namespace.clone()), limit, requests: 1, now: fixture.now() };
+        RateReservation { destination, tenant: Some(tenant.clone()), limit, requests: 1, now: fixture.now() };
     fixture.store.reserve_rates(vec![reservation]).await.unwrap();
 }
 
-/// Gives `namespace` rows in every table and in many states. Returns a WorkItem that is still running.
-async fn populate(fixture: &Fixture, namespace: &Namespace, lease: ShardLease) -> ClaimedWorkItem {
+/// Gives `tenant` rows in every table and in many states. Returns a WorkItem that is still running.
+async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> ClaimedWorkItem {
     fixture.advance(Duration::from_secs(1));
     let (store, now) = (&fixture.store, fixture.now());
-    store.ensure_namespaces(std::slice::from_ref(namespace), now).await.unwrap();
+    store.ensure_tenants(std::slice::from_ref(tenant), now).await.unwrap();
     for (key, source) in [("a", "a"), ("a", "a"), ("b", "b"), ("c", "c"), ("blocked", "c")] {
         let events = vec![fixture.event(key, Some(source), key)];
-        store.enqueue(Delivery { namespace: namespace.clone(), ..fixture.delivery(events) }).await.unwrap();
+        store.enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
     }
     let [finished, waiting, running] = <[_; 3]>::try_from(fixture.claim(3).await).unwrap();
     fixture.finish(&waiting, next_step(fixture, &waiting).await.0).await;
@@ -94,11 +94,11 @@ async fn populate(fixture: &Fixture, namespace: &Namespace, lease: ShardLease) -
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
     let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
-    let source = SourceId { namespace: namespace.clone(), pack: pack(), key: "a".to_owned() };
+    let source = SourceId { tenant: tenant.clone(), pack: pack(), key: "a".to_owned() };
     let changes = FlowChanges {
         input: Some(RecordedInput { started_at: now, state: None, settings: None }),
         state: Some((source, Some(SourceState { value: "1".into(), updated_at: now, expire_at: None }))),
-        timers: vec![(TimerKey(digest(namespace.as_str().as_bytes())), Some(ids[0]))],
+        timers: vec![(TimerKey(digest(tenant.as_str().as_bytes())), Some(ids[0]))],
         ..FlowChanges::default()
     };
     let (run, changes) = (RunRecord::empty(), changes.boxed());
@@ -109,24 +109,24 @@ async fn populate(fixture: &Fixture, namespace: &Namespace, lease: ShardLease) -
     let outcomes = vec![outcome(ids[0], 1, 1, AfterAttempt::HandedOff), outcome(ids[1], 1, 1, AfterAttempt::Uncertain)];
     assert_eq!(store.record_outcomes(lease, outcomes, now).await.unwrap(), [true, true]);
     fixture.replay(finished.id).await;
-    // The next namespace must not claim the replay.
+    // The next tenant must not claim the replay.
     fixture.claim(1).await;
     store
-        .send(send_request(fixture, namespace, (0..150).map(|_| fixture.message("api", now + DAY)).collect()))
+        .send(send_request(fixture, tenant, (0..150).map(|_| fixture.message("api", now + DAY)).collect()))
         .await
         .unwrap();
-    write_stragglers(fixture, namespace).await;
-    use_rate_limit(fixture, namespace).await;
+    write_stragglers(fixture, tenant).await;
+    use_rate_limit(fixture, tenant).await;
 
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
-        "destination_gate (destination, namespace, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
+        "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
-        "legacy_event (ordinal, id, pack, namespace, route, delivery_key, received_at, mirror, queue_class, \
-         delivery_lane, content_type, headers, body) SELECT ordinal, '', '', namespace, '', '', 0, 'none', 1, 0, '', '', id",
+        "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
+         route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",
     ] {
-        let sql = format!("INSERT INTO {insert} FROM event WHERE namespace = 'NAME' AND delivery_key = 'a'");
-        raw.execute(&sql.replace("NAME", namespace.as_str())).await;
+        let sql = format!("INSERT INTO {insert} FROM event WHERE tenant = 'NAME' AND dedup_key = 'a'");
+        raw.execute(&sql.replace("NAME", tenant.as_str())).await;
     }
     running
 }
@@ -136,10 +136,10 @@ async fn create(fixture: &Fixture) -> ResourceOutcome {
 }
 
 async fn erase(fixture: &Fixture) -> bool {
-    let erased = fixture.store.erase(&[namespace(), "acme-2".parse().unwrap()], &fixture.env).await.unwrap();
+    let erased = fixture.store.erase(&[tenant(), "acme-2".parse().unwrap()], &fixture.env).await.unwrap();
     fixture.store.sequence_all().await;
     fixture.assert_counters_match().await;
-    erased == [namespace()]
+    erased == [tenant()]
 }
 
 // TEN-6
@@ -147,15 +147,15 @@ async fn erase(fixture: &Fixture) -> bool {
 #[tokio::test]
 async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     let fixture = start_with(|options| options.shards = Some(1)).await;
-    let lease = fixture.store.acquire_shard(ShardId(0), fixture.node_id(), LEASE, START).await.unwrap().unwrap();
+    let lease = fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
     for neighbour in ["acme-2", "acme0"] {
         populate(&fixture, &neighbour.parse().unwrap(), lease).await;
     }
     fixture.store.sequence_all().await;
     let mut before = row_counts(&fixture).await;
-    *before.get_mut("namespace").unwrap() -= 1;
+    *before.get_mut("tenant").unwrap() -= 1;
     create(&fixture).await;
-    let running = populate(&fixture, &namespace(), lease).await;
+    let running = populate(&fixture, &tenant(), lease).await;
     let backlog = (0..300).map(|number| number.to_string()).map(|key| fixture.event(&key, Some(&key), ""));
     fixture.enqueue(backlog.collect()).await;
     let mut untested = row_counts(&fixture).await;
@@ -165,15 +165,15 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
 
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await, "live messages must first leave the index");
-    assert_eq!(fixture.store.erasures(&[namespace()]).await.unwrap()[&namespace()].events, 304);
+    assert_eq!(fixture.store.erasures(&[tenant()]).await.unwrap()[&tenant()].events, 304);
     assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::LeaseLost);
-    assert_eq!(create(&fixture).await, ResourceOutcome::NoNamespace);
+    assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;
     fixture.advance(LEASE);
     let gates_version = fixture.store.gates_version().await.unwrap();
     assert!(erase(&fixture).await);
     assert!((1..fixture.store.gates_version().await.unwrap()).contains(&gates_version));
-    write_stragglers(&fixture, &namespace()).await;
+    write_stragglers(&fixture, &tenant()).await;
     assert_eq!(row_counts(&fixture).await, before);
 
     create(&fixture).await;
@@ -188,13 +188,13 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
 async fn small_tenants_share_the_transactions_of_their_erasure() {
     let fixture = start().await;
     let (store, before) = (&fixture.store, row_counts(&fixture).await);
-    let names: Vec<Namespace> = (0..130).map(|number| format!("t{number}").parse().unwrap()).collect();
-    let create_and_delete = async |name: &Namespace| {
+    let names: Vec<TenantName> = (0..130).map(|number| format!("t{number}").parse().unwrap()).collect();
+    let create_and_delete = async |name: &TenantName| {
         let key = crate::ResourceKey::new(crate::TENANT_KIND, Some(name), name.as_str());
         let change = |op| crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
         store.change_resource(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
         let events = ["a", "b"].map(|key| fixture.event(key, Some(key), "")).into();
-        store.enqueue(Delivery { namespace: name.clone(), ..fixture.delivery(events) }).await.unwrap();
+        store.enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
         store.send(send_request(&fixture, name, vec![fixture.message("api", START + DAY)])).await.unwrap();
         store.change_resource(change(ResourceOp::Remove)).await.unwrap();
     };
@@ -218,17 +218,17 @@ async fn small_tenants_share_the_transactions_of_their_erasure() {
 // TEN-5
 #[apply(all_engines)]
 #[tokio::test]
-async fn deleted_namespace_refuses_hosts_that_have_not_noticed() {
+async fn deleted_tenant_refuses_hosts_that_have_not_noticed() {
     let fixture = start().await;
     let peer = if fixture.store.is_shared() { Some(fixture.peer(0).await) } else { None };
     let host = peer.as_ref().unwrap_or(&fixture);
     create(&fixture).await;
     host.deliver("before", None).await;
     fixture.change_tenant(ResourceOp::Remove).await;
-    host.store.ensure_namespaces(&[namespace()], START).await.unwrap();
-    let enqueued = host.store.enqueue(host.delivery(vec![host.event("after", None, "")])).await;
+    host.store.ensure_tenants(&[tenant()], START).await.unwrap();
+    let enqueued = host.store.enqueue(host.webhook(vec![host.event("after", None, "")])).await;
     assert!(matches!(enqueued, Err(StoreError::Rejected(_))), "{enqueued:?}");
-    let sent = host.store.send(send_request(host, &namespace(), vec![host.message("api", START)])).await;
+    let sent = host.store.send(send_request(host, &tenant(), vec![host.message("api", START)])).await;
     assert!(matches!(sent, Err(StoreError::Rejected(_))), "{sent:?}");
 }
 
@@ -237,7 +237,7 @@ async fn deleted_namespace_refuses_hosts_that_have_not_noticed() {
 #[tokio::test]
 async fn unused_rate_buckets_are_deleted() {
     let fixture = start().await;
-    use_rate_limit(&fixture, &namespace()).await;
+    use_rate_limit(&fixture, &tenant()).await;
     for (days, purged) in [(6, 0), (8, 1), (9, 0)] {
         assert_eq!(fixture.store.purge_rate_buckets(START + days * DAY).await.unwrap(), purged);
     }

@@ -1,6 +1,6 @@
-//! Sharing claims between namespaces.
+//! Sharing claims between tenants.
 
-use forebay_core::model::names::Namespace;
+use forebay_core::model::names::TenantName;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -8,23 +8,23 @@ use rand::seq::IndexedRandom;
 use super::backlog::BacklogShape;
 use super::*;
 
-fn name(text: &str) -> Namespace {
+fn name(text: &str) -> TenantName {
     text.parse().unwrap()
 }
 
-async fn claim(fixture: &Fixture, shares: &NamespaceShares, rows_max: u32) -> Vec<ClaimedWorkItem> {
+async fn claim(fixture: &Fixture, shares: &TenantShares, rows_max: u32) -> Vec<ClaimedWorkItem> {
     fixture.store.claim(ClaimRequest { shares: shares.clone(), ..fixture.claim_request(rows_max) }).await.unwrap()
 }
 
-fn count(items: &[ClaimedWorkItem], namespace: &str) -> usize {
-    items.iter().filter(|item| item.namespace.as_str() == namespace).count()
+fn count(items: &[ClaimedWorkItem], tenant: &str) -> usize {
+    items.iter().filter(|item| item.tenant.as_str() == tenant).count()
 }
 
 // CLM-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn quiet_namespace_is_in_next_claim_despite_backlog() {
-    let (fixture, shares) = (start().await, NamespaceShares::default());
+async fn quiet_tenant_is_in_next_claim_despite_backlog() {
+    let (fixture, shares) = (start().await, TenantShares::default());
     fixture.enqueue_for("busy", QueueClass::Default, 100).await;
     fixture.enqueue_for("noisy", QueueClass::Default, 100).await;
     claim(&fixture, &shares, 4).await;
@@ -45,21 +45,21 @@ async fn shares_follow_weights_at_any_claim_size() {
     }
     fixture.enqueue_for("b", QueueClass::Default, 100).await;
     fixture.enqueue_for("c", QueueClass::Default, 100).await;
-    let shares = NamespaceShares::new(&[(name("b"), 3), (name("c"), 2)].into_iter().collect());
+    let shares = TenantShares::new(&[(name("b"), 3), (name("c"), 2)].into_iter().collect());
     for rows_max in [1, 5, 30] {
         let mut claimed = Vec::new();
         for _ in 0..30 / rows_max {
             claimed.extend(claim(&fixture, &shares, rows_max).await);
         }
-        assert_eq!(["a", "b", "c"].map(|namespace| count(&claimed, namespace)), [5, 15, 10], "{rows_max} per claim");
+        assert_eq!(["a", "b", "c"].map(|tenant| count(&claimed, tenant)), [5, 15, 10], "{rows_max} per claim");
     }
 }
 
 // CLM-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn time_used_without_competition_is_not_held_against_a_namespace() {
-    let (fixture, shares) = (start().await, NamespaceShares::default());
+async fn time_used_without_competition_is_not_held_against_a_tenant() {
+    let (fixture, shares) = (start().await, TenantShares::default());
     fixture.enqueue_for("a", QueueClass::Default, 20).await;
     claim(&fixture, &shares, 1).await;
     shares.charge(&name("a"), Duration::from_secs(3_600));
@@ -71,11 +71,11 @@ async fn time_used_without_competition_is_not_held_against_a_namespace() {
 // CLM-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn search_for_namespaces_continues_across_claims() {
-    let (fixture, shares) = (with_namespaces(20, 50).await, NamespaceShares::default());
+async fn search_for_tenants_continues_across_claims() {
+    let (fixture, shares) = (with_tenants(20, 50).await, TenantShares::default());
     let mut served = std::collections::BTreeSet::new();
     for _ in 0..5 {
-        served.extend(claim(&fixture, &shares, 24).await.into_iter().map(|item| item.namespace));
+        served.extend(claim(&fixture, &shares, 24).await.into_iter().map(|item| item.tenant));
     }
     assert_eq!(served.len(), 20);
 }
@@ -83,20 +83,20 @@ async fn search_for_namespaces_continues_across_claims() {
 // CLM-10, CLM-3, QCL-1, QCL-2, QCL-4: Each claimer's state is constantly outdated by the other.
 #[apply(all_engines)]
 #[tokio::test]
-async fn random_claims_are_full_and_ordered_within_each_namespace() {
+async fn random_claims_are_full_and_ordered_within_each_tenant() {
     let fixture = start().await;
     let rng = &mut StdRng::seed_from_u64(1);
     let names = ["a", "a-b", "a0", "a_b", "ab", "b", "c", "d"];
     let heavy = names.into_iter().map(|text| (name(text), 1_000)).collect();
-    let claimers = [NamespaceShares::default(), NamespaceShares::new(&heavy)];
+    let claimers = [TenantShares::default(), TenantShares::new(&heavy)];
     let bulk = QueueClasses::from_slice(&[QueueClass::Bulk]);
     let shapes = [(QueueClasses::ALL, QueueClasses::NONE), (QueueClasses::ALL, bulk), (bulk, QueueClasses::NONE)];
     let mut ready = Vec::new();
     for step in 0..100 {
         for _ in 0..if step % 50 < 20 { 2 } else { 0 } {
-            let (namespace, class) = (*names.choose(rng).unwrap(), *QueueClass::ALL.choose(rng).unwrap());
-            let ids = fixture.enqueue_for(namespace, class, *[1, 2, 5, 35].choose(rng).unwrap()).await;
-            ready.extend(ids.into_iter().map(|id| (name(namespace), class, id)));
+            let (tenant, class) = (*names.choose(rng).unwrap(), *QueueClass::ALL.choose(rng).unwrap());
+            let ids = fixture.enqueue_for(tenant, class, *[1, 2, 5, 35].choose(rng).unwrap()).await;
+            ready.extend(ids.into_iter().map(|id| (name(tenant), class, id)));
             fixture.advance(Duration::from_millis(1));
         }
         let ((classes, preference), rows_max) = (*shapes.choose(rng).unwrap(), *[1, 3, 8, 40].choose(rng).unwrap());
@@ -107,19 +107,19 @@ async fn random_claims_are_full_and_ordered_within_each_namespace() {
         assert_eq!(claimed.len(), eligible.min(rows_max as usize), "step {step}");
         for item in claimed {
             let tier = if ready.iter().any(|(_, class, _)| preference.contains(*class)) { preference } else { classes };
-            let first = ready.iter().position(|(name, class, _)| *name == item.namespace && tier.contains(*class));
+            let first = ready.iter().position(|(name, class, _)| *name == item.tenant && tier.contains(*class));
             assert_eq!(ready.remove(first.unwrap()).2, item.id, "step {step}");
         }
     }
     fixture.assert_counters_match().await;
 }
 
-/// Returns a store in which each of `namespaces` namespaces has `rows` ready rows.
-async fn with_namespaces(namespaces: u32, rows: u32) -> Fixture {
+/// Returns a store in which each of `tenants` tenants has `rows` ready rows.
+async fn with_tenants(tenants: u32, rows: u32) -> Fixture {
     let fixture = start().await;
     let mut raw = RawConnection::open(&fixture).await;
-    let namespace = format!("10000 + n % {namespaces}");
-    raw.add_backlog_in(&namespace, BacklogShape::ManyLanes, namespaces * rows).await;
+    let tenant = format!("10000 + n % {tenants}");
+    raw.add_backlog_in(&tenant, BacklogShape::ManyLanes, tenants * rows).await;
     raw.close().await;
     fixture
 }
@@ -127,13 +127,13 @@ async fn with_namespaces(namespaces: u32, rows: u32) -> Fixture {
 // CLM-9, CLM-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn claim_cost_is_independent_of_namespaces_and_their_backlogs() {
-    // Ten claims search about 650 namespaces. With fewer, the search ends early and costs less than its bound.
+async fn claim_cost_is_independent_of_tenants_and_their_backlogs() {
+    // Ten claims search about 650 tenants. With fewer, the search ends early and costs less than its bound.
     for sizes in [[(1_000, 2), (10_000, 2)], [(3, 300), (3, 5_000)]] {
         let mut costs = Vec::new();
-        for (namespaces, rows) in sizes {
-            costs.push(with_namespaces(namespaces, rows).await.highest_claim_cost(10).await);
+        for (tenants, rows) in sizes {
+            costs.push(with_tenants(tenants, rows).await.highest_claim_cost(10).await);
         }
-        assert!(costs[1] * 20 <= costs[0] * 21, "(namespaces, rows each) of {sizes:?} cost {costs:?}");
+        assert!(costs[1] * 20 <= costs[0] * 21, "(tenants, rows each) of {sizes:?} cost {costs:?}");
     }
 }

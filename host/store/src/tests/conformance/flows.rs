@@ -43,7 +43,7 @@ fn response() -> StepResponse {
 }
 
 fn source() -> SourceId {
-    SourceId { namespace: namespace(), pack: pack(), key: "s".to_owned() }
+    SourceId { tenant: tenant(), pack: pack(), key: "s".to_owned() }
 }
 
 fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
@@ -73,7 +73,7 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
     assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
     assert_eq!(fixture.store.payloads(&steps[..1]).await.unwrap()[0].step, call);
-    let lease = acquire(fixture, fixture.store.shard_of(&namespace(), &request().destination).0).await;
+    let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination).0).await;
     WaitingFlow { item, successor, steps, lease }
 }
 
@@ -221,7 +221,7 @@ async fn state_is_fenced_and_expires() {
         assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::LeaseLost);
         assert_eq!(store.state(source(), START).await.unwrap(), Some(state(value)));
     }
-    let listed = store.list_states(&namespace(), &pack(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
+    let listed = store.list_states(&tenant(), &pack(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
     assert_eq!((listed.items[0].bytes, listed.next.as_deref()), (3, Some("s")));
     assert_eq!(store.state(source(), START + DAY).await.unwrap(), None);
     assert_eq!((store.purge_states(START).await.unwrap(), store.purge_states(START + DAY).await.unwrap()), (0, 1));
@@ -239,7 +239,7 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     };
     let actions = [fixture.action("nudge", START), fixture.action("nudge", START)];
     let (first, second) = (actions[0].id, actions[1].id);
-    let lease = acquire(&fixture, fixture.store.shard_of(&namespace(), &actions[0].destination).0).await;
+    let lease = acquire(&fixture, fixture.store.shard_of(&tenant(), &actions[0].destination).0).await;
     let current = async || {
         let query = FlowQuery { timers: vec![first, second], ..FlowQuery::default() };
         Vec::from_iter(fixture.store.load_flows(query, START).await.unwrap().current_timers)
@@ -267,7 +267,7 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
     let fixture = start().await;
     let actions = vec![fixture.action("late", START + Duration::from_secs(1)), fixture.action("early", START)];
     let (late, early) = (actions[0].id, actions[1].id);
-    let shard = fixture.store.shard_of(&namespace(), &actions[0].destination).0;
+    let shard = fixture.store.shard_of(&tenant(), &actions[0].destination).0;
     fixture.deliver("set", Some("s")).await;
     fixture.finish_next(done_with(actions, FlowChanges::default())).await;
     fixture.store.sequence_all().await;
@@ -290,7 +290,7 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
 #[tokio::test]
 async fn last_tick_is_recorded() {
     let fixture = start().await;
-    let id = ScheduleId { namespace: namespace(), pack: pack(), name: "poll".parse().unwrap() };
+    let id = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
     for (at, cadence) in [(START, "hourly"), (START + DAY, "daily")] {
         let tick = crate::RecordedTick { at, cadence: cadence.to_owned() };
         fixture.store.record_ticks(vec![(id.clone(), tick.clone())]).await.unwrap();

@@ -62,18 +62,18 @@ async fn activation_checks_target_and_expected_generation() {
 // MAT-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn concurrent_activations_lose_no_deliveries() {
+async fn concurrent_activations_lose_no_webhooks() {
     let fixture = start().await;
     fixture.stage(2, patterned_bytes(10)).await;
-    let deliveries = (0..40).map(|number| {
+    let webhooks = (0..40).map(|number| {
         let event = fixture.event(&format!("d-{number}"), Some("s"), "body");
         let generation = GenerationNumber(1 + number % 2);
-        let delivery = Delivery { generation, ..fixture.delivery(vec![event]) };
-        fixture.store.enqueue(delivery)
+        let webhook = Webhook { generation, ..fixture.webhook(vec![event]) };
+        fixture.store.enqueue(webhook)
     });
     let activations = (0..20).map(|number| fixture.activate(GenerationNumber(1 + number % 2)));
     let (stored, activated) =
-        tokio::join!(futures_util::future::join_all(deliveries), futures_util::future::join_all(activations));
+        tokio::join!(futures_util::future::join_all(webhooks), futures_util::future::join_all(activations));
     assert!(stored.into_iter().all(|result| matches!(result, Ok(EnqueueOutcome::Stored { .. }))));
     assert!(activated.iter().all(|result| *result != ActivateOutcome::NotFound));
     assert_eq!(fixture.stages().await.iter().map(|(_, _, unfinished)| unfinished).sum::<u64>(), 40);
@@ -136,10 +136,10 @@ async fn dead_letter_drain_unblocks_both_lanes() {
     let fixture = start().await;
     fixture.stage(2, patterned_bytes(10)).await;
     fixture.deliver_strict("strict", "s-1", Some("a")).await;
-    // Head of its source lane, but second in the delivery lane.
+    // Head of its source lane, but second in the route lane.
     fixture.deliver_strict("strict", "s-2", Some("b")).await;
-    let (fresh, delivery) = fixture.strict_delivery("strict", "s-3", Some("b"));
-    fixture.store.enqueue(Delivery { generation: SECOND, ..delivery }).await.unwrap();
+    let (fresh, webhook) = fixture.strict_webhook("strict", "s-3", Some("b"));
+    fixture.store.enqueue(Webhook { generation: SECOND, ..webhook }).await.unwrap();
 
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await, (2, 0));
     assert_eq!(ids(&fixture.claim_on(SECOND).await), [fresh]);
@@ -158,8 +158,8 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
     }
     let event = fixture.event("a-4", Some("a"), "body");
     let fresh = event.work_item_id;
-    let delivery = Delivery { generation: SECOND, ..fixture.delivery(vec![event]) };
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = Webhook { generation: SECOND, ..fixture.webhook(vec![event]) };
+    fixture.store.enqueue(webhook).await.unwrap();
 
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await, (3, 0));
     fixture.assert_counters_match().await;

@@ -21,7 +21,7 @@ async fn pending(fixture: &Fixture, expected: &[i64]) -> PendingIncidents {
 async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
     let (message, now) = (fixture.message("ops", START), fixture.now());
     let (id, items) = (message.id, vec![SendItem { key: None, messages: vec![message] }]);
-    let request = SendRequest { namespace: namespace(), items, backlog_max: None, now };
+    let request = SendRequest { tenant: tenant(), items, backlog_max: None, now };
     let is_reported = fixture.store.report_incidents(pending, request, INTERVAL).await.unwrap();
     assert_eq!(fixture.store.message(id).await.unwrap().is_some(), is_reported);
     is_reported
@@ -50,7 +50,7 @@ async fn each_failure_is_reported_once() {
 #[tokio::test]
 async fn lasting_condition_is_repeated_after_a_pause() {
     let fixture = start().await;
-    let keys = vec![IncidentKey::new(IncidentKind::OpenCircuit, namespace(), "sink"); 2];
+    let keys = vec![IncidentKey::new(IncidentKind::OpenCircuit, tenant(), "sink"); 2];
     let raise = async || fixture.store.raise_incidents(keys.clone(), 2 * INTERVAL, fixture.now()).await.unwrap();
     for _ in 0..2 {
         raise().await;

@@ -1,11 +1,11 @@
-//! WorkItems that are in both a source lane and a route's delivery lane.
+//! WorkItems that are in both a source lane and a route's route lane.
 
 use super::*;
 
 // CLM-3, COA-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn delivery_lane_serializes_across_sources() {
+async fn route_lane_serializes_across_sources() {
     let fixture = start().await;
     let mut expected = Vec::new();
     for n in 0..5 {
@@ -22,7 +22,7 @@ async fn delivery_lane_serializes_across_sources() {
     fixture.assert_counters_match().await;
 }
 
-// CLM-3: delivery lanes are per route, while source lanes are shared between routes.
+// CLM-3: route lanes are per route, while source lanes are shared between routes.
 #[apply(all_engines)]
 #[tokio::test]
 async fn item_is_blocked_until_head_of_both_lanes() {
@@ -34,7 +34,7 @@ async fn item_is_blocked_until_head_of_both_lanes() {
     let claimed = fixture.claim(10).await;
     assert_eq!(ids(&claimed), [source_item, route_item, unrelated]);
 
-    // `both` reaches the head of its source lane first, then of its delivery lane.
+    // `both` reaches the head of its source lane first, then of its route lane.
     fixture.finish(&claimed[0], done(vec![])).await;
     assert_eq!(fixture.state(both).await, WorkState::Blocked);
     let late = fixture.deliver("d-5", Some("repo")).await.1;
@@ -138,12 +138,12 @@ async fn reclaimed_or_released_item_stays_head() {
 // MAT-5, CLM-3
 #[apply(all_engines)]
 #[tokio::test]
-async fn delivery_lane_preserves_payload_order() {
+async fn route_lane_preserves_payload_order() {
     let fixture = start().await;
     let events: Vec<_> =
         (0..20).map(|n| fixture.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 3)), "{}")).collect();
     let expected: Vec<_> = events.iter().map(|event| event.work_item_id).collect();
-    let delivery = Delivery { ordering: Ordering::Delivery, ..fixture.delivery(events) };
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = Webhook { ordering: Ordering::Route, ..fixture.webhook(events) };
+    fixture.store.enqueue(webhook).await.unwrap();
     assert_eq!(fixture.drain().await, expected);
 }

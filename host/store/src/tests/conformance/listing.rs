@@ -43,26 +43,26 @@ async fn events_are_paginated_newest_first() {
         assert_eq!(listed.iter().map(|event| event.id).collect::<Vec<_>>(), expected, "{limit}");
     }
     let newest = &all_events(&fixture, &EventFilter::default(), 1_000).await[0];
-    assert_eq!((newest.delivery_key.as_str(), newest.source_key.as_deref()), ("d-24", Some("repo")));
+    assert_eq!((newest.dedup_key.as_str(), newest.source_key.as_deref()), ("d-24", Some("repo")));
     assert_eq!((newest.body_bytes, newest.state, newest.attempt), (4, WorkState::Blocked, 0));
 }
 
 #[apply(all_engines)]
 #[tokio::test]
-async fn events_filter_by_namespace_pack_route_and_state() {
+async fn events_filter_by_tenant_pack_route_and_state() {
     let fixture = start().await;
-    fixture.store.ensure_namespaces(&["umbrella".parse().unwrap()], START).await.unwrap();
+    fixture.store.ensure_tenants(&["umbrella".parse().unwrap()], START).await.unwrap();
     let (dead, _) = fixture.deliver("dead", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
     let (plain, _) = fixture.deliver("plain", None).await;
-    let mut other = fixture.delivery(vec![fixture.event("other", None, "body")]);
-    other.namespace = "umbrella".parse().unwrap();
+    let mut other = fixture.webhook(vec![fixture.event("other", None, "body")]);
+    other.tenant = "umbrella".parse().unwrap();
     other.route = "issues".parse().unwrap();
     let other_id = other.events[0].id;
     fixture.store.enqueue(other).await.unwrap();
 
-    let umbrella = EventFilter { namespace: Some("umbrella".parse().unwrap()), ..EventFilter::default() };
+    let umbrella = EventFilter { tenant: Some("umbrella".parse().unwrap()), ..EventFilter::default() };
     let route = EventFilter { route: Some("push".parse().unwrap()), ..EventFilter::default() };
     let pack = EventFilter { pack: Some("gitlab".parse().unwrap()), ..EventFilter::default() };
     let state = |state| EventFilter { state: Some(state), ..EventFilter::default() };
@@ -92,7 +92,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
     for _ in 0..3 {
         let ids = fixture.emit((0..3).map(|_| fixture.action("remind", START)).collect()).await;
         let first = fixture.store.message(ids[0]).await.unwrap().unwrap().summary.entry;
-        let shard = fixture.store.shard_of(&first.namespace, &first.destination);
+        let shard = fixture.store.shard_of(&first.tenant, &first.destination);
         let lease = super::publishing::acquire(&fixture, shard.0).await;
         for id in &ids {
             super::publishing::admit(&fixture, lease, *id, 1).await;
@@ -218,9 +218,9 @@ async fn search_pages_read_a_bounded_number_of_rows() {
     let oldest = || EventFilter { key: Some("0".to_owned()), ..EventFilter::default() };
     for (filter, expected) in [
         (oldest(), (1, all)),
-        (EventFilter { namespace: Some(namespace()), ..oldest() }, (1, all)),
+        (EventFilter { tenant: Some(tenant()), ..oldest() }, (1, all)),
         (EventFilter { since: at(0), ..oldest() }, (1, all)),
-        (EventFilter { state: Some(WorkState::Dead), namespace: Some(namespace()), ..oldest() }, (1, all)),
+        (EventFilter { state: Some(WorkState::Dead), tenant: Some(tenant()), ..oldest() }, (1, all)),
         (EventFilter { state: Some(WorkState::Ready), ..EventFilter::default() }, (0, all)),
         (EventFilter { since: at(100), until: at(110), ..EventFilter::default() }, (10, 20)),
     ] {
@@ -282,8 +282,8 @@ async fn messages_are_filtered_and_paginated() {
         (MessageFilter::default(), newest_first.clone()),
         (MessageFilter { destination: Some("sink".parse().unwrap()), ..MessageFilter::default() }, every(2, 0)),
         (MessageFilter { destination: Some("audit".parse().unwrap()), ..MessageFilter::default() }, every(2, 1)),
-        (MessageFilter { namespace: Some(namespace()), ..MessageFilter::default() }, newest_first.clone()),
-        (MessageFilter { namespace: Some("nobody".parse().unwrap()), ..MessageFilter::default() }, vec![]),
+        (MessageFilter { tenant: Some(tenant()), ..MessageFilter::default() }, newest_first.clone()),
+        (MessageFilter { tenant: Some("nobody".parse().unwrap()), ..MessageFilter::default() }, vec![]),
         (MessageFilter { state: Some(MessageState::Cancelled), ..MessageFilter::default() }, vec![newest_first[3]]),
         (MessageFilter { state: Some(MessageState::Dead), ..MessageFilter::default() }, vec![]),
         (MessageFilter { event_id: Some(event_id), ..MessageFilter::default() }, newest_first.clone()),

@@ -1,4 +1,4 @@
-//! Idempotent materialization of deliveries into Events and WorkItems.
+//! Idempotent materialization of webhooks into Events and WorkItems.
 
 use std::task::Poll;
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::EnqueueCounts;
 
 async fn enqueue(fixture: &Fixture, events: Vec<NewEvent>) -> EnqueueOutcome {
-    fixture.store.enqueue(fixture.delivery(events)).await.unwrap()
+    fixture.store.enqueue(fixture.webhook(events)).await.unwrap()
 }
 
 fn event_ids(outcome: EnqueueOutcome) -> Vec<EventId> {
@@ -30,23 +30,23 @@ fn page<Id>(limit: u32) -> PageRequest<Id> {
 // MAT-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn delivery_round_trips() {
+async fn webhook_round_trips() {
     let fixture = start().await;
     let event = fixture.event("d-1", Some("repo-1"), "{\"n\":1.5}");
     let (id, work_item_id) = (event.id, event.work_item_id);
-    let delivery = fixture.delivery(vec![event]);
-    let receipt_id = delivery.receipt_id;
-    let headers = delivery.headers.clone();
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = fixture.webhook(vec![event]);
+    let receipt_id = webhook.receipt_id;
+    let headers = webhook.headers.clone();
+    fixture.store.enqueue(webhook).await.unwrap();
 
     let events = fixture.store.load_events(&[id]).await.unwrap();
     let [stored] = events.as_slice() else { panic!("{events:?}") };
     assert_eq!(stored.id, id);
     assert_eq!(stored.receipt_id, receipt_id);
-    assert_eq!((&stored.namespace, &stored.pack), (&namespace(), &pack()));
+    assert_eq!((&stored.tenant, &stored.pack), (&tenant(), &pack()));
     assert_eq!(stored.generation, GenerationNumber(1));
     assert_eq!(stored.source_key.as_deref(), Some("repo-1"));
-    assert_eq!(stored.delivery_key, "d-1");
+    assert_eq!(stored.dedup_key, "d-1");
     assert_eq!(stored.payload_digest, digest(b"{\"n\":1.5}"));
     assert_eq!(stored.headers, headers);
     assert_eq!(&stored.body[..], b"{\"n\":1.5}");
@@ -61,11 +61,11 @@ async fn delivery_round_trips() {
 // ADM-5
 #[apply(all_engines)]
 #[tokio::test]
-async fn duplicate_delivery_stores_one_event() {
+async fn duplicate_webhook_stores_one_event() {
     let fixture = start().await;
-    let delivery = fixture.delivery(vec![fixture.event("d-1", None, "body")]);
-    let (receipt_id, events) = (delivery.receipt_id, vec![delivery.events[0].id]);
-    fixture.store.enqueue(delivery).await.unwrap();
+    let webhook = fixture.webhook(vec![fixture.event("d-1", None, "body")]);
+    let (receipt_id, events) = (webhook.receipt_id, vec![webhook.events[0].id]);
+    fixture.store.enqueue(webhook).await.unwrap();
     for _ in 0..2 {
         let redelivery = enqueue(&fixture, vec![fixture.event("d-1", None, "body")]).await;
         let counts = EnqueueCounts { duplicates: 1, ..EnqueueCounts::default() };
@@ -105,7 +105,7 @@ async fn reused_key_creates_event_whose_retries_are_duplicates() {
         for (id, body, duplicates) in [(ids[0], "one", 1), (ids[1], "two", 2), (third, "three", 1)] {
             let detail = fixture.store.event(id).await.unwrap().unwrap();
             assert_eq!((&detail.event.body[..], detail.duplicates), (body.as_bytes(), duplicates));
-            assert_eq!(detail.anomalies.iter().next(), (body != "one").then_some(Anomaly::DeliveryKeyReused));
+            assert_eq!(detail.anomalies.iter().next(), (body != "one").then_some(Anomaly::DedupKeyReused));
         }
     }
     assert_eq!(counts(&fixture).await, (6, 6));
@@ -120,8 +120,8 @@ async fn variants_are_kept_on_first_event() {
     for (body, event_type) in [("retry", None), ("d-1", None), ("", None), ("retry", None), ("d-1", Some("other"))] {
         fixture.advance(Duration::from_secs(1));
         let event = NewEvent { event_type: event_type.map(str::to_owned), ..fixture.event("d-1", None, body) };
-        let delivery = Delivery { reused_key: ReusedKey::Variant, ..fixture.delivery(vec![event]) };
-        assert_eq!(event_ids(fixture.store.enqueue(delivery).await.unwrap()), [id]);
+        let webhook = Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![event]) };
+        assert_eq!(event_ids(fixture.store.enqueue(webhook).await.unwrap()), [id]);
     }
     let detail = fixture.store.event(id).await.unwrap().unwrap();
     assert_eq!((&detail.event.body[..], detail.duplicates), (&b"d-1"[..], 5));
@@ -138,7 +138,7 @@ async fn redelivery_after_upgrade_is_duplicate() {
     let fixture = start().await;
     let (event_id, _) = fixture.deliver("d-1", Some("repo")).await;
     let upgraded = fixture.install(2).await;
-    let mut redelivery = fixture.delivery(vec![fixture.event("d-1", Some("repo-by-new-rules"), "d-1")]);
+    let mut redelivery = fixture.webhook(vec![fixture.event("d-1", Some("repo-by-new-rules"), "d-1")]);
     redelivery.generation = upgraded.number;
     let result = fixture.store.enqueue(redelivery).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Duplicate { events, .. } if events == [event_id]));
@@ -158,7 +158,7 @@ async fn same_key_with_different_source_is_new_event() {
 // ADM-6
 #[apply(all_engines)]
 #[tokio::test]
-async fn batch_delivery_preserves_event_order() {
+async fn batch_webhook_preserves_event_order() {
     let fixture = start().await;
     let events: Vec<_> = (0..200).map(|n| fixture.event(&format!("d-{n}"), None, n.to_string())).collect();
     let expected: Vec<_> = events.iter().map(|event| event.id).collect();
@@ -176,8 +176,8 @@ async fn concurrent_duplicates_store_one_event() {
     let mut calls = Vec::new();
     for _ in 0..64 {
         let fixture = Arc::clone(&fixture);
-        let delivery = fixture.delivery(vec![fixture.event("d-1", Some("repo"), "body")]);
-        calls.push(forebay_platform::env::spawn("test", async move { fixture.store.enqueue(delivery).await.unwrap() }));
+        let webhook = fixture.webhook(vec![fixture.event("d-1", Some("repo"), "body")]);
+        calls.push(forebay_platform::env::spawn("test", async move { fixture.store.enqueue(webhook).await.unwrap() }));
     }
     let mut stored = Vec::new();
     let mut duplicates = Vec::new();
@@ -195,7 +195,7 @@ async fn concurrent_duplicates_store_one_event() {
 // MAT-5
 #[apply(all_engines)]
 #[tokio::test]
-async fn partially_duplicate_delivery_stores_new_events() {
+async fn partially_duplicate_webhook_stores_new_events() {
     let fixture = start().await;
     let (known, _) = fixture.deliver("d-40", None).await;
     let events: Vec<_> = (0..89)
@@ -236,47 +236,47 @@ async fn redelivery_repairs_missing_work_item() {
 // MAT-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn unknown_namespace_or_generation_is_rejected() {
+async fn unknown_tenant_or_generation_is_rejected() {
     let fixture = start().await;
-    let delivery = || fixture.delivery(vec![fixture.event("d-1", None, "body")]);
-    let unknown_namespace = Delivery { namespace: "nobody".parse().unwrap(), ..delivery() };
-    let unknown = Delivery { generation: GenerationNumber(7), ..delivery() };
-    for delivery in [unknown_namespace, unknown] {
-        assert!(matches!(fixture.store.enqueue(delivery).await, Err(StoreError::Rejected(_))));
+    let webhook = || fixture.webhook(vec![fixture.event("d-1", None, "body")]);
+    let unknown_tenant = Webhook { tenant: "nobody".parse().unwrap(), ..webhook() };
+    let unknown = Webhook { generation: GenerationNumber(7), ..webhook() };
+    for webhook in [unknown_tenant, unknown] {
+        assert!(matches!(fixture.store.enqueue(webhook).await, Err(StoreError::Rejected(_))));
     }
     assert_eq!(counts(&fixture).await, (0, 0));
 }
 
-// MAT-5: deliveries that share a transaction succeed or fail independently.
+// MAT-5: webhooks that share a transaction succeed or fail independently.
 #[apply(all_engines)]
 #[tokio::test]
-async fn rejected_delivery_does_not_fail_its_group() {
+async fn rejected_webhook_does_not_fail_its_group() {
     let fixture = Arc::new(start().await);
     fixture.deliver("known", None).await;
-    let mut deliveries = Vec::new();
+    let mut webhooks = Vec::new();
     for n in 0..30 {
         let key = format!("d-{n}");
-        deliveries.push(fixture.delivery(vec![fixture.event(&key, Some("repo"), &key)]));
+        webhooks.push(fixture.webhook(vec![fixture.event(&key, Some("repo"), &key)]));
     }
-    let mut unknown_namespace = fixture.delivery(vec![fixture.event("strange", None, "body")]);
-    unknown_namespace.namespace = "nobody".parse().unwrap();
-    deliveries.insert(10, unknown_namespace);
-    deliveries.insert(20, fixture.delivery(vec![fixture.event("known", None, "other")]));
+    let mut unknown_tenant = fixture.webhook(vec![fixture.event("strange", None, "body")]);
+    unknown_tenant.tenant = "nobody".parse().unwrap();
+    webhooks.insert(10, unknown_tenant);
+    webhooks.insert(20, fixture.webhook(vec![fixture.event("known", None, "other")]));
     let before = fixture.store.attempts_and_conflicts().0;
     let mut raw = RawConnection::open(&fixture).await;
-    raw.block_deliveries().await;
-    // This delivery blocks the writer, so that the others queue up as one group.
-    let (store, first) = (fixture.store.clone(), fixture.delivery(vec![fixture.event("first", None, "body")]));
+    raw.block_webhooks().await;
+    // This webhook blocks the writer, so that the others queue up as one group.
+    let (store, first) = (fixture.store.clone(), fixture.webhook(vec![fixture.event("first", None, "body")]));
     let first = forebay_platform::env::spawn("test", async move { store.enqueue(first).await });
     fixture.store.wait_for_attempt_after(before).await;
-    let calls: Vec<_> = deliveries
+    let calls: Vec<_> = webhooks
         .into_iter()
-        .map(|delivery| {
+        .map(|webhook| {
             let fixture = Arc::clone(&fixture);
-            forebay_platform::env::spawn("test", async move { fixture.store.enqueue(delivery).await })
+            forebay_platform::env::spawn("test", async move { fixture.store.enqueue(webhook).await })
         })
         .collect();
-    while fixture.store.queued_deliveries() < 32 {
+    while fixture.store.queued_webhooks() < 32 {
         tokio::task::yield_now().await;
     }
     raw.unlock().await;
@@ -290,23 +290,23 @@ async fn rejected_delivery_does_not_fail_its_group() {
     }
     assert_eq!(stored, 31);
     let transactions = fixture.store.attempts_and_conflicts().0 - before;
-    assert_eq!(transactions, 2, "the queued deliveries should share a transaction");
+    assert_eq!(transactions, 2, "the queued webhooks should share a transaction");
 }
 
 async fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
     std::future::poll_fn(|context| Poll::Ready(std::pin::Pin::new(&mut *call).poll(context))).await
 }
 
-/// Blocks the writer and enqueues `length`-byte deliveries until one is rejected. Returns the name of the limit hit.
+/// Blocks the writer and enqueues `length`-byte webhooks until one is rejected. Returns the name of the limit hit.
 async fn fill_queue(fixture: &Fixture, length: usize) -> &'static str {
     let mut raw = RawConnection::open(fixture).await;
-    raw.block_deliveries().await;
+    raw.block_webhooks().await;
     let body = "x".repeat(length);
     let mut waiting = Vec::new();
     loop {
         let key = format!("{length}-{}", waiting.len());
-        let delivery = fixture.delivery(vec![fixture.event(&key, None, &body)]);
-        let mut call = Box::pin(fixture.store.enqueue(delivery));
+        let webhook = fixture.webhook(vec![fixture.event(&key, None, &body)]);
+        let mut call = Box::pin(fixture.store.enqueue(webhook));
         match poll_once(&mut call).await {
             Poll::Pending => waiting.push(call),
             Poll::Ready(Err(StoreError::Busy { queue })) => return queue,
@@ -328,17 +328,17 @@ async fn full_queue_rejects_immediately() {
 // WRK-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn finish_is_accepted_while_delivery_queue_is_full() {
+async fn finish_is_accepted_while_webhook_queue_is_full() {
     let fixture = start_with(|options| options.queue_requests_max = 4).await;
     fixture.deliver("claimed", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let message = fixture.message("sink", START);
     let mut raw = RawConnection::open(&fixture).await;
-    raw.block_deliveries().await;
+    raw.block_webhooks().await;
     let mut waiting = Vec::new();
     loop {
-        let delivery = fixture.delivery(vec![fixture.event(&waiting.len().to_string(), None, "body")]);
-        let mut call = Box::pin(fixture.store.enqueue(delivery));
+        let webhook = fixture.webhook(vec![fixture.event(&waiting.len().to_string(), None, "body")]);
+        let mut call = Box::pin(fixture.store.enqueue(webhook));
         match poll_once(&mut call).await {
             Poll::Pending => waiting.push(call),
             Poll::Ready(rejected) => break assert!(matches!(rejected, Err(StoreError::Busy { .. })), "{rejected:?}"),
@@ -360,10 +360,10 @@ async fn finish_is_accepted_while_delivery_queue_is_full() {
 // ADM-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn empty_queue_accepts_oversized_delivery() {
+async fn empty_queue_accepts_oversized_webhook() {
     let fixture = start_with(|options| options.queue_bytes_max = 1_000).await;
     let event = fixture.event("d-1", None, "y".repeat(2_000));
-    let result = fixture.store.enqueue(fixture.delivery(vec![event])).await.unwrap();
+    let result = fixture.store.enqueue(fixture.webhook(vec![event])).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Stored { .. }));
 }
 
@@ -375,8 +375,8 @@ async fn same_key_for_another_pack_is_new_event() {
     let (first, _) = fixture.deliver("d-1", None).await;
     let (pack, manifest) = ("other".parse().unwrap(), "[pack]".to_owned());
     fixture.store.install_pack(&pack, [9; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
-    let delivery = Delivery { pack, ..fixture.delivery(vec![fixture.event("d-1", None, "d-1")]) };
-    let stored = fixture.store.enqueue(delivery.clone()).await.unwrap();
+    let webhook = Webhook { pack, ..fixture.webhook(vec![fixture.event("d-1", None, "d-1")]) };
+    let stored = fixture.store.enqueue(webhook.clone()).await.unwrap();
     assert!(matches!(stored, EnqueueOutcome::Stored { events, .. } if events != [first]));
-    assert!(matches!(fixture.store.enqueue(delivery).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+    assert!(matches!(fixture.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
 }

@@ -6,18 +6,18 @@ use super::*;
 
 const PROJECTED: &str = "projected";
 
-/// Builds a delivery of projected events for source `repo`. Also returns their WorkItem IDs.
-fn delivery(fixture: &Fixture, keys: &[&str]) -> (Vec<WorkItemId>, Delivery) {
+/// Builds a webhook of projected events for source `repo`. Also returns their WorkItem IDs.
+fn webhook(fixture: &Fixture, keys: &[&str]) -> (Vec<WorkItemId>, Webhook) {
     let events: Vec<_> = keys.iter().map(|key| fixture.event(key, Some("repo"), key)).collect();
     let ids = events.iter().map(|event| event.work_item_id).collect();
     let (route, ordering) = (PROJECTED.parse().unwrap(), Ordering::None);
     let coalescing = Coalescing::SourceProjection;
-    (ids, Delivery { route, ordering, coalescing, ..fixture.delivery(events) })
+    (ids, Webhook { route, ordering, coalescing, ..fixture.webhook(events) })
 }
 
 async fn deliver(fixture: &Fixture, key: &str) -> WorkItemId {
-    let (ids, delivery) = delivery(fixture, &[key]);
-    assert!(matches!(fixture.store.enqueue(delivery).await.unwrap(), EnqueueOutcome::Stored { .. }));
+    let (ids, webhook) = webhook(fixture, &[key]);
+    assert!(matches!(fixture.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
     ids[0]
 }
 
@@ -65,8 +65,8 @@ async fn queued_generation_waits_for_active_one() {
 #[tokio::test]
 async fn burst_keeps_only_latest_generation_queued() {
     let fixture = start().await;
-    let (first, delivery) = delivery(&fixture, &["d-1", "d-2", "d-3"]);
-    fixture.store.enqueue(delivery).await.unwrap();
+    let (first, webhook) = webhook(&fixture, &["d-1", "d-2", "d-3"]);
+    fixture.store.enqueue(webhook).await.unwrap();
     let mut superseded = vec![first[1]];
     let mut last = first[2];
     for key in ["d-4", "d-5"] {
@@ -97,8 +97,8 @@ async fn queued_generation_blocks_no_other_route_or_source() {
     let strict = fixture.deliver_strict("strict", "d-4", None).await;
     let event = fixture.event("d-5", Some("other"), "d-5");
     let other = event.work_item_id;
-    let (_, delivery) = delivery(&fixture, &[]);
-    fixture.store.enqueue(Delivery { events: vec![event], ..delivery }).await.unwrap();
+    let (_, webhook) = webhook(&fixture, &[]);
+    fixture.store.enqueue(Webhook { events: vec![event], ..webhook }).await.unwrap();
     assert_eq!(fixture.drain().await, [ordered, strict, other]);
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);
     assert_eq!(fixture.store.exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
@@ -112,8 +112,8 @@ async fn event_without_source_is_not_projected() {
     let fixture = start().await;
     let events = vec![fixture.event("d-1", None, "1"), fixture.event("d-2", None, "2")];
     let ids: Vec<_> = events.iter().map(|event| event.work_item_id).collect();
-    let (_, delivery) = delivery(&fixture, &[]);
-    fixture.store.enqueue(Delivery { events, ..delivery }).await.unwrap();
+    let (_, webhook) = webhook(&fixture, &[]);
+    fixture.store.enqueue(Webhook { events, ..webhook }).await.unwrap();
     assert_eq!(fixture.drain().await, ids);
     assert_eq!(fixture.store.work_item(ids[0]).await.unwrap().unwrap().projection, None);
 }
@@ -204,7 +204,7 @@ async fn finish_and_successor_activation_are_atomic() {
     }
 }
 
-// COA-3, CLM-5: after a crash, the successor waits for the node that reclaims the active generation.
+// COA-3, CLM-5: after a crash, the successor waits for the host that reclaims the active generation.
 #[apply(all_engines)]
 #[tokio::test]
 async fn reclaimed_generation_activates_successor() {

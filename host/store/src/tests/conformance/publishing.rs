@@ -7,7 +7,7 @@ use super::*;
 const NOW: Timestamp = START;
 
 pub(super) async fn acquire(fixture: &Fixture, shard: u16) -> ShardLease {
-    let lease = fixture.store.acquire_shard(ShardId(shard), fixture.node_id(), LEASE, fixture.now()).await.unwrap();
+    let lease = fixture.store.acquire_shard(ShardId(shard), fixture.host_id(), LEASE, fixture.now()).await.unwrap();
     lease.expect("the shard should be unowned")
 }
 
@@ -20,7 +20,7 @@ pub(super) async fn schedule_message(fixture: &Fixture) -> (MessageId, ShardLeas
 
 /// Returns the shard of destination `sink`.
 pub(super) fn shard(fixture: &Fixture) -> u16 {
-    crate::shards::shard_of(&namespace(), &"sink".parse().unwrap(), fixture.store.shard_count())
+    crate::shards::shard_of(&tenant(), &"sink".parse().unwrap(), fixture.store.shard_count())
 }
 
 pub(super) async fn admit(fixture: &Fixture, lease: ShardLease, id: MessageId, generation: u32) -> Admission {
@@ -61,8 +61,8 @@ pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: After
 
 #[test]
 fn shard_assignment_is_stable() {
-    let shard = |namespace: &str, destination: &str, shards| {
-        crate::shards::shard_of(&namespace.parse().unwrap(), &destination.parse().unwrap(), shards)
+    let shard = |tenant: &str, destination: &str, shards| {
+        crate::shards::shard_of(&tenant.parse().unwrap(), &destination.parse().unwrap(), shards)
     };
     assert_eq!(shard("acme", "sink", 1), 0);
     assert_eq!([shard("acme", "sink", 64), shard("acme", "audit", 64), shard("umbrella", "sink", 64)], [26, 32, 16]);
@@ -306,8 +306,8 @@ async fn cancel_and_admission_race_has_one_winner() {
 }
 
 async fn reacquire(fixture: &Fixture) -> ShardLease {
-    let node = NodeId::from_bytes([5; 16]);
-    fixture.store.acquire_shard(ShardId(shard(fixture)), node, LEASE, NOW).await.unwrap().unwrap()
+    let host = HostId::from_bytes([5; 16]);
+    fixture.store.acquire_shard(ShardId(shard(fixture)), host, LEASE, NOW).await.unwrap().unwrap()
 }
 
 // TL-5
@@ -366,7 +366,7 @@ async fn stale_shard_lease_cannot_admit_or_record() {
     let other = fixture.message("sink", NOW);
     fixture.emit(vec![other.clone()]).await;
     admit(&fixture, old, id, 1).await;
-    let contender = fixture.node_id();
+    let contender = fixture.host_id();
     let acquired = fixture.store.acquire_shard(old.shard, contender, LEASE, fixture.now()).await.unwrap();
     assert_eq!(acquired, None, "the lease has not expired");
 
@@ -385,10 +385,10 @@ async fn stale_shard_lease_cannot_admit_or_record() {
     assert!(record(&fixture, new, id, 1, AfterAttempt::Published).await);
 }
 
-// TL-7, TL-3: with a single node there is no other owner, so a wall clock jump must not fence the lease.
+// TL-7, TL-3: with a single host there is no other owner, so a wall clock jump must not fence the lease.
 #[apply(all_engines)]
 #[tokio::test]
-async fn single_node_lease_survives_clock_jump() {
+async fn single_host_lease_survives_clock_jump() {
     let fixture = start().await;
     if fixture.store.is_shared() {
         return;
@@ -403,16 +403,16 @@ async fn single_node_lease_survives_clock_jump() {
 #[tokio::test]
 async fn shard_lease_renew_release_and_reacquire() {
     let fixture = start().await;
-    let node = fixture.node_id();
-    let acquire = async |node| fixture.store.acquire_shard(ShardId(0), node, LEASE, fixture.now()).await.unwrap();
-    let lease = acquire(node).await.unwrap();
+    let host = fixture.host_id();
+    let acquire = async |host| fixture.store.acquire_shard(ShardId(0), host, LEASE, fixture.now()).await.unwrap();
+    let lease = acquire(host).await.unwrap();
     fixture.advance(LEASE / 2);
     let renewed = fixture.store.renew_shard(lease, LEASE, fixture.now()).await.unwrap().unwrap();
     assert_eq!((renewed.epoch, renewed.until), (lease.epoch, fixture.now() + LEASE));
-    assert_eq!(acquire(node).await.unwrap().epoch, lease.epoch + 1, "reacquiring bumps the epoch");
+    assert_eq!(acquire(host).await.unwrap().epoch, lease.epoch + 1, "reacquiring bumps the epoch");
     fixture.store.release_shard(ShardLease { epoch: lease.epoch + 1, ..lease }).await.unwrap();
-    assert_eq!(acquire(fixture.node_id()).await.unwrap().epoch, lease.epoch + 2);
-    let unknown_shard = fixture.store.acquire_shard(ShardId(7), node, LEASE, fixture.now()).await;
+    assert_eq!(acquire(fixture.host_id()).await.unwrap().epoch, lease.epoch + 2);
+    let unknown_shard = fixture.store.acquire_shard(ShardId(7), host, LEASE, fixture.now()).await;
     assert!(matches!(unknown_shard, Err(StoreError::Rejected(_))));
 }
 
@@ -487,11 +487,11 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
 
 #[apply(all_engines)]
 #[tokio::test]
-async fn custom_idempotency_key_is_scoped_to_the_namespace() {
+async fn custom_idempotency_key_is_scoped_to_the_tenant() {
     let fixture = start().await;
     let mut message = fixture.message("sink", NOW);
     message.idempotency_key = Some("other:order-1".to_owned());
     let ids = fixture.emit(vec![message]).await;
     let payload = fixture.store.payloads(&ids).await.unwrap().remove(0);
-    assert_eq!(payload.idempotency_key, format!("{}:other:order-1", namespace()));
+    assert_eq!(payload.idempotency_key, format!("{}:other:order-1", tenant()));
 }

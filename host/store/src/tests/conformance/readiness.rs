@@ -94,9 +94,9 @@ async fn coverage_scan_detects_gap_and_repair() {
 #[tokio::test]
 async fn coverage_scan_resumes_from_mark() {
     let fixture = start().await;
-    for delivery in 0..11 {
-        let events = (0..1_000).map(|n| fixture.event(&format!("d-{delivery}-{n}"), None, "x")).collect();
-        fixture.store.enqueue(fixture.delivery(events)).await.unwrap();
+    for webhook in 0..11 {
+        let events = (0..1_000).map(|n| fixture.event(&format!("d-{webhook}-{n}"), None, "x")).collect();
+        fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
     assert_eq!(raw.count("SELECT count(*) FROM coverage_mark").await, 0);

@@ -19,7 +19,7 @@ async fn lanes(store: &Store) -> BTreeMap<String, Vec<MessageId>> {
         let mut entries = store.feed(shard, 0, true, 1_000).await.unwrap().entries;
         entries.sort_by_key(|entry| entry.position);
         for entry in entries {
-            assert_eq!(store.shard_of(&entry.namespace, &entry.destination), shard);
+            assert_eq!(store.shard_of(&entry.tenant, &entry.destination), shard);
             lanes.entry(entry.destination.to_string()).or_default().push(entry.id);
         }
     }
@@ -71,17 +71,17 @@ async fn interrupted_resize_keeps_messages_and_their_order() {
 #[tokio::test]
 async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
     let fixture = start_with(|options| options.lease_clock = LeaseClock::Database).await;
-    let (store, node) = (&fixture.store, fixture.node_id());
+    let (store, host) = (&fixture.store, fixture.host_id());
     fixture.deliver("d-1", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    store.heartbeat(node, 100 * LEASE, START).await.unwrap();
+    store.heartbeat(host, 100 * LEASE, START).await.unwrap();
     assert!(resize(&fixture, 3, |_| {}).await.unwrap_err().to_string().contains("stop every host"));
-    store.leave(node, START).await.unwrap();
+    store.leave(host, START).await.unwrap();
     resize(&fixture, 3, |_| {}).await.unwrap();
 
     let finish = fixture.finish_request(&item, done(vec![fixture.message("sink", START)]));
     let emitted = store.finish(finish).await.unwrap_err();
-    let acquired = store.acquire_shard(ShardId(0), node, LEASE, START).await.unwrap_err();
+    let acquired = store.acquire_shard(ShardId(0), host, LEASE, START).await.unwrap_err();
     for error in [emitted, acquired] {
         assert!(error.to_string().contains("restart this host"), "{error}");
     }

@@ -95,8 +95,8 @@ async fn deduplication_ends_when_event_is_deleted() {
     fixture.drain().await;
     add_newer_rows(&fixture).await;
     let redeliver = async || {
-        let delivery = fixture.delivery(vec![fixture.event("once", None, "once")]);
-        fixture.store.enqueue(delivery).await.unwrap()
+        let webhook = fixture.webhook(vec![fixture.event("once", None, "once")]);
+        fixture.store.enqueue(webhook).await.unwrap()
     };
     fixture.advance(30 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
@@ -179,7 +179,7 @@ async fn dead_rows_are_kept_until_replayed_or_expired() {
 async fn action_is_deleted_with_its_work_item_and_replays() {
     let fixture = start().await;
     let action = fixture.action("remind", START);
-    let (id, shard) = (action.id, fixture.store.shard_of(&namespace(), &action.destination));
+    let (id, shard) = (action.id, fixture.store.shard_of(&tenant(), &action.destination));
     fixture.emit(vec![action]).await;
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
@@ -218,7 +218,7 @@ async fn action_inherits_queue_class_of_emitter() {
     fixture.enqueue(vec![event]).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let action = fixture.action("remind", START);
-    let (id, shard) = (action.id, fixture.store.shard_of(&namespace(), &action.destination));
+    let (id, shard) = (action.id, fixture.store.shard_of(&tenant(), &action.destination));
     assert_eq!(fixture.finish(&item, done(vec![action])).await, FinishOutcome::Applied);
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("UPDATE message SET work_item_id = event_id").await;

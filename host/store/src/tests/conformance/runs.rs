@@ -87,7 +87,7 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
 // CLM-11
 #[apply(all_engines)]
 #[tokio::test]
-async fn run_in_a_delivery_lane_respects_source_lanes() {
+async fn run_in_a_route_lane_respects_source_lanes() {
     let fixture = start().await;
     let (_, outsider) = fixture.deliver("outsider", Some("busy")).await;
     let mut strict = Vec::new();

@@ -9,10 +9,10 @@ use super::retention::{POLICY, run_retention};
 use super::*;
 
 async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SentItem {
-    let (namespace, now) = (namespace(), fixture.now());
+    let (tenant, now) = (tenant(), fixture.now());
     let messages = destinations.iter().map(|destination| fixture.message(destination, now)).collect();
-    let items = vec![SendItem { key: Some(SendKey::new(&namespace, key, [0; 32])), messages }];
-    match fixture.store.send(SendRequest { namespace, items, backlog_max: None, now }).await.unwrap() {
+    let items = vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages }];
+    match fixture.store.send(SendRequest { tenant, items, backlog_max: None, now }).await.unwrap() {
         SendOutcome::Accepted(mut items) => items.remove(0),
         other => panic!("{other:?}"),
     }
@@ -53,10 +53,10 @@ async fn concurrent_sends_share_transactions_and_keys() {
 async fn backlog_follows_sent_messages_and_ignores_flows() {
     let fixture = start_with(|options| options.shards = Some(1)).await;
     let (store, now) = (&fixture.store, fixture.now());
-    let lease = store.acquire_shard(ShardId(0), fixture.node_id(), LEASE, now).await.unwrap().unwrap();
+    let lease = store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, now).await.unwrap().unwrap();
     let is_accepted = async |count: usize| {
         let items = vec![SendItem { key: None, messages: (0..count).map(|_| fixture.message("a", now)).collect() }];
-        let request = SendRequest { namespace: namespace(), items, backlog_max: Some(4), now };
+        let request = SendRequest { tenant: tenant(), items, backlog_max: Some(4), now };
         store.send(request).await.unwrap() != SendOutcome::BacklogFull
     };
     let id = send(&fixture, "key", &["a"]).await.messages[0].0;

@@ -23,15 +23,15 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
     holder.connection().begin().await.unwrap();
     holder.execute("UPDATE shard SET epoch = epoch + 1").await;
     let mut emitted = Vec::new();
-    for node in [&first, &second].repeat(3) {
-        emitted.push(emit(node, node.message("sink", START)).await);
+    for host in [&first, &second].repeat(3) {
+        emitted.push(emit(host, host.message("sink", START)).await);
     }
     holder.unlock().await;
     assert_eq!(first.store.count_pending(&"sink".parse().unwrap()).await.unwrap().messages, 6);
     assert_eq!(first.store.outbox_len(ShardId(shard(&first))).await.unwrap(), 6);
 
     // Two hosts may both believe that they own the shard.
-    let read = async |node: &Fixture| node.store.feed(ShardId(shard(node)), 0, false, 100).await.unwrap();
+    let read = async |node: &Fixture| host.store.feed(ShardId(shard(host)), 0, false, 100).await.unwrap();
     let pages: [FeedPage; 2] = tokio::join!(read(&first), read(&second)).into();
     for page in pages {
         assert_eq!(page.entries.iter().map(|entry| entry.id).collect::<Vec<_>>(), emitted[..page.entries.len()]);
@@ -73,7 +73,7 @@ async fn appended_segment_equals_the_stored_feed() {
 // TL-9
 #[apply(server_engines)]
 #[tokio::test]
-async fn delivery_takes_few_round_trips_with_any_number_of_shards() {
+async fn webhook_takes_few_round_trips_with_any_number_of_shards() {
     let fixture = start_with(|options| (options.shards, options.lease_clock) = (Some(64), LeaseClock::Database)).await;
     let (store, url) = (&fixture.store, fixture.options.database_url.as_ref().unwrap());
     let lease = acquire(&fixture, shard(&fixture)).await;

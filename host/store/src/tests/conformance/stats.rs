@@ -21,7 +21,7 @@ struct Workload {
     claimed: Vec<ClaimedWorkItem>,
     dead: Vec<WorkItemId>,
     messages: Vec<MessageId>,
-    node: NodeId,
+    node: HostId,
     leases: Vec<ShardLease>,
     plain_outcomes: usize,
     /// States observed so far.
@@ -31,11 +31,11 @@ struct Workload {
 impl Workload {
     async fn new(seed: u64) -> Self {
         let fixture = start().await;
-        let node = fixture.node_id();
+        let host = fixture.host_id();
         let rng = StdRng::seed_from_u64(seed);
         let seen = Default::default();
         let (claimed, dead, messages, leases) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut workload = Self { fixture, rng, claimed, dead, messages, node, leases, plain_outcomes: 0, seen };
+        let mut workload = Self { fixture, rng, claimed, dead, messages, host, leases, plain_outcomes: 0, seen };
         workload.acquire_shards().await;
         workload
     }
@@ -44,7 +44,7 @@ impl Workload {
         self.leases.clear();
         let (store, now) = (&self.fixture.store, self.fixture.now());
         for shard in 0..store.shard_count() {
-            let lease = store.acquire_shard(ShardId(shard), self.node, LEASE * 1_000, now).await;
+            let lease = store.acquire_shard(ShardId(shard), self.host, LEASE * 1_000, now).await;
             self.leases.push(lease.unwrap().unwrap());
         }
     }
@@ -74,19 +74,19 @@ impl Workload {
                 self.fixture.event(&key, source.as_deref(), "{}")
             })
             .collect();
-        let mut delivery = self.fixture.delivery(events);
+        let mut webhook = self.fixture.webhook(events);
         if self.rng.random_range(0..3) == 0 {
-            // A separate route has its own delivery lane but shares the source lanes.
-            delivery.route = "strict".parse().unwrap();
-            delivery.ordering = Ordering::Delivery;
+            // A separate route has its own route lane but shares the source lanes.
+            webhook.route = "strict".parse().unwrap();
+            webhook.ordering = Ordering::Route;
         } else if self.rng.random_range(0..3) == 0 {
-            delivery.route = "latest".parse().unwrap();
-            delivery.coalescing = Coalescing::LatestBySource;
+            webhook.route = "latest".parse().unwrap();
+            webhook.coalescing = Coalescing::LatestBySource;
         } else if self.rng.random_range(0..3) == 0 {
-            delivery.route = "projected".parse().unwrap();
-            (delivery.ordering, delivery.coalescing) = (Ordering::None, Coalescing::SourceProjection);
+            webhook.route = "projected".parse().unwrap();
+            (webhook.ordering, webhook.coalescing) = (Ordering::None, Coalescing::SourceProjection);
         }
-        self.fixture.store.enqueue(delivery).await.unwrap();
+        self.fixture.store.enqueue(webhook).await.unwrap();
     }
 
     async fn finish(&mut self) {
@@ -195,12 +195,12 @@ impl Workload {
                 let (events, item) = (self.rng.random_range(1..4), self.claimed.pop());
                 let key = self.rng.random_range(200..1_000);
                 let event = |n: u32| self.fixture.event(&format!("{key}-{n}"), Some("repo-0"), "{}");
-                let delivery = self.fixture.delivery((0..events).map(event).collect());
+                let webhook = self.fixture.webhook((0..events).map(event).collect());
                 self.fixture.store.inject_fault(fault);
                 if let Some(item) = item.filter(|_| self.rng.random()) {
                     let _ = self.fixture.store.finish(self.fixture.finish_request(&item, done(vec![]))).await;
                 } else if self.rng.random() {
-                    let _ = self.fixture.store.enqueue(delivery).await;
+                    let _ = self.fixture.store.enqueue(webhook).await;
                 } else {
                     let _ = self.fixture.store.claim(self.fixture.claim_request(4)).await;
                 }
@@ -234,7 +234,7 @@ impl Workload {
         self.seen.0.extend(stats.work_items.iter().filter(|(_, count)| **count > 0).map(|(state, _)| *state));
         self.seen.1.extend(stats.messages.iter().filter(|(_, count)| **count > 0).map(|(state, _)| *state));
         let mut raw = RawConnection::open(&self.fixture).await;
-        for lane_id in ["source_lane_id", "delivery_lane_id"] {
+        for lane_id in ["source_lane_id", "route_lane_id"] {
             let kinds = if lane_id == "source_lane_id" { "1, 3" } else { "2" };
             let bad_heads = format!(
                 "SELECT count(*) FROM lane LEFT JOIN work_item AS head ON head.ordinal = lane.head \
@@ -261,7 +261,7 @@ impl Workload {
 /// Counts rows whose `blockers` differs from the number of lanes they wait in, or disagrees with their state.
 const MISCOUNTED: &str = "\
     SELECT count(*) FROM work_item WHERE state < 4 AND (blockers <> (SELECT count(*) FROM lane \
-    WHERE lane.id IN (work_item.source_lane_id, work_item.delivery_lane_id) AND lane.head <> work_item.ordinal) \
+    WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) AND lane.head <> work_item.ordinal) \
     OR (state = 0) <> (blockers > 0))";
 
 /// Counts projection generations with the wrong activation, plus lanes with more than one queued generation.
@@ -302,7 +302,7 @@ async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     let hex = connection.engine().select("hex", "hex", "");
     let from = crate::engine::codes::sql!("event {join} event_body ON event_body.id = event.ordinal * {body_parts}");
     let digest = format!(
-        "SELECT ordinal, concat_ws('/', {hex}(event.id), {hex}(payload_digest), {hex}(bytes), delivery_key, \
+        "SELECT ordinal, concat_ws('/', {hex}(event.id), {hex}(payload_digest), {hex}(bytes), dedup_key, \
          source_key, receipt, route) FROM {from} ORDER BY ordinal"
     );
     connection.read_all(&digest, values![]).await.unwrap()
@@ -345,7 +345,7 @@ async fn events_are_immutable() {
     raw.close().await;
 }
 
-// STA-1: a sum can be briefly negative if a snapshot includes a claim but misses the delivery it waited for. Persistent
+// STA-1: a sum can be briefly negative if a snapshot includes a claim but misses the webhook it waited for. Persistent
 // drift shows up in a metric and in the counter check.
 #[apply(all_engines)]
 #[tokio::test]
@@ -421,14 +421,13 @@ async fn stats_ignore_unknown_work_types() {
     let fixture = start().await;
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
-    raw
-        .execute(
-            "INSERT INTO work_item (ordinal, id, event_id, work_type, namespace, pack, generation, state, turn, lane_ordinal, \
+    raw.execute(
+        "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, lane_ordinal, \
              run_after, epoch, attempt, failures, created_at, ignored, blockers) SELECT ordinal + 2, \
-             event_id, event_id, 3, namespace, pack, generation, state, turn, lane_ordinal, run_after, \
+             event_id, event_id, 3, tenant, pack, generation, state, turn, lane_ordinal, run_after, \
              epoch, attempt, failures, created_at, ignored, blockers FROM work_item",
-        )
-        .await;
+    )
+    .await;
     raw.execute(
         "INSERT INTO work_item_counter (pack, work_type, generation, state, stripe, count) \
              VALUES ('github', 3, 1, 1, 0, 1)",

@@ -59,7 +59,7 @@ async fn sweep_restores_missing_head() {
         // The head finished without promoting a successor.
         "UPDATE work_item SET state = 4 WHERE state = 1",
         // The head left without promoting a successor.
-        "UPDATE work_item SET source_lane_id = NULL, delivery_lane_id = NULL WHERE state = 1",
+        "UPDATE work_item SET source_lane_id = NULL, route_lane_id = NULL WHERE state = 1",
         // An item is the head of all its lanes but still counts a blocker.
         "UPDATE lane SET head = (SELECT min(ordinal) FROM work_item WHERE state = 0)",
     ] {

@@ -54,28 +54,28 @@ where
 // MAT-5, ADM-4
 #[apply(all_engines)]
 #[tokio::test]
-async fn unstorable_delivery_does_not_fail_its_group() {
+async fn unstorable_webhook_does_not_fail_its_group() {
     let fixture = Arc::new(start().await);
     fixture.deliver("d-0", Some("repo")).await;
     let mut raw = RawConnection::open(&fixture).await;
     limit_text_length(&mut raw).await;
     let calls = (1..=40).map(|n| {
-        let mut delivery = fixture.delivery(vec![fixture.event(&format!("d-{n}"), Some("repo"), "body")]);
+        let mut webhook = fixture.webhook(vec![fixture.event(&format!("d-{n}"), Some("repo"), "body")]);
         if n == 17 {
-            delivery.content_type = too_long();
+            webhook.content_type = too_long();
         }
         let fixture = Arc::clone(&fixture);
         Arc::new(move || {
-            let (fixture, delivery) = (Arc::clone(&fixture), delivery.clone());
-            async move { fixture.store.enqueue(delivery).await }
+            let (fixture, webhook) = (Arc::clone(&fixture), webhook.clone());
+            async move { fixture.store.enqueue(webhook).await }
         }) as Arc<dyn Fn() -> _ + Send + Sync>
     });
     let calls = calls.collect();
     let before = fixture.store.attempts_and_conflicts().0;
-    raw.block_deliveries().await;
-    let first = fixture.store.enqueue(fixture.delivery(vec![fixture.event("first", None, "body")]));
+    raw.block_webhooks().await;
+    let first = fixture.store.enqueue(fixture.webhook(vec![fixture.event("first", None, "body")]));
     let unblock = async {
-        while fixture.store.queued_deliveries() < 40 {
+        while fixture.store.queued_webhooks() < 40 {
             tokio::task::yield_now().await;
         }
         raw.unlock().await;
@@ -125,7 +125,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
             async move { fixture.store.finish(finish).await }
         }) as Arc<dyn Fn() -> _ + Send + Sync>
     });
-    raw.block_deliveries().await;
+    raw.block_webhooks().await;
     let lock_sql = raw.connection().engine().pick("SELECT 1", "SELECT ordinal FROM work_item FOR UPDATE");
     raw.count(&format!("SELECT count(*) FROM ({lock_sql}) AS held")).await;
     let calls = calls.collect();
@@ -165,16 +165,13 @@ async fn unstorable_finish_does_not_fail_its_group() {
 #[tokio::test]
 async fn panic_rolls_back_transaction_and_store_recovers() {
     let fixture = start().await;
-    let delivery = || fixture.delivery(vec![fixture.event("d-1", None, "body")]);
+    let webhook = || fixture.webhook(vec![fixture.event("d-1", None, "body")]);
     fixture.store.inject_fault(CommitFault::Panic);
-    let result = fixture.store.enqueue(delivery()).await;
+    let result = fixture.store.enqueue(webhook()).await;
     assert!(matches!(result, Err(StoreError::Unknown(_))), "{result:?}");
-    assert!(
-        matches!(fixture.store.enqueue(delivery()).await, Ok(EnqueueOutcome::Stored { .. })),
-        "expected a rollback"
-    );
+    assert!(matches!(fixture.store.enqueue(webhook()).await, Ok(EnqueueOutcome::Stored { .. })), "expected a rollback");
     fixture.emit(vec![fixture.message("sink", START)]).await;
-    let shard = fixture.store.shard_of(&namespace(), &"sink".parse().unwrap());
+    let shard = fixture.store.shard_of(&tenant(), &"sink".parse().unwrap());
     assert_eq!(
         fixture.store.feed(shard, 0, false, 10).await.unwrap().entries.len(),
         1,

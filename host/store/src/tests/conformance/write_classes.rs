@@ -9,7 +9,7 @@ use super::publishing::{admit, record, schedule_message};
 use super::*;
 use crate::engine::connection::CommitError;
 use crate::engine::values::values;
-use crate::shards::nodes::Heartbeat;
+use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};
 use crate::writer::requests::{Batches, Control, RetryMode};
@@ -38,13 +38,13 @@ async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T
 // WRK-1, WRK-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn queries_and_maintenance_cannot_starve_delivery() {
+async fn queries_and_maintenance_cannot_starve_webhook() {
     let fixture = start().await;
     let store = &fixture.store;
     let _queries = store.hold_readers().await;
     let deliver = async {
         let (id, lease) = schedule_message(&fixture).await;
-        store.heartbeat(fixture.node_id(), LEASE, START).await.unwrap();
+        store.heartbeat(fixture.host_id(), LEASE, START).await.unwrap();
         assert!(store.renew_shard(lease, 2 * LEASE, START).await.unwrap().is_some());
         assert_eq!(store.feed(lease.shard, 0, false, 10).await.unwrap().entries.len(), 1);
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
@@ -127,7 +127,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
-    let heartbeat = Heartbeat { node: fixture.node_id(), duration: LEASE, now: START };
+    let heartbeat = Heartbeat { node: fixture.host_id(), duration: LEASE, now: START };
     let mut group = Batches::default();
     group.push(Control::Shard(renewal, oneshot::channel().0));
     group.push(Control::Heartbeat(heartbeat, oneshot::channel().0));
@@ -150,8 +150,8 @@ async fn counter_stripes_are_private_and_folded_at_startup() {
     let first = start().await;
     let second = first.peer(0).await;
     let mut raw = RawConnection::open(&first).await;
-    for node in [&first, &second] {
-        node.emit(vec![node.message("sink", START)]).await;
+    for host in [&first, &second] {
+        host.emit(vec![host.message("sink", START)]).await;
     }
     assert_eq!(raw.count(STRIPES).await, 2);
     let _third = first.peer(0).await;
@@ -172,16 +172,16 @@ async fn gauges_show_busy_connections_and_waiting_requests() {
         assert!(rendered.lines().any(|other| other.strip_prefix("forebay_store_") == Some(line)), "{line}: {rendered}");
     };
     let _queries = fixture.store.hold_readers().await;
-    let mut delivery = Box::pin(fixture.deliver("d-1", None));
+    let mut webhook = Box::pin(fixture.deliver("d-1", None));
     with_maintenance_stuck(&fixture.store, async {
-        assert!(futures_util::poll!(&mut delivery).is_pending());
+        assert!(futures_util::poll!(&mut webhook).is_pending());
         assert_gauge(r#"pool_in_use{pool="writer"} 1"#);
         assert_gauge(r#"pool_waiting{pool="intake"} 1"#);
         assert_gauge(r#"pool_in_use{pool="read"} 2"#);
         assert_gauge(r#"pool_connections{pool="read_reserved"} 2"#);
     })
     .await;
-    delivery.await;
+    webhook.await;
     assert_gauge(r#"pool_waiting{pool="intake"} 0"#);
     assert_gauge("queue_bytes 0");
 }
@@ -193,8 +193,8 @@ async fn service_windows_are_listed_by_gap_and_kept_for_a_week() {
     let fixture = start().await;
     let window = |(day, gap_max_ms): (u64, u64)| {
         let at = START + Duration::from_secs(day * 86_400);
-        let (shard, namespace, destination) = (ShardId(0), namespace(), "sink".parse().unwrap());
-        ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, namespace, destination }
+        let (shard, tenant, destination) = (ShardId(0), tenant(), "sink".parse().unwrap());
+        ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, tenant, destination }
     };
     for day_and_gap in [(0, 900), (2, 5), (3, 70), (8, 10)] {
         fixture.store.record_service_windows(vec![window(day_and_gap)]).await.unwrap();

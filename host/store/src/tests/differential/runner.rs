@@ -19,7 +19,7 @@ pub(super) struct Runner {
     messages: Vec<MessageId>,
     leases: Vec<ShardLease>,
     generations: Vec<GenerationNumber>,
-    nodes: Vec<NodeId>,
+    nodes: Vec<HostId>,
 }
 
 /// Picks one of the last [`RECENT`] elements. Returns `None` if `list` is empty.
@@ -41,9 +41,9 @@ const NO_TARGET: &str = "no target";
 impl Runner {
     pub(super) async fn new(fixture: Fixture) -> Self {
         let mut leases = Vec::new();
-        let nodes = (0..3).map(|_| fixture.node_id()).collect::<Vec<_>>();
+        let hosts = (0..3).map(|_| fixture.host_id()).collect::<Vec<_>>();
         for shard in 0..fixture.store.shard_count() {
-            let lease = fixture.store.acquire_shard(ShardId(shard), nodes[0], LEASE * 1_000, START).await;
+            let lease = fixture.store.acquire_shard(ShardId(shard), hosts[0], LEASE * 1_000, START).await;
             leases.push(lease.unwrap().unwrap());
         }
         Self {
@@ -54,7 +54,7 @@ impl Runner {
             messages: Vec::new(),
             leases,
             generations: vec![GenerationNumber(1)],
-            nodes,
+            hosts,
         }
     }
 
@@ -185,18 +185,18 @@ impl Runner {
         let items: Vec<WorkItemId> = events.iter().map(|event| event.work_item_id).collect();
         let (route, ordering, coalescing) = match route_kind {
             RouteKind::Source => ("push", Ordering::Source, Coalescing::None),
-            RouteKind::Delivery => ("strict", Ordering::Delivery, Coalescing::None),
+            RouteKind::Route => ("strict", Ordering::Route, Coalescing::None),
             RouteKind::Unordered => ("loose", Ordering::None, Coalescing::None),
             RouteKind::LatestOnly => ("latest", Ordering::Source, Coalescing::LatestBySource),
         };
-        let delivery = Delivery {
+        let webhook = Webhook {
             route: route.parse().unwrap(),
             ordering,
             coalescing,
             generation: self.generation(generation),
-            ..self.fixture.delivery(events)
+            ..self.fixture.webhook(events)
         };
-        let result = self.fixture.store.enqueue(delivery).await;
+        let result = self.fixture.store.enqueue(webhook).await;
         if let Ok(EnqueueOutcome::Stored { events, .. }) = &result {
             self.events.extend(events);
             self.items.extend(items);
@@ -286,7 +286,7 @@ impl Runner {
             Step::Gate { destination, tenant, gate, by_operator } => {
                 let change = GateChange {
                     destination: destination.parse().unwrap(),
-                    namespace: tenant.then(namespace),
+                    tenant: tenant.then(crate::testing::tenant),
                     gate: *gate,
                     reason: by_operator.then(|| "maintenance".to_owned()),
                     origin: if *by_operator { GateOrigin::Operator } else { GateOrigin::Destination },
@@ -299,19 +299,19 @@ impl Runner {
                 let lease = if *renews {
                     store.renew_shard(self.leases[index], LEASE * 1_000, now).await
                 } else {
-                    store.acquire_shard(ShardId(*shard), self.nodes[0], LEASE * 1_000, now).await
+                    store.acquire_shard(ShardId(*shard), self.hosts[0], LEASE * 1_000, now).await
                 };
                 if let Ok(Some(lease)) = lease {
                     self.leases[index] = lease;
                 }
                 format!("{lease:?}")
             }
-            Step::Heartbeat { node, leaves } => {
-                let node = self.nodes[*node];
+            Step::Heartbeat { host, leaves } => {
+                let host = self.hosts[*host];
                 if *leaves {
-                    return format!("{:?}", store.leave(node, now).await);
+                    return format!("{:?}", store.leave(host, now).await);
                 }
-                format!("{:?}", store.heartbeat(node, LEASE, now).await)
+                format!("{:?}", store.heartbeat(host, LEASE, now).await)
             }
             other => unreachable!("{other:?}"),
         }
@@ -376,7 +376,7 @@ impl Runner {
     }
 
     fn lease_for(&self, entry: &forebay_core::model::message::MessageEntry) -> ShardLease {
-        let shard = self.fixture.store.shard_of(&entry.namespace, &entry.destination);
+        let shard = self.fixture.store.shard_of(&entry.tenant, &entry.destination);
         self.leases[usize::from(shard.0)]
     }
 

@@ -12,7 +12,7 @@ use crate::{InstallMode, Resolution};
 /// Keys that a collation might conflate: they differ by case, accents, whitespace or `LIKE` wildcards.
 const KEYS: [&str; 12] = ["a", "A", "\u{e1}", "a\u{301}", "a b", " a", "a\t", "a%", "a_", "\u{df}", "ss", "\u{1f600}"];
 
-/// One event of a delivery.
+/// One event of a webhook.
 #[derive(Debug, Clone)]
 pub(super) struct EventSpec {
     pub(super) key: String,
@@ -21,11 +21,11 @@ pub(super) struct EventSpec {
     pub(super) body: &'static str,
 }
 
-/// Ordering and coalescing policy of a delivery's route.
+/// Ordering and coalescing policy of a webhook's route.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RouteKind {
     Source,
-    Delivery,
+    Route,
     Unordered,
     LatestOnly,
 }
@@ -36,7 +36,7 @@ impl RouteKind {
     fn sources(self) -> &'static [&'static str] {
         match self {
             RouteKind::LatestOnly => &["latest", "Latest"],
-            RouteKind::Source | RouteKind::Delivery | RouteKind::Unordered => &KEYS[..6],
+            RouteKind::Source | RouteKind::Route | RouteKind::Unordered => &KEYS[..6],
         }
     }
 
@@ -44,7 +44,7 @@ impl RouteKind {
     fn classes(self) -> &'static [QueueClass] {
         match self {
             RouteKind::LatestOnly => &[QueueClass::Default],
-            RouteKind::Source | RouteKind::Delivery | RouteKind::Unordered => &QueueClass::ALL,
+            RouteKind::Source | RouteKind::Route | RouteKind::Unordered => &QueueClass::ALL,
         }
     }
 }
@@ -207,15 +207,10 @@ impl Step {
     }
 
     fn deliver(rng: &mut StdRng) -> Self {
-        let route_kind = *[
-            RouteKind::Source,
-            RouteKind::Delivery,
-            RouteKind::Unordered,
-            RouteKind::LatestOnly,
-            RouteKind::LatestOnly,
-        ]
-        .choose(rng)
-        .unwrap();
+        let route_kind =
+            *[RouteKind::Source, RouteKind::Route, RouteKind::Unordered, RouteKind::LatestOnly, RouteKind::LatestOnly]
+                .choose(rng)
+                .unwrap();
         let specs = (0..rng.random_range(1..5))
             .map(|_| EventSpec {
                 key: format!("{}{}", rng.random_range(0..60), KEYS.choose(rng).unwrap()),

@@ -31,7 +31,7 @@ impl Simulation {
         }
     }
 
-    fn emit(&mut self, owner: usize, namespace: &str, destination: &str, key: Option<&str>, count: usize, bytes: u32) {
+    fn emit(&mut self, owner: usize, tenant: &str, destination: &str, key: Option<&str>, count: usize, bytes: u32) {
         let mut rows = Vec::with_capacity(count);
         for _ in 0..count {
             let number = self.owners.len() as u64;
@@ -40,7 +40,7 @@ impl Simulation {
             id[8..].copy_from_slice(&number.to_be_bytes());
             rows.push(MessageEntry {
                 id: MessageId::from_bytes(id),
-                namespace: namespace.parse().unwrap(),
+                tenant: tenant.parse().unwrap(),
                 destination: destination.parse().unwrap(),
                 ordering_key: key.map(str::to_owned),
                 bytes,
@@ -198,7 +198,7 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
             let names = (0..tarpits).map(|number| format!("tarpit-{number}")).chain(["sink".to_owned()]);
             let destinations = names.map(|name| Destination { limits, ..destination(&name) });
             let mut harness = Harness::with_destinations(destinations, claims_max);
-            harness.schedule = Schedule::new(Namespaces::default(), claims_max / 2);
+            harness.schedule = Schedule::new(TenantDirectory::default(), claims_max / 2);
             harness.set_limits(permits);
             let mut sim = Simulation::new(harness, 2);
             for number in 0..tarpits {
@@ -231,7 +231,7 @@ fn byte_waiter_blocks_only_its_own_destination() {
     let limits = LaneLimits { messages: 100, bytes: 1 << 30 };
     let names = ["tarpit", "other", "large", "small"];
     let mut harness = Harness::with_destinations(names.map(|name| Destination { limits, ..destination(name) }), 1_024);
-    harness.schedule = Schedule::new(Namespaces::default(), 512);
+    harness.schedule = Schedule::new(TenantDirectory::default(), 512);
     harness.set_limits(InFlightLimits { messages: 400, bytes: 80 << 20 });
     let mut sim = Simulation::new(harness, 3);
     sim.emit(0, "acme", "tarpit", None, 40, 1 << 20);

@@ -11,11 +11,11 @@ fn destination_limit_spans_lanes_and_spares_others() {
     const CLAIM_LIMIT: usize = 64;
     let ordered = Destination { ordering: Ordering::Exact, ..destination("tarpit") };
     let mut harness = Harness::with_destinations([ordered, destination("sink")], CLAIM_LIMIT);
-    harness.schedule = Schedule::new(Namespaces::default(), CLAIM_LIMIT / 2);
+    harness.schedule = Schedule::new(TenantDirectory::default(), CLAIM_LIMIT / 2);
     let rows: Vec<MessageEntry> = (1..=200)
         .map(|number| MessageEntry {
             destination: "tarpit".parse().unwrap(),
-            namespace: if number % 2 == 0 { "acme" } else { "globex" }.parse().unwrap(),
+            tenant: if number % 2 == 0 { "acme" } else { "globex" }.parse().unwrap(),
             ordering_key: Some(number.to_string()),
             ..row(number, number.into(), 1, MessageState::Scheduled)
         })
@@ -161,7 +161,7 @@ fn gates_apply_incrementally_and_to_new_lanes() {
     harness.apply(&[row_to("a", 1), row_to("b", 2)]);
     let paused = |name: &str| GateRow {
         destination: name.parse().unwrap(),
-        namespace: None,
+        tenant: None,
         gate: Gate::Paused,
         reason: None,
         changed_at: NOW,
@@ -185,18 +185,17 @@ fn gates_apply_incrementally_and_to_new_lanes() {
 }
 
 fn tenant_row(number: u8) -> MessageEntry {
-    let namespace = format!("t{number}").parse().unwrap();
-    MessageEntry { namespace, ..row(number, number.into(), 1, MessageState::Scheduled) }
+    let tenant = format!("t{number}").parse().unwrap();
+    MessageEntry { tenant, ..row(number, number.into(), 1, MessageState::Scheduled) }
 }
 
 // TEN-9
 #[test]
 fn suspension_visits_only_the_lanes_of_its_tenant() {
-    let (mut harness, namespaces, mut changes) = (Harness::new(), Namespaces::default(), PendingChanges::default());
-    harness.schedule = Schedule::new(namespaces.clone(), CLAIMS_MAX);
+    let (mut harness, tenants, mut changes) = (Harness::new(), TenantDirectory::default(), PendingChanges::default());
+    harness.schedule = Schedule::new(tenants.clone(), CLAIMS_MAX);
     harness.apply(&Vec::from_iter((1..=100).map(tenant_row)));
-    namespaces
-        .set(&tenant_row(8).namespace, Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None }));
+    tenants.set(&tenant_row(8).tenant, Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None }));
     harness.schedule.set_gates(&mut changes, Arc::default());
     let mut batch = harness.index.begin();
     assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 1_000, NOW), 2);

@@ -57,17 +57,17 @@ impl Simulation {
         self.harness.apply(&rows);
     }
 
-    /// Emits messages for another namespace, recorded under `label`.
-    fn emit_for(&mut self, namespace: &str, destination: &str, label: &str, count: u64) {
+    /// Emits messages for another tenant, recorded under `label`.
+    fn emit_for(&mut self, tenant: &str, destination: &str, label: &str, count: u64) {
         let mut rows = Vec::new();
         for seq in 10_000..10_000 + count {
             let mut id = [1; 16];
             id[8..].copy_from_slice(&seq.to_be_bytes());
             let id = MessageId::from_bytes(id);
             self.messages.insert(id, label.to_owned());
-            let (namespace, destination) = (namespace.parse().unwrap(), destination.parse().unwrap());
+            let (tenant, destination) = (tenant.parse().unwrap(), destination.parse().unwrap());
             let row = row(0, seq, 1, MessageState::Scheduled);
-            rows.push(MessageEntry { id, namespace, destination, bytes: BYTES, ..row });
+            rows.push(MessageEntry { id, tenant, destination, bytes: BYTES, ..row });
         }
         self.harness.apply(&rows);
     }

@@ -151,9 +151,9 @@ fn reports_retry_backoff_and_failure_age() {
     assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 0), ("fairness", 0)]));
     let lines = [
         "forebay_timeline_blocked_messages{shard=\"7\",reason=\"retry_backoff\"} 3",
-        "forebay_timeline_lane_pending{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 3",
-        "forebay_timeline_lane_pending_bytes{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 300",
-        "forebay_timeline_lane_in_flight_bytes{shard=\"7\",namespace=\"acme\",destination=\"ordered\"} 0",
+        "forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 3",
+        "forebay_timeline_lane_pending_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 300",
+        "forebay_timeline_lane_in_flight_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 0",
         "forebay_timeline_oldest_retry_seconds{shard=\"7\"} 60",
     ];
     assert_has_lines(&output, &lines.map(str::to_owned));
@@ -235,7 +235,7 @@ fn reset_clears_all_shard_gauges() {
         metrics.reset();
     });
     assert!(
-        output.contains("forebay_timeline_lane_pending{shard=\"7\",namespace=\"acme\",destination=\"storm\"} 0"),
+        output.contains("forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"storm\"} 0"),
         "{output}"
     );
     let gauges = output.lines().filter(|line| line.contains("shard=\"7\""));
@@ -248,7 +248,7 @@ fn reset_clears_all_shard_gauges() {
 #[test]
 fn records_lateness_discovery_and_service_gap() {
     let mut harness = Harness::with_destinations([destination("sink")], 1);
-    harness.schedule = Schedule::new(Namespaces::default(), 2);
+    harness.schedule = Schedule::new(TenantDirectory::default(), 2);
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
     let output = render(|metrics| {

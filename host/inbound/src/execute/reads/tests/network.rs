@@ -6,7 +6,7 @@ use std::path::Path;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::{GenerationNumber, SecretHeader};
 use forebay_core::model::reading::ReaderOrigin;
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
@@ -58,8 +58,8 @@ async fn call(sink: Option<&Sink>, allowed: &[&str], secret: Option<&str>) -> Re
     }
     let secrets = Secrets::open(directory.path(), Env::system()).unwrap();
     let transport = HttpReadTransport::new(Client::allowing(allowed), secrets, sink.map(origin).into_iter().collect());
-    let (reader, namespace, pack) = (reader_with_auth(), "acme".parse().unwrap(), pack());
-    let call = ReaderCall { pack: &pack, namespace: &namespace, reader: &reader, request: request(&reader) };
+    let (reader, tenant, pack) = (reader_with_auth(), "acme".parse().unwrap(), pack());
+    let call = ReaderCall { pack: &pack, tenant: &tenant, reader: &reader, request: request(&reader) };
     transport.call(call, deadline(LONG_DEADLINE)).await
 }
 
@@ -167,7 +167,7 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     let transport = crate::execute::DestinationTransport {
         tenants: Tenants::new(
             fixture.store.clone(),
-            Namespaces::default(),
+            TenantDirectory::default(),
             secrets.clone(),
             client.clone().into(),
             fixture.env.clone(),
@@ -175,15 +175,14 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
         http: HttpReadTransport::new(client, secrets, Vec::new()),
         destinations: tokio::sync::watch::channel(Arc::new([api].into_iter().collect())).1,
     };
-    let (reader, namespace, pack) =
+    let (reader, tenant, pack) =
         (Reader { destination: "api".parse().ok(), ..reader(10) }, "acme".parse().unwrap(), pack());
     let call = |path: &str| {
         let request = ReadRequest { path: path.parse().unwrap(), ..request(&reader) };
-        transport
-            .call(ReaderCall { pack: &pack, namespace: &namespace, reader: &reader, request }, deadline(LONG_DEADLINE))
+        transport.call(ReaderCall { pack: &pack, tenant: &tenant, reader: &reader, request }, deadline(LONG_DEADLINE))
     };
     assert_eq!(call("/a").await.unwrap_err().outcome, CallOutcome::NoSecret);
-    let id = CredentialId { namespace: "acme".parse().ok(), name: "api".parse().unwrap() };
+    let id = CredentialId { tenant: "acme".parse().ok(), name: "api".parse().unwrap() };
     transport.tenants.credentials().set(&id, &CredentialSpec::Bearer { token: TOKEN.to_owned() }).await.unwrap();
     assert_eq!(call("/a").await.unwrap().body, "************");
     let received = sink.next().await;

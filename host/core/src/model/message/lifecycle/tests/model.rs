@@ -1,4 +1,4 @@
-//! Model of one message and two nodes that compete for its shard.
+//! Model of one message and two hosts that compete for its shard.
 
 use super::*;
 
@@ -47,7 +47,7 @@ pub(super) enum Bug {
 /// In-memory state of a shard owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Owner {
-    /// Epoch under which the node acquired the shard; may be stale.
+    /// Epoch under which the host acquired the shard; may be stale.
     epoch: Option<u8>,
     /// Whether the previous owner's open attempt has been recovered.
     has_recovered: bool,
@@ -96,7 +96,7 @@ pub(super) struct Model {
 /// An atomic transition of the model.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Step {
-    /// A node acquires the shard and fences the previous owner.
+    /// A host acquires the shard and fences the previous owner.
     TakeOver(usize),
     Recover(usize),
     Claim(usize),
@@ -106,7 +106,7 @@ pub(super) enum Step {
         owner: usize,
         reply_lost: bool,
     },
-    /// A node loses its in-memory state.
+    /// A host loses its in-memory state.
     Crash(usize),
     Expire(usize),
     Command(usize),

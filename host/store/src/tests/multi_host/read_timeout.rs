@@ -9,20 +9,20 @@ async fn stalled_read_times_out_and_discards_connection() {
     const READERS: u32 = 2;
     let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
     let url: DatabaseUrl = url.parse().unwrap();
-    let node = Fixture::with(|options| {
+    let host = Fixture::with(|options| {
         options.database_url = Some(url);
         options.lease_clock = LeaseClock::Database;
         options.readers = READERS;
         options.read_timeout = Duration::from_secs(1);
     })
     .await;
-    let id = node.emit(vec![node.message("sink", node.now())]).await[0];
+    let id = host.emit(vec![host.message("sink", host.now())]).await[0];
     // Stall more connections than the pool holds, to show that they are replaced.
     for _ in 0..2 * READERS {
         proxy.freeze_after(b"message_payload");
-        let result = node.store.payloads(&[id]).await;
+        let result = host.store.payloads(&[id]).await;
         assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
-        assert_eq!(node.store.message_entries(&[id]).await.unwrap().len(), 1, "other reads should succeed");
+        assert_eq!(host.store.message_entries(&[id]).await.unwrap().len(), 1, "other reads should succeed");
     }
-    assert_eq!(node.store.payloads(&[id]).await.unwrap().len(), 1);
+    assert_eq!(host.store.payloads(&[id]).await.unwrap().len(), 1);
 }

@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use forebay_core::model::change_log::ChangeLog;
-use forebay_core::model::names::{DestinationName, Namespace};
-use forebay_core::model::tenant::Namespaces;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_store::{
     DESTINATION_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError,
@@ -25,15 +25,15 @@ use crate::TenantError;
 
 /// Number of times that an update is tried while other writers keep winning.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
-/// Maximum resources of one kind in a namespace. Every host keeps them in memory.
+/// Maximum resources of one kind in a tenant. Every host keeps them in memory.
 const RESOURCES_PER_KIND_MAX: usize = 1_024;
 
-/// All resources, as of the last [`Mirror::sync`].
-pub struct Mirror {
+/// All resources, as of the last [`ResourceCache::sync`].
+pub struct ResourceCache {
     pub(crate) store: Store,
     pub(crate) env: Env,
-    namespaces: Namespaces,
-    /// Number of calls of [`Mirror::sync`].
+    tenants: TenantDirectory,
+    /// Number of calls of [`ResourceCache::sync`].
     calls: AtomicU64,
     /// The store version that has been applied, and the calls that it satisfies. Locked for the duration of a sync.
     synced: Mutex<(u64, u64)>,
@@ -49,20 +49,20 @@ struct State {
     failed_at: Duration,
 }
 
-/// A range of resources, ordered by namespace and name.
+/// A range of resources, ordered by tenant and name.
 #[derive(Debug, Clone)]
 pub struct Listing {
-    /// The only namespace to list, if any.
-    pub namespace: Option<Namespace>,
-    /// The namespace and name after which to start.
-    pub after: Option<(Option<Namespace>, String)>,
+    /// The only tenant to list, if any.
+    pub tenant: Option<TenantName>,
+    /// The tenant and name after which to start.
+    pub after: Option<(Option<TenantName>, String)>,
     /// Maximum number of results.
     pub limit: usize,
 }
 
 impl Listing {
     /// Lists everything.
-    pub const ALL: Self = Self { namespace: None, after: None, limit: usize::MAX };
+    pub const ALL: Self = Self { tenant: None, after: None, limit: usize::MAX };
 }
 
 /// One version of a resource.
@@ -100,10 +100,10 @@ impl Entry {
     }
 }
 
-impl Mirror {
-    /// Creates an empty mirror that keeps `namespaces` up to date.
-    pub fn new(store: Store, namespaces: Namespaces, env: Env) -> Self {
-        Self { store, env, namespaces, calls: AtomicU64::new(0), synced: Mutex::default(), state: RwLock::default() }
+impl ResourceCache {
+    /// Creates an empty resource cache that keeps `tenants` up to date.
+    pub fn new(store: Store, tenants: TenantDirectory, env: Env) -> Self {
+        Self { store, env, tenants, calls: AtomicU64::new(0), synced: Mutex::default(), state: RwLock::default() }
     }
 
     /// Applies all changes that were committed before the call. Concurrent calls share a query.
@@ -142,11 +142,11 @@ impl Mirror {
 
     /// Inserts, replaces or removes an entry.
     fn set_entry(&self, state: &mut State, key: ResourceKey, entry: Option<Entry>) {
-        if let Some(namespace) = key.namespace.as_ref().filter(|_| key.kind == TENANT_KIND) {
-            self.namespaces.set(namespace, entry.as_ref().map(|entry| self.decode_tenant(namespace, &entry.resource)));
+        if let Some(tenant) = key.tenant.as_ref().filter(|_| key.kind == TENANT_KIND) {
+            self.tenants.set(tenant, entry.as_ref().map(|entry| self.decode_tenant(tenant, &entry.resource)));
         }
         if key.kind == DESTINATION_KIND
-            && let Ok(name) = DestinationName::within(key.namespace.as_ref(), &key.name)
+            && let Ok(name) = DestinationName::within(key.tenant.as_ref(), &key.name)
         {
             state.destination_changes.record(name);
         }
@@ -163,8 +163,8 @@ impl Mirror {
     }
 
     /// Returns the tenants.
-    pub fn namespaces(&self) -> &Namespaces {
-        &self.namespaces
+    pub fn tenants(&self) -> &TenantDirectory {
+        &self.tenants
     }
 
     /// Returns the destinations that changed after `revision`, which starts at 0. See [`ChangeLog::catch_up`].
@@ -176,33 +176,30 @@ impl Mirror {
         self.state.read().entries.get(key).cloned()
     }
 
-    /// Returns the resources of `kind`, ordered by namespace and name.
+    /// Returns the resources of `kind`, ordered by tenant and name.
     pub(crate) fn list(&self, kind: &'static str) -> Vec<Arc<Entry>> {
         self.page(kind, &Listing::ALL, |entry| Some(Arc::clone(entry)))
     }
 
-    /// Returns one namespace's resources of `kind`, ordered by name.
-    pub(crate) fn list_in(&self, kind: &'static str, namespace: &Namespace) -> Vec<Arc<Entry>> {
-        self.page(kind, &Listing { namespace: Some(namespace.clone()), ..Listing::ALL }, |entry| {
-            Some(Arc::clone(entry))
-        })
+    /// Returns one tenant's resources of `kind`, ordered by name.
+    pub(crate) fn list_in(&self, kind: &'static str, tenant: &TenantName) -> Vec<Arc<Entry>> {
+        self.page(kind, &Listing { tenant: Some(tenant.clone()), ..Listing::ALL }, |entry| Some(Arc::clone(entry)))
     }
 
-    /// Returns what `select` makes of the listed resources of `kind`. It runs under the lock, and must not use the mirror.
+    /// Returns what `select` makes of the listed resources of `kind`. It runs under the lock, and must not use the resource cache.
     pub(crate) fn page<T>(
         &self,
         kind: &'static str,
         listing: &Listing,
         select: impl Fn(&Arc<Entry>) -> Option<T>,
     ) -> Vec<T> {
-        let Listing { namespace, after, limit } = listing;
-        let after = after.as_ref().map(|(namespace, name)| ResourceKey::new(kind, namespace.as_ref(), name));
+        let Listing { tenant, after, limit } = listing;
+        let after = after.as_ref().map(|(tenant, name)| ResourceKey::new(kind, tenant.as_ref(), name));
         // No resource has an empty name.
-        let start = after.into_iter().fold(ResourceKey::new(kind, namespace.as_ref(), ""), Ord::max);
+        let start = after.into_iter().fold(ResourceKey::new(kind, tenant.as_ref(), ""), Ord::max);
         let state = self.state.read();
         let entries = state.entries.range((Bound::Excluded(start), Bound::Unbounded));
-        let entries =
-            entries.take_while(|(key, _)| key.kind == kind && (namespace.is_none() || key.namespace == *namespace));
+        let entries = entries.take_while(|(key, _)| key.kind == kind && (tenant.is_none() || key.tenant == *tenant));
         entries.filter_map(|(_, entry)| select(entry)).take(*limit).collect()
     }
 
@@ -218,17 +215,17 @@ impl Mirror {
         expected: u64,
         op: ResourceOp,
     ) -> Result<bool, TenantError> {
-        let (now, count_max) = (self.env.now(), key.namespace.as_ref().map(|_| RESOURCES_PER_KIND_MAX));
+        let (now, count_max) = (self.env.now(), key.tenant.as_ref().map(|_| RESOURCES_PER_KIND_MAX));
         let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max, now };
         let outcome = self.store.change_resource(change).await.inspect_err(|_| self.record_failure())?;
-        let namespace = || format!("namespace `{}`", key.namespace.as_ref().map_or("", Namespace::as_str));
+        let tenant = || format!("tenant `{}`", key.tenant.as_ref().map_or("", TenantName::as_str));
         match outcome {
             ResourceOutcome::Applied(_) => Ok(true),
             ResourceOutcome::Stale(_) | ResourceOutcome::NotFound => Ok(false),
-            ResourceOutcome::NoNamespace => Err(TenantError::NotFound(namespace())),
+            ResourceOutcome::NoTenant => Err(TenantError::NotFound(tenant())),
             ResourceOutcome::TooMany => Err(TenantError::Conflict(format!(
                 "{} has reached the limit of {RESOURCES_PER_KIND_MAX}: remove an unused {} first",
-                namespace(),
+                tenant(),
                 key.kind
             ))),
         }
@@ -261,9 +258,9 @@ impl Mirror {
     }
 }
 
-pub(crate) fn not_found(ResourceKey { kind, namespace, name }: &ResourceKey) -> TenantError {
-    TenantError::NotFound(match namespace {
-        Some(namespace) => format!("{kind} `{name}` of namespace `{namespace}`"),
+pub(crate) fn not_found(ResourceKey { kind, tenant, name }: &ResourceKey) -> TenantError {
+    TenantError::NotFound(match tenant {
+        Some(tenant) => format!("{kind} `{name}` of tenant `{tenant}`"),
         None => format!("shared {kind} `{name}`"),
     })
 }

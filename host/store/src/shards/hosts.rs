@@ -1,10 +1,10 @@
-//! Node membership. Each node sends periodic heartbeats and gets the list of live nodes in return.
+//! Host membership. Each host sends periodic heartbeats and gets the list of live hosts in return.
 //!
-//! A heartbeat is not a lease. At worst, a node with an outdated view tries to acquire an owned shard and is rejected.
+//! A heartbeat is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 
 use std::time::Duration;
 
-use forebay_core::model::ids::NodeId;
+use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
 
 use super::withdrawals;
@@ -14,34 +14,34 @@ use crate::engine::statement::Statement;
 use crate::engine::values::values;
 use crate::transaction::{Results, Transaction};
 
-/// Maximum number of nodes in a [`Membership`].
-pub const NODES_MAX: u32 = 1_024;
+/// Maximum number of hosts in a [`Membership`].
+pub const HOSTS_MAX: u32 = 1_024;
 
-/// The nodes that participate in the timeline.
+/// The hosts that participate in the timeline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Membership {
-    /// Live nodes, ordered by id.
-    pub live: Vec<NodeId>,
-    /// Shards that a node has withdrawn from.
-    pub withdrawn: Vec<(ShardId, NodeId)>,
+    /// Live hosts, ordered by id.
+    pub live: Vec<HostId>,
+    /// Shards that a host has withdrawn from.
+    pub withdrawn: Vec<(ShardId, HostId)>,
 }
 
-/// A node's liveness report.
+/// A host's liveness report.
 #[derive(Debug, Clone)]
 pub(crate) struct Heartbeat {
-    pub(crate) node: NodeId,
-    /// How long the heartbeat is valid. Zero if the node is leaving.
+    pub(crate) node: HostId,
+    /// How long the heartbeat is valid. Zero if the host is leaving.
     pub(crate) duration: Duration,
     pub(crate) now: Timestamp,
 }
 
-static UPSERT: Statement = Statement::insert("node (id, live_until)", Conflict::Set("id", "live_until"));
+static UPSERT: Statement = Statement::insert("host (id, live_until)", Conflict::Set("id", "live_until"));
 
-const SELECT_ALL: &str = "SELECT id, live_until FROM node ORDER BY id {limit}";
+const SELECT_ALL: &str = "SELECT id, live_until FROM host ORDER BY id {limit}";
 
-const DELETE: &str = "DELETE FROM node WHERE id = ?";
+const DELETE: &str = "DELETE FROM host WHERE id = ?";
 
-/// Number of heartbeat durations after which a dead node's row is deleted.
+/// Number of heartbeat durations after which a dead host's row is deleted.
 const PRUNE_AFTER_PERIODS: u32 = 10;
 
 /// Records heartbeats and returns the membership for each.
@@ -51,22 +51,22 @@ pub(crate) async fn apply(
 ) -> Result<Results<Membership>, sqlx::Error> {
     let mut results = Vec::with_capacity(heartbeats.len());
     for heartbeat in heartbeats {
-        let nodes: Vec<(NodeId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![NODES_MAX]).await?;
+        let nodes: Vec<(HostId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![HOSTS_MAX]).await?;
         let now = tx.time(heartbeat.now);
         let withdrawn = withdrawals::current(tx, now).await?;
-        let id = heartbeat.node;
+        let id = heartbeat.host;
         let live_until = now + heartbeat.duration;
         UPSERT
             .write(&mut tx.connection, vec![(id, live_until)], |values, (id, live_until)| {
                 values.push(id).push(live_until);
             })
             .await?;
-        let mut live = Vec::with_capacity(nodes.len() + 1);
-        for (node, until) in nodes.into_iter().filter(|(node, _)| *node != id).chain([(id, live_until)]) {
+        let mut live = Vec::with_capacity(hosts.len() + 1);
+        for (host, until) in hosts.into_iter().filter(|(host, _)| *host != id).chain([(id, live_until)]) {
             if until > now {
-                live.push(node);
+                live.push(host);
             } else if until + heartbeat.duration * PRUNE_AFTER_PERIODS < now {
-                tx.connection.write(DELETE, values![node]).await?;
+                tx.connection.write(DELETE, values![host]).await?;
             }
         }
         live.sort_unstable();

@@ -1,4 +1,4 @@
-//! Multiple nodes on one database: exclusive row ownership, conflict retries and use of the database clock.
+//! Multiple hosts on one database: exclusive row ownership, conflict retries and use of the database clock.
 
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
@@ -11,7 +11,7 @@ use crate::transaction::Transaction;
 
 mod read_timeout;
 
-pub(super) async fn start_node(lease_clock: LeaseClock) -> Fixture {
+pub(super) async fn start_host(lease_clock: LeaseClock) -> Fixture {
     Fixture::with(|options| {
         options.database_url = Some(create_database());
         options.lease_clock = lease_clock;
@@ -22,14 +22,14 @@ pub(super) async fn start_node(lease_clock: LeaseClock) -> Fixture {
 // CLM-1
 #[apply(server_dialects)]
 #[tokio::test]
-async fn two_nodes_never_claim_same_row() {
-    let first = Arc::new(start_node(LeaseClock::Node).await);
+async fn two_hosts_never_claim_same_row() {
+    let first = Arc::new(start_host(LeaseClock::Host).await);
     let second = Arc::new(first.peer(7).await);
     let events = (0..300).map(|n| first.event(&format!("d-{n}"), None, "body")).collect();
-    first.store.enqueue(first.delivery(events)).await.unwrap();
+    first.store.enqueue(first.webhook(events)).await.unwrap();
     let claims = (0..40).map(|n| {
-        let node = if n % 2 == 0 { Arc::clone(&first) } else { Arc::clone(&second) };
-        async move { node.claim(10).await }
+        let host = if n % 2 == 0 { Arc::clone(&first) } else { Arc::clone(&second) };
+        async move { host.claim(10).await }
     });
     let mut owned: Vec<WorkItemId> = join_all(claims).await.iter().flat_map(|items| ids(items)).collect();
     while let items = first.claim(CLAIM_ROWS_MAX).await
@@ -47,14 +47,14 @@ async fn two_nodes_never_claim_same_row() {
 // MAT-3, MAT-4, ADM-5
 #[apply(server_dialects)]
 #[tokio::test]
-async fn deliveries_are_deduplicated_across_nodes() {
-    let first = start_node(LeaseClock::Node).await;
+async fn webhooks_are_deduplicated_across_hosts() {
+    let first = start_host(LeaseClock::Host).await;
     let second = first.peer(7).await;
     let deliver = |node: &Fixture, n: u32| {
-        let event = node.event(&format!("d-{}", n % 30), Some(&format!("repo-{}", n % 30 % 7)), format!("{}", n % 30));
-        let delivery = node.delivery(vec![event]);
-        let store = node.store.clone();
-        async move { store.enqueue(delivery).await.unwrap() }
+        let event = host.event(&format!("d-{}", n % 30), Some(&format!("repo-{}", n % 30 % 7)), format!("{}", n % 30));
+        let webhook = host.webhook(vec![event]);
+        let store = host.store.clone();
+        async move { store.enqueue(webhook).await.unwrap() }
     };
     let calls = (0..240).map(|n| deliver(if n % 2 == 0 { &first } else { &second }, n / 2));
     let results = join_all(calls).await;
@@ -71,8 +71,8 @@ async fn deliveries_are_deduplicated_across_nodes() {
 // RPL-1
 #[apply(server_dialects)]
 #[tokio::test]
-async fn replays_from_two_nodes_create_one_child() {
-    let first = start_node(LeaseClock::Node).await;
+async fn replays_from_two_hosts_create_one_child() {
+    let first = start_host(LeaseClock::Host).await;
     let second = first.peer(7).await;
     for round in 0..20 {
         let (_, parent) = first.deliver(&format!("d-{round}"), Some("repo")).await;
@@ -92,16 +92,16 @@ async fn replays_from_two_nodes_create_one_child() {
     assert_eq!(first.store.stats().await.unwrap().work_items[&WorkState::Done], 20);
 }
 
-// RET-5: the passes contend on events, messages and shared receipts while deliveries arrive.
+// RET-5: the passes contend on events, messages and shared receipts while webhooks arrive.
 #[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_retention_deletes_each_row_once() {
     const EVENTS: u64 = 240;
-    let first = start_node(LeaseClock::Node).await;
+    let first = start_host(LeaseClock::Host).await;
     let second = first.peer(0).await;
     for receipt in 0..EVENTS / 8 {
         let event = |n| first.event(&format!("d-{receipt}-{n}"), None, "body");
-        first.store.enqueue(first.delivery((0..8).map(event).collect())).await.unwrap();
+        first.store.enqueue(first.webhook((0..8).map(event).collect())).await.unwrap();
     }
     let mut messages = 0;
     while let Some(item) = first.claim(1).await.pop() {
@@ -113,15 +113,15 @@ async fn concurrent_retention_deletes_each_row_once() {
     }
     first.emit(vec![first.message("sink", first.now())]).await;
     let policy = RetentionPeriods::from_days(30, 30, None);
-    for node in [&first, &second] {
-        node.advance(31 * DAY);
+    for host in [&first, &second] {
+        host.advance(31 * DAY);
     }
     let run_retention = async |node: &Fixture| {
         let mut removed = DeletedRows::default();
         for category in RetentionCategory::ALL {
             let mut cursor = None;
             loop {
-                let page = node.store.purge(category, &policy, cursor, node.now()).await.unwrap();
+                let page = host.store.purge(category, &policy, cursor, host.now()).await.unwrap();
                 removed += page.deleted;
                 cursor = page.next;
                 if cursor.is_none() {
@@ -138,7 +138,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     };
     let (mut total, second_total, ()) = tokio::join!(run_retention(&first), run_retention(&second), deliver());
     total += second_total;
-    // A pass may have skipped rows that the other node had locked.
+    // A pass may have skipped rows that the other host had locked.
     total += run_retention(&first).await;
     total += run_retention(&second).await;
     assert_eq!(total, DeletedRows { events: EVENTS, work_items: EVENTS, messages });
@@ -154,7 +154,7 @@ async fn concurrent_retention_deletes_each_row_once() {
 #[apply(server_dialects)]
 #[tokio::test]
 async fn clock_skew_cannot_steal_lease() {
-    let first = start_node(LeaseClock::Database).await;
+    let first = start_host(LeaseClock::Database).await;
     let (_, id) = first.deliver("d-1", None).await;
     let slow = first.peer(-30_000).await;
     let fast = first.peer(3_600_000).await;
@@ -165,9 +165,9 @@ async fn clock_skew_cannot_steal_lease() {
         assert!(contender.claim(10).await.is_empty());
     }
     let shard = ShardId(0);
-    let lease = slow.store.acquire_shard(shard, slow.node_id(), LEASE, slow.now()).await.unwrap().unwrap();
+    let lease = slow.store.acquire_shard(shard, slow.host_id(), LEASE, slow.now()).await.unwrap().unwrap();
     assert_eq!(lease.until, slow.now() + LEASE);
-    assert!(fast.store.acquire_shard(shard, fast.node_id(), LEASE, fast.now()).await.unwrap().is_none());
+    assert!(fast.store.acquire_shard(shard, fast.host_id(), LEASE, fast.now()).await.unwrap().is_none());
     assert_eq!(slow.finish(&claimed[0], done(vec![])).await, FinishOutcome::Applied);
 }
 
@@ -175,11 +175,11 @@ async fn clock_skew_cannot_steal_lease() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn position_gives_source_order_across_hosts() {
-    let first = start_node(LeaseClock::Node).await;
+    let first = start_host(LeaseClock::Host).await;
     let second = first.peer(-5_000).await;
     let mut expected = Vec::new();
-    for (n, node) in [&first, &second, &first, &second].into_iter().enumerate() {
-        expected.push(node.deliver(&format!("d-{n}"), Some("repo")).await.0);
+    for (n, host) in [&first, &second, &first, &second].into_iter().enumerate() {
+        expected.push(host.deliver(&format!("d-{n}"), Some("repo")).await.0);
     }
     let page = PageRequest { after: None, limit: 10 };
     let mut events = first.store.list_events(&EventFilter::default(), page).await.unwrap().items;
@@ -190,7 +190,7 @@ async fn position_gives_source_order_across_hosts() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn pagination_skips_ordinal_gaps() {
-    let first = start_node(LeaseClock::Node).await;
+    let first = start_host(LeaseClock::Host).await;
     let second = first.peer(7).await;
     let (oldest, _) = first.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&first).await;
@@ -217,9 +217,9 @@ async fn pagination_skips_ordinal_gaps() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn live_server_can_be_inspected() {
-    let node = start_node(LeaseClock::Node).await;
-    node.deliver("d-1", None).await;
-    let url = node.options.database_url.as_ref();
+    let host = start_host(LeaseClock::Host).await;
+    host.deliver("d-1", None).await;
+    let url = host.options.database_url.as_ref();
     let directory = TempDir::new().unwrap();
     let inspection = inspect(directory.path(), url, &Env::system()).await.unwrap();
     let Inspection::Found(report) = inspection else { panic!("{inspection:?}") };
@@ -269,14 +269,14 @@ async fn revoked_privilege_is_a_capability_gap() {
         execute(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {user}"));
     }
     let restricted = database::with_user(&url, &user, "Secret-1").parse().unwrap();
-    let node = owner.peer_with(0, |options| options.database_url = Some(restricted)).await;
-    assert_eq!(node.store.check_claims().await.unwrap(), None);
+    let host = owner.peer_with(0, |options| options.database_url = Some(restricted)).await;
+    assert_eq!(host.store.check_claims().await.unwrap(), None);
     execute(&format!("REVOKE UPDATE ON work_item FROM {user}"));
-    let blocker = node.store.check_claims().await.unwrap().unwrap();
+    let blocker = host.store.check_claims().await.unwrap().unwrap();
     assert_eq!(blocker.kind, ClaimBlockerKind::Capability, "{blocker:?}");
     execute(&format!("GRANT UPDATE ON work_item TO {user}"));
-    assert_eq!(node.store.check_claims().await.unwrap(), None);
-    node.store.close().await;
+    assert_eq!(host.store.check_claims().await.unwrap(), None);
+    host.store.close().await;
     execute(&drop_user);
 }
 
@@ -284,26 +284,26 @@ async fn revoked_privilege_is_a_capability_gap() {
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_racing_redelivery_creates_one_item_each() {
-    let node = Arc::new(start_node(LeaseClock::Node).await);
+    let host = Arc::new(start_host(LeaseClock::Host).await);
     let event =
-        |node: &Fixture, n: u32| node.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
-    node.enqueue((0..200).map(|n| event(&node, n)).collect()).await;
-    let mut raw = RawConnection::open(&node).await;
+        |node: &Fixture, n: u32| host.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
+    host.enqueue((0..200).map(|n| event(&host, n)).collect()).await;
+    let mut raw = RawConnection::open(&host).await;
     for table in ["work_item", "lane", "work_item_counter"] {
         raw.execute(&format!("DELETE FROM {table}")).await;
     }
     let redeliveries = join_all((0..200).rev().map(|n| {
-        let delivery = node.delivery(vec![event(&node, n)]);
-        node.store.enqueue(delivery)
+        let webhook = host.webhook(vec![event(&host, n)]);
+        host.store.enqueue(webhook)
     }));
     let env = Env::system();
-    let data = node.directory.path();
-    let repair = repair(data, node.options.database_url.as_ref(), &env, &no_rules);
+    let data = host.directory.path();
+    let repair = repair(data, host.options.database_url.as_ref(), &env, &no_rules);
     let (results, repair) = tokio::join!(redeliveries, repair);
     assert!(results.iter().all(|result| matches!(result, Ok(EnqueueOutcome::Duplicate { .. }))), "{results:?}");
     assert_eq!(repair.unwrap().coverage.skipped, 0);
-    node.assert_counters_match().await;
-    let stats = node.store.stats().await.unwrap();
+    host.assert_counters_match().await;
+    let stats = host.store.stats().await.unwrap();
     assert_eq!((stats.work_items[&WorkState::Ready], stats.work_items[&WorkState::Blocked]), (5, 195));
 }
 
@@ -315,7 +315,7 @@ async fn only_shared_store_provides_database_time() {
     assert!(!embedded.store.uses_database_clock());
     assert!(embedded.store.database_time(&*embedded.env.clock).await.is_err());
 
-    let shared = start_node(LeaseClock::Database).await;
+    let shared = start_host(LeaseClock::Database).await;
     assert!(shared.store.uses_database_clock());
     let system = Env::system();
     let before = system.now();
@@ -329,7 +329,7 @@ async fn only_shared_store_provides_database_time() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn sequences_reserve_two_lane_ids_per_row() {
-    let fixture = start_node(LeaseClock::Node).await;
+    let fixture = start_host(LeaseClock::Host).await;
     let mut allocator = RawConnection::open(&fixture).await;
     let sequences = Sequences::default();
     sequences.reserve(&mut allocator.connection(), 1).await.unwrap();
@@ -346,14 +346,14 @@ async fn sequences_reserve_two_lane_ids_per_row() {
 #[apply(server_engines)]
 #[tokio::test]
 async fn admission_checks_due_time_against_database_clock() {
-    let node = start_with(|options| (options.shards, options.lease_clock) = (Some(1), LeaseClock::Database)).await;
+    let host = start_with(|options| (options.shards, options.lease_clock) = (Some(1), LeaseClock::Database)).await;
     let now = Env::system().now();
-    let ids = node.emit(vec![node.message("sink", now + DAY), node.message("sink", now)]).await;
-    let lease = node.store.acquire_shard(ShardId(0), node.node_id(), LEASE, now).await.unwrap().unwrap();
-    let generation = node.store.message_entries(&ids).await.unwrap()[0].generation;
+    let ids = host.emit(vec![host.message("sink", now + DAY), host.message("sink", now)]).await;
+    let lease = host.store.acquire_shard(ShardId(0), host.host_id(), LEASE, now).await.unwrap().unwrap();
+    let generation = host.store.message_entries(&ids).await.unwrap()[0].generation;
     let requests = ids.iter().map(|&id| AdmissionRequest { id, generation }).collect();
     // The owner has not yet noticed that the clock was set back by a day.
-    let admissions = node.store.admit(lease, requests, now + DAY).await.unwrap();
+    let admissions = host.store.admit(lease, requests, now + DAY).await.unwrap();
     assert_eq!(admissions, [Admission::NotDue, Admission::Admitted { attempt: 1 }]);
 }
 
@@ -363,33 +363,33 @@ async fn admission_checks_due_time_against_database_clock() {
 async fn relative_due_times_use_database_clock() {
     const HOUR: Duration = Duration::from_secs(3_600);
     // The fixture's manual clock is years behind the database.
-    let node = start_node(LeaseClock::Database).await;
+    let host = start_host(LeaseClock::Database).await;
     let wall = Env::system();
-    assert!(node.now() + 24 * HOUR < wall.now());
+    assert!(host.now() + 24 * HOUR < wall.now());
     let assert_recent = |time: Timestamp, before: Timestamp| assert!(before <= time && time <= wall.now(), "{time:?}");
 
     let before = wall.now();
-    let delayed = NewMessage { due_after: Some(HOUR), ..node.message("sink", node.now() + HOUR) };
-    let absolute = NewMessage { due_after: None, ..node.message("sink", before) };
-    let ids = node.emit(vec![delayed, absolute]).await;
-    let entry = async |id| node.store.message_entries(&[id]).await.unwrap().remove(0);
+    let delayed = NewMessage { due_after: Some(HOUR), ..host.message("sink", host.now() + HOUR) };
+    let absolute = NewMessage { due_after: None, ..host.message("sink", before) };
+    let ids = host.emit(vec![delayed, absolute]).await;
+    let entry = async |id| host.store.message_entries(&[id]).await.unwrap().remove(0);
     let stored = entry(ids[0]).await;
     assert_recent(stored.due_at - HOUR, before);
     assert_eq!((stored.eligible_at, entry(ids[1]).await.due_at), (stored.due_at, before));
 
     let before = wall.now();
-    node.store.delay(ids[0], 2 * HOUR, node.now()).await.unwrap();
+    host.store.delay(ids[0], 2 * HOUR, host.now()).await.unwrap();
     assert_recent(entry(ids[0]).await.due_at - 2 * HOUR, before);
-    node.store.delay(ids[0], Duration::ZERO, node.now()).await.unwrap();
+    host.store.delay(ids[0], Duration::ZERO, host.now()).await.unwrap();
 
     for (after, message) in [(AfterAttempt::Uncertain, ids[0]), (AfterAttempt::Dead, ids[1])] {
         let generation = entry(message).await.generation;
         let mut admitted = 0;
         for shard in [ShardId(0), ShardId(1)] {
-            let owner = node.node_id();
-            let lease = node.store.acquire_shard(shard, owner, LEASE, node.now()).await.unwrap().unwrap();
+            let owner = host.host_id();
+            let lease = host.store.acquire_shard(shard, owner, LEASE, host.now()).await.unwrap().unwrap();
             let request = vec![AdmissionRequest { id: message, generation }];
-            if let [Admission::Admitted { attempt }] = node.store.admit(lease, request, before).await.unwrap()[..] {
+            if let [Admission::Admitted { attempt }] = host.store.admit(lease, request, before).await.unwrap()[..] {
                 let (uncertain, refunded, status, error) = (false, false, None, None);
                 let outcome = OutcomeRecord {
                     id: message,
@@ -403,26 +403,26 @@ async fn relative_due_times_use_database_clock() {
                     trace: None,
                     step_outcome: None,
                 };
-                assert_eq!(node.store.record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
+                assert_eq!(host.store.record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
                 admitted += 1;
             }
-            node.store.release_shard(lease).await.unwrap();
+            host.store.release_shard(lease).await.unwrap();
         }
         assert_eq!(admitted, 1, "only the message's shard should admit it");
     }
     let before = wall.now();
-    node.store.resolve(ids[0], Resolution::Retry, node.now()).await.unwrap();
+    host.store.resolve(ids[0], Resolution::Retry, host.now()).await.unwrap();
     assert_recent(entry(ids[0]).await.eligible_at, before);
-    node.store.redrive(vec![ids[1]], node.now()).await.unwrap();
+    host.store.redrive(vec![ids[1]], host.now()).await.unwrap();
     assert_recent(entry(ids[1]).await.eligible_at, before);
 }
 
 #[apply(server_engines)]
 #[tokio::test]
 async fn repair_rolls_back_and_retries_on_deadlock() {
-    let fixture = start_node(LeaseClock::Node).await;
+    let fixture = start_host(LeaseClock::Host).await;
     let mut repairer = RawConnection::open(&fixture).await;
-    let write = "INSERT INTO namespace (name, created_at) VALUES ('repaired', 0)";
+    let write = "INSERT INTO tenant (name, created_at) VALUES ('repaired', 0)";
     // Raises the same error as a real deadlock.
     let deadlock = repairer.connection().engine().unless_mysql(
         "DO $$BEGIN RAISE deadlock_detected; END$$",
@@ -437,7 +437,7 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
     };
     in_transaction(&mut repairer.connection(), &mut sequences, repair).await.unwrap();
     assert_eq!(attempts, 3);
-    assert_eq!(repairer.count("SELECT count(*) FROM namespace WHERE name = 'repaired'").await, 1);
+    assert_eq!(repairer.count("SELECT count(*) FROM tenant WHERE name = 'repaired'").await, 1);
 
     let always_deadlock = async |tx: &mut Transaction<'_>| tx.connection.execute_raw(deadlock).await;
     let error = in_transaction(&mut repairer.connection(), &mut sequences, always_deadlock).await.unwrap_err();
@@ -448,11 +448,11 @@ async fn repair_rolls_back_and_retries_on_deadlock() {
 #[apply(server_dialects)]
 #[tokio::test]
 async fn concurrent_repairs_correct_a_counter_once() {
-    let node = start_node(LeaseClock::Node).await;
-    node.deliver("d-1", None).await;
-    let mut sessions = join_all((0..4).map(|_| RawConnection::open_read_committed(&node))).await;
+    let host = start_host(LeaseClock::Host).await;
+    host.deliver("d-1", None).await;
+    let mut sessions = join_all((0..4).map(|_| RawConnection::open_read_committed(&host))).await;
     sessions[0].execute("DELETE FROM work_item_counter").await;
     let repairs = sessions.iter_mut().map(async |raw| counters::recount(&mut raw.connection()).await.unwrap().len());
     assert_eq!(join_all(repairs).await.iter().sum::<usize>(), 1);
-    node.store.assert_counters_match().await;
+    host.store.assert_counters_match().await;
 }
