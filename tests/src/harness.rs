@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
+use forebay_admin::wire;
 use forebay_platform::env::Env;
-use forebay_server::admin::wire;
 use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{Connection, HttpResponse};

@@ -1,8 +1,8 @@
 //! `forebay audit`: lists the audit log.
 
 use clap::Args;
+use forebay_admin::wire::AuditEntry;
 use forebay_core::model::names::TenantName;
-use forebay_server::admin::wire::AuditEntry;
 use jiff::Timestamp;
 
 use super::client::{HostArguments, Query};

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forebay_server::app::DERIVED_DIRECTORIES;
+use forebay_server::DERIVED_DIRECTORIES;
 use forebay_store::CopyProgress;
 use serde_json::json;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 
+use forebay_admin::wire;
 use forebay_core::model::ids::WorkItemId;
-use forebay_server::admin::wire;
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

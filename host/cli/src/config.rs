@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use forebay_server::app::{self, Config, Sources, reference};
+use forebay_server::{self as app, Config, Sources, reference};
 
 use super::exit::CliError;
 use super::output::print;
@@ -27,7 +27,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(args: Arguments) -> Result<(), CliError> {
     if args.schema {
-        return Ok(print(&format!("{:#}\n", *forebay_server::config::SCHEMA))?);
+        return Ok(print(&format!("{:#}\n", *forebay_config::SCHEMA))?);
     }
     let Some(file) = args.check else {
         return Ok(print(&reference())?);

@@ -5,8 +5,8 @@ mod authorize;
 use std::io::{self, IsTerminal, Read};
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire::{ClientAuth, Credential, CredentialSpec, OAuth2Spec, Rekeyed};
 use forebay_core::model::names::{CredentialName, TenantName};
-use forebay_server::admin::wire::{ClientAuth, Credential, CredentialSpec, OAuth2Spec, Rekeyed};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;

@@ -3,9 +3,9 @@
 use std::io::{self, Write};
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::compat::CutoverStep;
 use forebay_core::model::names::PackName;
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;

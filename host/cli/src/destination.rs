@@ -3,11 +3,11 @@
 use std::fmt::Write;
 
 use clap::{Args, Subcommand, ValueEnum};
-use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_server::admin::wire::{
+use forebay_admin::wire::{
     Binding, BindingUpdate, DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
 };
-use forebay_server::config::parse_destination_value;
+use forebay_config::parse_destination_value;
+use forebay_core::model::names::{DestinationName, TenantName};
 use serde_json::{Map, Value};
 
 use super::client::{Client, HostArguments, Query};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forebay_server::admin::wire::Readiness;
-use forebay_server::app::{Config, Finding, Health, LaunchOptions, Sources, diagnose};
+use forebay_admin::wire::Readiness;
+use forebay_server::{Config, Finding, Health, LaunchOptions, Sources, diagnose};
 use http::Uri;
 use serde::Serialize;
 

@@ -6,8 +6,8 @@ mod verify;
 use std::fmt::Write;
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_server::admin::wire;
 
 use super::bulk::Bulk;
 use super::client::{Client, HostArguments};

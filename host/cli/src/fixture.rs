@@ -11,10 +11,10 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
+use forebay_admin::wire::fixture::{Entry, Response, Scenario};
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::time::Timestamp;
-use forebay_server::admin::wire::fixture::{Entry, Response, Scenario};
 use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode};

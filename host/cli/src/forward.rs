@@ -9,11 +9,11 @@ use std::path::Path;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use forebay_admin::console_url;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::url;
-use forebay_server::admin::console_url;
-use forebay_server::app::LaunchOptions;
+use forebay_server::LaunchOptions;
 use http::Uri;
 use serde_json::json;
 use tempfile::NamedTempFile;

@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

@@ -4,9 +4,9 @@ mod send;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
-use forebay_server::admin::wire;
 use forebay_store::Resolution;
 
 use super::bulk::Bulk;

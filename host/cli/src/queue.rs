@@ -1,8 +1,8 @@
 //! `forebay queue`: shows the front of a pack's queue and why each item is waiting.
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::model::names::PackName;
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

@@ -1,8 +1,8 @@
 //! `forebay rejections`: lists recently rejected webhook requests and their likely cause.
 
 use clap::Args;
+use forebay_admin::wire::{Rejection, Rejections};
 use forebay_core::model::names::{RouteName, TenantName};
-use forebay_server::admin::wire::{Rejection, Rejections};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

@@ -1,7 +1,7 @@
 //! `forebay retention`: shows retention periods and cleanup progress.
 
 use clap::Args;
-use forebay_server::admin::wire;
+use forebay_admin::wire;
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;

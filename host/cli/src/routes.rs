@@ -1,8 +1,8 @@
 //! `forebay routes`: lists the URLs at which a tenant receives webhooks.
 
 use clap::Args;
+use forebay_admin::wire::Routes;
 use forebay_core::model::names::TenantName;
-use forebay_server::admin::wire::Routes;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

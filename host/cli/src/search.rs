@@ -2,12 +2,12 @@
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use forebay_admin::wire::List;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::work_item::WorkState;
-use forebay_server::admin::wire::List;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,8 +1,8 @@
 //! `forebay secret`: stores a tenant's secrets. They are never taken as arguments.
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire::{SecretValues, StoredSecret};
 use forebay_core::model::names::{SecretName, TenantName};
-use forebay_server::admin::wire::{SecretValues, StoredSecret};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::credential::read_secret;

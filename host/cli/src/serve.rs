@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forebay_platform::env::Env;
-use forebay_server::app::{self, App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use forebay_server::telemetry;
 use forebay_server::telemetry::traces::TraceExport;
+use forebay_server::{self as app, App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::CliError;

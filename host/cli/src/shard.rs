@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use clap::{Args, Subcommand};
-use forebay_server::admin::wire;
+use forebay_admin::wire;
 use forebay_store::{SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};

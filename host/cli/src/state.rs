@@ -1,8 +1,8 @@
 //! `forebay state`: views and deletes what packs remember about their sources.
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::event::format_headers_and_body;

@@ -1,8 +1,8 @@
 //! `forebay stats`: counts work items and messages by state, or prints the traffic history.
 
 use clap::Args;
+use forebay_admin::wire;
 use forebay_core::model::names::PackName;
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

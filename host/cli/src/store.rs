@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forebay_server::app::{Config, Sources, shared_database};
+use forebay_server::{Config, Sources, shared_database};
 use forebay_store::DatabaseUrl;
 
 use super::exit::CliError;

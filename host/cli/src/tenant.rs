@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire::{Erasure, Tenant, TenantSettings};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env;
-use forebay_server::admin::wire::{Erasure, Tenant, TenantSettings};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;

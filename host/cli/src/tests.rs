@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use clap::{Command, CommandFactory, Parser};
 use expect_test::expect;
-use forebay_server::app::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
+use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use http::StatusCode;
 
 use super::client::{Query, api_error};

@@ -1,8 +1,8 @@
 //! `forebay work-item`: inspects, skips and replays work items.
 
 use clap::{Args, Subcommand};
+use forebay_admin::wire;
 use forebay_core::model::ids::WorkItemId;
-use forebay_server::admin::wire;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;

@@ -175,7 +175,9 @@ impl DestinationRegistry {
         let DestinationDeps { in_flight_max, check_capacity, .. } = &self.shared.deps;
         let destination = parse_destination(name, document, *in_flight_max)?;
         let secret_errors = self.secret_errors(&destination);
-        if !secret_errors.is_empty() && (name.is_owned() || secret_errors.len() == self.shared.deps.configured_tenants.len()) {
+        if !secret_errors.is_empty()
+            && (name.is_owned() || secret_errors.len() == self.shared.deps.configured_tenants.len())
+        {
             return Err(secret_errors.into_iter().take(1).map(|(_, reason)| reason).collect());
         }
         let mut warnings: Vec<String> = secret_errors.into_iter().map(|(_, reason)| reason).collect();

@@ -4,5 +4,6 @@ pub mod env;
 pub mod listener;
 pub mod outbound;
 pub mod rate_limited_log;
+pub mod recorder;
 pub mod secrets;
 pub mod trace;

@@ -1,9 +1,285 @@
-//! Configuration, supervision, the admin API and the console.
+//! The composition root: builds a running host from a configuration.
+//!
+//! ```text
+//!  start   data directory ─> listeners ─> store ─> admin ─> secrets ─> guests ─> destinations ─> publisher ─> timeline ─>
+//!          supervisor ─> intake ─> retention
+//!  stop    intake ─> retention ─> supervisor ─> timeline ─> publisher ─> admin ─> store
+//! ```
+//!
+//! Intake opens after the pipeline behind it and closes first, so that admitted webhooks can be processed. The admin
+//! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
+//!
+//! Invariants:
+//! - A failed startup stops the components it has started, in shutdown order, and reports the failed step.
+//! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
+//! - This is the only module that sees all components. Only the CLI and tests import it.
 
-pub mod admin;
-pub mod app;
-pub mod config;
-mod history;
-pub mod operational_events;
-pub mod supervise;
+mod check;
+mod descriptors;
+mod directories;
+mod doctor;
+mod options;
+mod packs;
+mod required_secrets;
+mod running;
 pub mod telemetry;
+#[cfg(test)]
+mod tests;
+mod token;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub use check::{check, check_environment};
+pub use directories::DERIVED_DIRECTORIES;
+pub use doctor::{Finding, Health, diagnose};
+use forebay_core::model::ids::HostId;
+use forebay_core::model::pack::Manifest;
+use forebay_delivery::publish::{self, PublishError};
+use forebay_delivery::timeline::{self, TimelineError};
+use forebay_inbound::claim;
+use forebay_inbound::execute::{self, DestinationTransport, HttpReadTransport};
+use forebay_inbound::intake::{self, RouteTable};
+use forebay_platform::env::Env;
+use forebay_platform::listener::{self, Certificate, Listener};
+use forebay_platform::outbound::{Client, ClientError};
+use forebay_platform::secrets::{SecretError, Secrets};
+use forebay_store::{self as store, Store, StoreError};
+use forebay_tenants::{Tenants, TokenClients};
+use forebay_wasm::{GuestHost, LoadError};
+pub use options::shared_database;
+pub use running::{RunningApp, ShutdownError};
+use tokio::net::{TcpListener, TcpSocket};
+
+use self::telemetry::TelemetryError;
+use forebay_admin::{self as admin, AdminOptions};
+pub use forebay_config::{Config, ConfigError, FlagOverride, Sources, reference};
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_supervisor::{self as supervise, RetentionTask, SuperviseError};
+
+/// Length of the accept queue, which the kernel caps at `somaxconn`. Overflow delays a client by a second or more.
+const LISTEN_BACKLOG: u32 = 16_384;
+
+/// Startup options that are not configuration keys.
+#[derive(Debug, Clone)]
+pub struct LaunchOptions {
+    /// Data directory. Created if missing.
+    pub data: PathBuf,
+    /// Secrets directory. Defaults to `secrets` in the data directory.
+    pub secrets: Option<PathBuf>,
+    /// Pack files to serve.
+    pub packs: Vec<PathBuf>,
+}
+
+/// Error returned by [`App::start`]. Components that had already started have been stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A directory is inaccessible or has inconsistent contents.
+    #[error("{}: {reason}", path.display())]
+    Directory {
+        /// Path of the directory.
+        path: PathBuf,
+        /// Description of the problem.
+        reason: String,
+    },
+    /// The file descriptor limit is too low for the configured intake concurrency.
+    #[error(
+        "intake.requests_max = {requests_max} needs {needed} file descriptors, but the limit is {limit}: raise the \
+         limit (LimitNOFILE, ulimit -n), or lower intake.requests_max"
+    )]
+    Descriptors {
+        /// The value of `intake.requests_max`.
+        requests_max: usize,
+        /// Descriptors required, including the host's own files.
+        needed: usize,
+        /// The process limit.
+        limit: u64,
+    },
+    /// A pack file is unreadable or invalid.
+    #[error("{}: {reason}", path.display())]
+    Pack {
+        /// Path of the pack file.
+        path: PathBuf,
+        /// Description of the problem.
+        reason: String,
+    },
+    /// The admin token could not be loaded.
+    #[error("failed to load admin token: {0}")]
+    Token(String),
+    /// A listener's certificate could not be loaded.
+    #[error(transparent)]
+    Certificate(ConfigError),
+    /// A listener failed to bind.
+    #[error("{listener} cannot listen on {address}: {error}")]
+    Listen {
+        /// Name of the listener.
+        listener: &'static str,
+        /// Requested address.
+        address: SocketAddr,
+        /// The underlying error.
+        error: std::io::Error,
+    },
+    /// The tokio runtime for guests failed to start.
+    #[error("failed to start guest runtime: {0}")]
+    GuestRuntime(std::io::Error),
+    /// The secrets directory could not be opened.
+    #[error(transparent)]
+    Secrets(#[from] SecretError),
+    /// The database URL is invalid.
+    #[error("`database.url` is invalid: {0}")]
+    Database(String),
+    /// The store could not be opened or read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The wasm engine failed to start.
+    #[error("failed to start guest engine: {0}")]
+    Guests(#[from] LoadError),
+    /// The publisher failed to start.
+    #[error("failed to start publisher: {0}")]
+    Publish(#[from] PublishError),
+    /// The outbound HTTP client could not be created.
+    #[error("failed to create outbound HTTP client: {0}")]
+    Outbound(#[from] ClientError),
+    /// The timeline failed to start.
+    #[error("failed to start timeline: {0}")]
+    Timeline(#[from] TimelineError),
+    /// The supervisor failed to start, for example because packs conflict.
+    #[error(transparent)]
+    Supervise(#[from] SuperviseError),
+    /// Logging or metrics could not be initialized.
+    #[error(transparent)]
+    Telemetry(#[from] TelemetryError),
+}
+
+/// Entry point for starting a host.
+pub struct App;
+
+impl App {
+    /// Starts a host on the current tokio runtime, with a dedicated runtime for guests.
+    ///
+    /// Returns once intake accepts webhooks. Packs may still be compiling.
+    pub async fn start(config: Config, launch: LaunchOptions) -> Result<RunningApp, StartError> {
+        let env = Env::system();
+        let metrics = telemetry::metrics()?;
+        describe_metrics();
+        for warning in &config.warnings {
+            tracing::warn!("{warning}");
+        }
+        descriptors::ensure_limit(&config)?;
+        let packs = [packs::read(&launch.packs)?, config.forwards.clone()].concat();
+        let token = token::read(config.admin.token.as_ref()).map_err(StartError::Token)?;
+        if options::shared_database(&config)?.is_none() {
+            directories::check_store(&launch.data)?;
+        }
+        let directories = directories::prepare(&launch)?;
+        let [intake_tls, admin_tls] = check::load_certificates(&config)
+            .map(|result| result.map_err(|rejected| StartError::Certificate(config.rejection_error(&[rejected]))));
+        let intake = listen("intake", config.intake.listen, intake_tls?)?;
+        let admin = listen("admin", config.admin.listen, admin_tls?)?;
+        let store = Store::open(options::store(&config, &directories)?, env.clone()).await?;
+        let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
+        let shards = store.shard_count();
+        let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
+        let connections_max = descriptors::ConnectionLimits::current(&config).admin;
+        running.serve_admin(admin.listener, AdminOptions { token, connections_max });
+        match start_services(&mut running, &config, &directories, packs, intake.listener).await {
+            Ok(()) => {
+                options::log_startup(&config, &running, shards);
+                Ok(running)
+            }
+            Err(error) => {
+                if let Err(shutdown_error) = running.shutdown(config.shutdown.timeout).await {
+                    tracing::error!(error = %shutdown_error, "failed to shut down after a startup error");
+                }
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Registers the metric descriptions of all components.
+fn describe_metrics() {
+    admin::describe();
+    claim::describe();
+    execute::describe();
+    intake::describe();
+    listener::describe();
+    publish::describe();
+    store::describe_metrics();
+    supervise::describe();
+    forebay_tenants::describe();
+    telemetry::traces::describe();
+    timeline::describe();
+}
+
+/// Starts the components that follow the store and the admin listener.
+async fn start_services(
+    running: &mut RunningApp,
+    config: &Config,
+    directories: &directories::Directories,
+    packs: Vec<forebay_wasm::PackFile>,
+    intake: Listener,
+) -> Result<(), StartError> {
+    let env = running.env().clone();
+    let host_id = HostId::new(env.now(), env.id_entropy());
+    let secrets = Secrets::open(&directories.secrets, env.clone())?;
+    let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
+    let client = Client::new(&options::outbound(config, running.addresses()))?;
+    let clients = TokenClients {
+        operator: client.clone(),
+        tenant: Client::new(&options::tenant_outbound(config, running.addresses()))?,
+    };
+    let directory = options::tenant_directory(config);
+    let tenants = Tenants::new(running.store().clone(), directory.clone(), secrets.clone(), clients, env.clone());
+    let secrets = tenants.overlay(secrets);
+    let registry =
+        DestinationRegistry::open(options::destinations(config, &secrets, running.store(), &tenants)).await?;
+    let destinations = registry.subscribe();
+    running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
+    running.start_timeline(options::timeline(config, &directory, directories), host_id).await?;
+    let routes = RouteTable::empty();
+    let manifests: Vec<Manifest> = packs.iter().map(|pack| pack.manifest.clone()).collect();
+    let http = HttpReadTransport::new(client, secrets.clone(), config.readers.clone());
+    let transport = Arc::new(DestinationTransport { http, destinations, tenants });
+    running
+        .start_supervisor(
+            options::supervise(config, &directory, directories, &guests),
+            packs,
+            guests,
+            transport,
+            routes.clone(),
+        )
+        .await?;
+    required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
+    running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
+    running.start_retention(options::erasure_grace(config, running.store()));
+    if let Some(options) = &config.operational_events {
+        running.start_operational_events(options.clone());
+    }
+    Ok(())
+}
+
+/// A listener and its actual address, which differs from the configured one for port 0.
+struct BoundListener {
+    listener: Listener,
+    addr: SocketAddr,
+}
+
+fn listen(
+    name: &'static str,
+    address: SocketAddr,
+    certificate: Option<Certificate>,
+) -> Result<BoundListener, StartError> {
+    let listen_error = |error| StartError::Listen { listener: name, address, error };
+    let listener = bind(address).map_err(listen_error)?;
+    let addr = listener.local_addr().map_err(listen_error)?;
+    Ok(BoundListener { listener: Listener::new(listener, certificate), addr })
+}
+
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
+}

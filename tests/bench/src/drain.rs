@@ -16,7 +16,7 @@ use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{DisabledTransport, ExecuteOptions, ExecutorDeps, Generations, NoopFlow};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
-use forebay_server::supervise::Pool;
+use forebay_supervisor::Pool;
 use serde::Serialize;
 use tokio::runtime::Handle;
 

@@ -18,7 +18,7 @@ use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{DisabledTransport, ExecuteOptions, ExecutorDeps, Flow, Generations};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
-use forebay_server::supervise::Pool;
+use forebay_supervisor::Pool;
 use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};

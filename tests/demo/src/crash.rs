@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use forebay_admin::wire::Stats;
 use forebay_platform::env;
-use forebay_server::admin::wire::Stats;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
 use forebay_testkit::github::{Webhook, push_body};
 use forebay_testkit::http::Connection;

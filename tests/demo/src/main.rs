@@ -13,8 +13,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+use forebay_admin::wire;
 use forebay_platform::env::Env;
-use forebay_server::admin::wire;
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{self as testkit_http, Connection, HttpResponse};

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use forebay_server::admin::console_url;
+use forebay_admin::console_url;
 use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, TENANT};
 
 /// Prints a step heading.

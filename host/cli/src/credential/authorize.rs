@@ -4,8 +4,8 @@ use std::io;
 
 use axum::Router;
 use clap::Args;
+use forebay_admin::wire::{Authorization, BeginAuthorization, FinishAuthorization};
 use forebay_platform::env;
-use forebay_server::admin::wire::{Authorization, BeginAuthorization, FinishAuthorization};
 use http::Uri;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use forebay_admin::wire;
 use forebay_core::model::pack::Manifest;
 use forebay_platform::env::Env;
-use forebay_server::admin::wire;
 use forebay_wasm::{InstantiationCheck, PackBuildOptions, build_pack};
 
 use crate::client::Client;

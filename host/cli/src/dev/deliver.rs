@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use forebay_admin::wire;
 use forebay_core::model::pack::Manifest;
 use forebay_platform::env::{self, Env};
-use forebay_server::admin::wire;
 use forebay_wasm::PackFile;
 
 use super::provider::MockProvider;

@@ -8,7 +8,7 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use forebay_server::admin::wire::fixture;
+use forebay_admin::wire::fixture;
 use forebay_wasm::ReadResponse;
 use http::{StatusCode, Uri};
 use parking_lot::Mutex;

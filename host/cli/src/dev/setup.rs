@@ -95,7 +95,7 @@ fn new_secret(verification: Option<&Verification>, dir: &Path, name: &str, env: 
 
 #[cfg(test)]
 mod tests {
-    use forebay_server::app::{Config, Sources};
+    use forebay_server::{Config, Sources};
     use forebay_wasm::parse_manifest;
 
     use super::*;

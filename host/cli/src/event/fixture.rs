@@ -1,8 +1,8 @@
 //! `forebay event fixture`: turns a stored run into a pack fixture.
 
 use clap::Args;
+use forebay_admin::wire::fixture::Scenario;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_server::admin::wire::fixture::Scenario;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;

@@ -3,10 +3,10 @@
 use std::fmt::Write;
 
 use clap::{ArgGroup, Args};
+use forebay_admin::PREVIEW_EVENTS_MAX;
+use forebay_admin::wire;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_server::admin::PREVIEW_EVENTS_MAX;
-use forebay_server::admin::wire;
 
 use crate::client::{Client, HostArguments};
 use crate::exit::CliError;

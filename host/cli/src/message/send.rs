@@ -4,8 +4,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use forebay_admin::wire;
 use forebay_core::model::names::TenantName;
-use forebay_server::admin::wire;
 
 use super::parse_time;
 use crate::client::{Client, HostArguments, Query};

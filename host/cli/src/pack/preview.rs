@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use clap::Args;
-use forebay_server::admin::PREVIEW_EVENTS_MAX;
-use forebay_server::admin::wire;
+use forebay_admin::PREVIEW_EVENTS_MAX;
+use forebay_admin::wire;
 
 use super::diff::diff;
 use super::{GenerationName, read_file};

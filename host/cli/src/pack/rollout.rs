@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use forebay_admin::wire;
 use forebay_core::model::names::PackName;
-use forebay_server::admin::wire;
 
 use super::{GenerationName, read_file};
 use crate::client::{ApiResponse, Client, HostArguments, Query};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use forebay_admin::wire::{PackSettings, SettingsUpdate};
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_server::admin::wire::{PackSettings, SettingsUpdate};
 
 use crate::client::{Client, HostArguments};
 use crate::exit::CliError;

@@ -50,6 +50,14 @@ impl fmt::Debug for Timestamp {
     }
 }
 
+/// Formats the time as RFC 3339 in UTC, with milliseconds. Times beyond the year 9999 are clamped.
+impl fmt::Display for Timestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let millis = self.0.clamp(jiff::Timestamp::MIN.as_millisecond(), jiff::Timestamp::MAX.as_millisecond());
+        write!(f, "{:.3}", jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX))
+    }
+}
+
 /// Converts to milliseconds, rounding up so that a non-zero duration stays non-zero.
 fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)

@@ -1,0 +1,301 @@
+//! API errors and their JSON responses: `{"error":{"code":"…","message":"…"}}`.
+
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
+use forebay_core::model::message::{MessageState, TooLate};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::work_item::WorkState;
+use forebay_inbound::intake::SendRejection;
+use forebay_store::StoreError;
+use forebay_tenants::TenantError;
+use http::{HeaderValue, StatusCode, header};
+
+use super::error_codes::{self, Code};
+use super::wire::{ErrorBody, ErrorDetail};
+use forebay_supervisor::RolloutError;
+
+/// Error returned by an admin API handler.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiError {
+    /// The request does not match its OpenAPI schema. The message names the offending parameter.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request fails a check that goes beyond its schema, such as a rule between two fields.
+    #[error("{0}")]
+    Unprocessable(String),
+    /// The bearer token is missing or invalid.
+    #[error("the token is missing, unknown or revoked: send `Authorization: Bearer <token>`")]
+    Unauthorized,
+    /// The bearer token is genuine, but past its expiry.
+    #[error("the token has expired: create a new one with `forebay token create`")]
+    TokenExpired,
+    /// No token is configured, and the request is cross-origin or not addressed to a loopback name.
+    #[error(
+        "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed"
+    )]
+    ForbiddenOrigin,
+    /// The token lacks the role or the tenant.
+    #[error("{0}")]
+    Forbidden(String),
+    /// The resource does not exist.
+    #[error("{resource} not found")]
+    NotFound {
+        /// Description of the requested resource.
+        resource: String,
+    },
+    /// The resource does not exist, and may have been deleted by retention.
+    #[error("{resource} not found: it never existed or was deleted after the retention period of {days} days ({key})")]
+    NotFoundOrDeleted {
+        /// Description of the requested resource.
+        resource: String,
+        /// Retention period for this kind of resource.
+        days: u64,
+        /// Configuration key that sets the retention period.
+        key: &'static str,
+    },
+    /// The path does not support the request method.
+    #[error("method not allowed for this path")]
+    MethodNotAllowed,
+    /// The request body exceeds the size limit.
+    #[error("request body exceeds the limit of {bytes_max} bytes")]
+    TooLarge {
+        /// Size limit in bytes.
+        bytes_max: usize,
+    },
+    /// The message is being published, is terminal, or may have been delivered by an earlier attempt.
+    #[error("too late to cancel or reschedule: {}", describe_too_late(.0))]
+    TooLate(TooLate),
+    /// Only a dead message can be redriven.
+    #[error("the message is {}: only a dead message can be redriven", .0.as_str())]
+    NotDead(MessageState),
+    /// The message has expired.
+    #[error("the message expired at {0} and cannot be redriven")]
+    Expired(String),
+    /// Only an uncertain message can be resolved.
+    #[error("the message is {} and has no uncertain attempt to resolve", .0.as_str())]
+    NotUncertain(MessageState),
+    /// Only a dead WorkItem at the head of a lane can be skipped.
+    #[error("the work item is {}: only a dead work item that blocks its lane can be skipped", .0.as_str())]
+    NotSkippable(WorkState),
+    /// Only a finished WorkItem can be replayed.
+    #[error("the work item is {}: only a work item that is done or dead can be replayed", .0.as_str())]
+    NotFinished(WorkState),
+    /// The WorkItem cannot currently be claimed.
+    #[error("the work item is {} and cannot be claimed now: {reason}", .state.as_str())]
+    NotClaimable {
+        /// Current state of the WorkItem.
+        state: WorkState,
+        /// The condition that prevents the claim.
+        reason: String,
+    },
+    /// The WorkItem is claimable, but this host could not claim it. The request can be retried.
+    #[error("failed to claim the work item: {0}; retry later")]
+    ClaimUnavailable(String),
+    /// The Event was replayed in place under the legacy protocol, so its WorkItems cannot be replayed.
+    #[error("the event was replayed under the legacy protocol at {0}, so its work items cannot be replayed again")]
+    LegacyReplay(String),
+    /// A legacy worker does not hold the Event that it tried to update.
+    #[error("this worker does not hold the event: stop working on it")]
+    LeaseLost,
+    /// A replay names no generation, and its pack is inactive.
+    #[error("the pack has no active generation: activate one, or name the generation to replay on")]
+    NoActiveGeneration,
+    /// A replay names a generation that its pack does not have.
+    #[error("the pack has no generation {0}: see `forebay pack list`")]
+    UnknownGeneration(GenerationNumber),
+    /// The change would strand or reorder pending messages.
+    #[error("{0}")]
+    MessagesPending(String),
+    /// The destination's version does not match.
+    #[error("update rejected: {0}")]
+    VersionConflict(String),
+    /// The limit on destinations has been reached.
+    #[error(
+        "the limit of {API_DESTINATIONS_MAX} shared destinations, or {OWNED_DESTINATIONS_MAX} per tenant, has been \
+         reached: remove an unused one first"
+    )]
+    TooManyDestinations,
+    /// The destination is defined in the configuration file and is read-only through the API.
+    #[error("destination `{0}` is defined in this host's configuration file: edit the file and restart")]
+    Configured(String),
+    /// The limit on concurrent requests or connections has been reached.
+    #[error("too many concurrent requests: retry in a second")]
+    Busy,
+    /// The request timed out.
+    #[error("request timed out: narrow the request or run `forebay doctor`")]
+    Timeout,
+    /// The host is starting or stopping.
+    #[error("the host is starting or stopping: retry when /readyz reports ready")]
+    NotServing,
+    /// The idempotency key of the message at this position stands for other content.
+    #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
+    IdempotencyConflict(usize),
+    /// The tenant has used its share of the backlog.
+    #[error("the tenant has too many unfinished messages: retry later, cancel some, or raise `send.backlog_max`")]
+    BacklogFull,
+    /// A send was not admitted.
+    #[error(transparent)]
+    Send(#[from] SendRejection),
+    /// A rollout, preview or verification failed.
+    #[error(transparent)]
+    Rollout(RolloutError),
+    /// An operation on a credential, binding or setting failed.
+    #[error(transparent)]
+    Tenant(#[from] TenantError),
+    /// A store operation failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl ApiError {
+    /// Returns the error code, which determines the HTTP status.
+    pub(super) fn code(&self) -> Code {
+        match self {
+            ApiError::Invalid(_) => error_codes::INVALID,
+            ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
+            ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
+            ApiError::Forbidden(_) => error_codes::FORBIDDEN,
+            ApiError::NotFound { .. } | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
+            ApiError::MethodNotAllowed => error_codes::METHOD_NOT_ALLOWED,
+            ApiError::TooLarge { .. } => error_codes::TOO_LARGE,
+            ApiError::TooLate(_) => error_codes::TOO_LATE,
+            ApiError::NotDead(_) => error_codes::NOT_DEAD,
+            ApiError::Expired(_) => error_codes::EXPIRED,
+            ApiError::NotUncertain(_) => error_codes::NOT_UNCERTAIN,
+            ApiError::NotSkippable(_) => error_codes::NOT_SKIPPABLE,
+            ApiError::NotFinished(_) => error_codes::NOT_FINISHED,
+            ApiError::NotClaimable { .. } => error_codes::NOT_CLAIMABLE,
+            ApiError::ClaimUnavailable(_) => error_codes::CLAIM_UNAVAILABLE,
+            ApiError::LeaseLost => error_codes::LEASE_LOST,
+            ApiError::LegacyReplay(_) => error_codes::LEGACY_REPLAY,
+            ApiError::MessagesPending(_) => error_codes::MESSAGES_PENDING,
+            ApiError::VersionConflict(_) => error_codes::VERSION_CONFLICT,
+            ApiError::TooManyDestinations => error_codes::TOO_MANY_DESTINATIONS,
+            ApiError::NoActiveGeneration | ApiError::UnknownGeneration(_) => error_codes::NO_GENERATION,
+            ApiError::Configured(_) => error_codes::CONFIGURED,
+            ApiError::Busy | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
+            ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
+            ApiError::BacklogFull => error_codes::BACKLOG_FULL,
+            ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
+            ApiError::Send(SendRejection::TenantBusy) => error_codes::TENANT_BUSY,
+            ApiError::Send(SendRejection::TooLarge(_)) => error_codes::TOO_LARGE,
+            ApiError::Send(SendRejection::Incomplete) => error_codes::INCOMPLETE_BODY,
+            ApiError::Send(SendRejection::Store(error)) => store_code(error),
+            ApiError::NotServing => error_codes::NOT_SERVING,
+            ApiError::Rollout(RolloutError::Rejected(_)) => error_codes::PACK_REJECTED,
+            ApiError::Rollout(RolloutError::NotFound(_)) => error_codes::NOT_FOUND,
+            ApiError::Rollout(RolloutError::Conflict(_)) => error_codes::CONFLICT,
+            ApiError::Unprocessable(_) | ApiError::Tenant(TenantError::Invalid(_)) => error_codes::UNPROCESSABLE,
+            ApiError::Tenant(TenantError::NotFound(_)) => error_codes::NOT_FOUND,
+            ApiError::Tenant(TenantError::Conflict(_)) => error_codes::CONFLICT,
+            ApiError::Tenant(TenantError::Store(error)) => store_code(error),
+            ApiError::Timeout => error_codes::TIMEOUT,
+            ApiError::Store(error) | ApiError::Rollout(RolloutError::Store(error)) => store_code(error),
+        }
+    }
+
+    /// Returns the error's JSON form.
+    pub(super) fn detail(&self) -> ErrorDetail {
+        ErrorDetail {
+            code: self.code().name.to_owned(),
+            message: self.to_string(),
+            state: self.state().map(str::to_owned),
+        }
+    }
+
+    fn state(&self) -> Option<&'static str> {
+        match self {
+            ApiError::TooLate(too_late) => Some(too_late.state().as_str()),
+            ApiError::NotDead(state) | ApiError::NotUncertain(state) => Some(state.as_str()),
+            ApiError::NotSkippable(state) | ApiError::NotFinished(state) | ApiError::NotClaimable { state, .. } => {
+                Some(state.as_str())
+            }
+            ApiError::Invalid(_)
+            | ApiError::Unprocessable(_)
+            | ApiError::Unauthorized
+            | ApiError::TokenExpired
+            | ApiError::ForbiddenOrigin
+            | ApiError::Forbidden(_)
+            | ApiError::NotFound { .. }
+            | ApiError::NotFoundOrDeleted { .. }
+            | ApiError::MethodNotAllowed
+            | ApiError::TooLarge { .. }
+            | ApiError::LegacyReplay(_)
+            | ApiError::LeaseLost
+            | ApiError::MessagesPending(_)
+            | ApiError::VersionConflict(_)
+            | ApiError::TooManyDestinations
+            | ApiError::NoActiveGeneration
+            | ApiError::UnknownGeneration(_)
+            | ApiError::Configured(_)
+            | ApiError::Expired(_)
+            | ApiError::Busy
+            | ApiError::ClaimUnavailable(_)
+            | ApiError::Timeout
+            | ApiError::NotServing
+            | ApiError::IdempotencyConflict(_)
+            | ApiError::BacklogFull
+            | ApiError::Send(_)
+            | ApiError::Rollout(_)
+            | ApiError::Tenant(_)
+            | ApiError::Store(_) => None,
+        }
+    }
+}
+
+/// Explains why a message can no longer be changed.
+fn describe_too_late(too_late: &TooLate) -> String {
+    match too_late {
+        TooLate::NotPending(MessageState::Uncertain) => {
+            "the outcome of its last attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`"
+                .to_owned()
+        }
+        TooLate::NotPending(state) => format!("the message is {}", state.as_str()),
+        TooLate::MayHaveArrived(state) => format!(
+            "the message is {}, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`",
+            state.as_str()
+        ),
+    }
+}
+
+fn store_code(error: &StoreError) -> Code {
+    match error {
+        StoreError::Busy { .. } => error_codes::STORE_BUSY,
+        StoreError::Unavailable(_) => error_codes::STORE_UNAVAILABLE,
+        StoreError::Unknown(_) => error_codes::STORE_UNKNOWN,
+        StoreError::Rejected(_) => error_codes::REJECTED,
+        StoreError::Unstorable(_) => error_codes::UNSTORABLE,
+        StoreError::InvalidState(_) => error_codes::STORE_UNUSABLE,
+    }
+}
+
+impl From<RolloutError> for ApiError {
+    fn from(error: RolloutError) -> Self {
+        ApiError::Rollout(error)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let status = self.code().status_code();
+        let body = ErrorBody { error: self.detail() };
+        let mut response = (status, Json(body)).into_response();
+        let headers = response.headers_mut();
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}
+
+pub(super) async fn path_not_found() -> ApiError {
+    ApiError::NotFound { resource: "path".to_owned() }
+}
+
+pub(super) async fn method_not_allowed() -> ApiError {
+    ApiError::MethodNotAllowed
+}

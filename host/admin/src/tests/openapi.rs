@@ -1,0 +1,184 @@
+//! Tests that the OpenAPI document matches the implementation.
+
+use std::collections::BTreeSet;
+
+use expect_test::expect_file;
+use serde_json::Value;
+
+use super::super::{error_codes, openapi};
+use super::{TestServer, format_response};
+
+/// Run with `UPDATE_EXPECT=1` to regenerate `docs/reference/openapi.json`.
+#[test]
+fn checked_in_document_is_up_to_date() {
+    let text = serde_json::to_string_pretty(&openapi()).unwrap();
+    expect_file!["../../../../docs/reference/openapi.json"].assert_eq(&format!("{text}\n"));
+}
+
+/// Returns the method, path and specification of every documented operation.
+fn documented_operations() -> Vec<(String, String, Value)> {
+    let document = openapi();
+    let paths = document["paths"].as_object().unwrap();
+    let operations = paths.iter().flat_map(|(path, methods)| {
+        let methods = methods.as_object().unwrap().iter();
+        methods.map(move |(method, operation)| (method.to_uppercase(), path.clone(), operation.clone()))
+    });
+    operations.collect()
+}
+
+/// Substitutes a well-formed but nonexistent value for each path parameter.
+fn with_ids(path: &str) -> String {
+    let id = "0".repeat(32);
+    let prefixed_id = |kind: &str| format!("{kind}_{id}");
+    let kind = [("events/", "evt"), ("work-items/", "wi"), ("messages/", "msg")];
+    let kind = kind.into_iter().find(|(part, _)| path.contains(part)).map_or("", |(_, kind)| kind);
+    path.replace("{id}", &prefixed_id(kind))
+        .replace("{pack}", "missing")
+        .replace("{tenant}", "missing")
+        .replace("{name}", "missing")
+        .replace("{shard}", "7777")
+}
+
+#[tokio::test]
+async fn documented_operations_are_routed() {
+    let server = TestServer::start(None).await;
+    let operations = documented_operations();
+    assert!(operations.len() > 30, "{}", operations.len());
+    for (method, path, _) in operations {
+        let response = server.request(&method, &with_ids(&path), &[], "").await;
+        let text = format_response(&response);
+        assert!(!text.contains("\"path not found\"") && response.status != 405, "{method} {path}: {text}");
+    }
+}
+
+/// The router and the document are generated from the same table. Only the console's routes are undocumented.
+#[tokio::test]
+async fn routed_methods_are_documented() {
+    let server = TestServer::start(None).await;
+    let documented_operations: BTreeSet<(String, String)> =
+        documented_operations().into_iter().map(|(method, path, _)| (method, path)).collect();
+    for path in documented_operations.iter().map(|(_, path)| path).collect::<BTreeSet<_>>() {
+        for method in ["GET", "POST", "PUT", "PATCH", "DELETE"] {
+            let is_documented = documented_operations.contains(&(method.to_owned(), path.clone()));
+            let response = server.request(method, &with_ids(path), &[], "").await;
+            assert_eq!(response.status != 405, is_documented, "{method} {path}: {}", format_response(&response));
+        }
+    }
+}
+
+#[tokio::test]
+async fn documented_parameters_are_accepted_and_bounded() {
+    let server = TestServer::start(None).await;
+    for (method, path, operation) in documented_operations() {
+        let body = if matches!(method.as_str(), "PUT" | "PATCH") { "{}" } else { "" };
+        // Returns the URL with this parameter and all other required ones.
+        let url = |name: &str, value: &str| {
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let required =
+                parameters.filter(|other| other["in"] == "query" && other["required"] == true && other["name"] != name);
+            required.fold(format!("{}?{name}={value}", with_ids(&path)), |url, other| {
+                format!("{url}&{}=missing", other["name"].as_str().unwrap())
+            })
+        };
+        for parameter in operation["parameters"].as_array().into_iter().flatten() {
+            let name = parameter["name"].as_str().unwrap();
+            if parameter["in"] == "path" {
+                assert!(path.contains(&format!("{{{name}}}")), "{path}: {name}");
+                continue;
+            }
+            let send = async |value: &str| server.request(&method, &url(name, value), &[], body).await;
+            let invalid = format_response(&send("!").await);
+            assert!(!invalid.contains("unknown parameter"), "{method} {path}?{name}: {invalid}");
+            for variant in parameter["schema"]["enum"].as_array().into_iter().flatten() {
+                let response = send(variant.as_str().unwrap()).await;
+                // While the host is starting, only requests that need nothing but the store succeed.
+                let expected = if method == "GET" && path != "/api/v1/tenants" { 200 } else { 503 };
+                assert_eq!(
+                    response.status,
+                    expected,
+                    "{method} {path}?{name}={variant}: {}",
+                    format_response(&response)
+                );
+            }
+            for bound in ["minimum", "maximum"] {
+                let Some(bound) = parameter["schema"][bound].as_u64().filter(|_| name == "limit") else { continue };
+                assert_ne!(send(&bound.to_string()).await.status, 400, "{path}?{name}={bound}");
+                let out_of_range = if bound == 1 { 0 } else { bound + 1 };
+                let response = send(&out_of_range.to_string()).await;
+                assert!(
+                    matches!(response.status.as_u16(), 400 | 404),
+                    "{path}?{name}={out_of_range}: {}",
+                    format_response(&response)
+                );
+            }
+        }
+        let stray = server.request(&method, &url("stray", "1"), &[], body).await;
+        let takes_parameters = operation["parameters"]
+            .as_array()
+            .is_some_and(|parameters| parameters.iter().any(|parameter| parameter["in"] == "query"));
+        if takes_parameters {
+            assert!(
+                format_response(&stray).contains("unknown parameter `stray`"),
+                "{method} {path}: {}",
+                format_response(&stray)
+            );
+        }
+    }
+}
+
+#[test]
+fn operations_have_unique_ids_and_responses() {
+    let mut names = BTreeSet::new();
+    for (method, path, operation) in documented_operations() {
+        let name = operation["operationId"].as_str().unwrap().to_owned();
+        assert!(names.insert(name.clone()), "duplicate operation ID {name}");
+        assert!(!operation["summary"].as_str().unwrap().is_empty(), "{name}");
+        let responses = operation["responses"].as_object().unwrap();
+        assert!(responses.contains_key("200") || responses.contains_key("202"), "{name}");
+        let is_public = operation["security"].as_array().is_some_and(Vec::is_empty);
+        assert_eq!(
+            is_public,
+            !responses.contains_key("401"),
+            "{name}: exactly the authenticated operations document a 401"
+        );
+        assert_eq!(is_public, matches!(path.as_str(), "/healthz" | "/readyz"), "{name}");
+        if path.contains('{') {
+            assert!(responses.contains_key("404"), "{name}: operations with path parameters document a 404");
+        }
+        let takes_body = matches!(method.as_str(), "POST" | "PUT" | "PATCH");
+        assert!(takes_body || operation["requestBody"].is_null(), "{name}");
+    }
+}
+
+#[test]
+fn error_codes_are_unique_and_documented() {
+    let document = openapi();
+    let paths = document["paths"].to_string();
+    let mut names = BTreeSet::new();
+    for code in error_codes::ALL {
+        assert!(names.insert(code.name), "duplicate error code {}", code.name);
+        // A documented operation never returns 405.
+        let is_documented = paths.contains(&format!("- `{}`: ", code.name));
+        assert_eq!(is_documented, *code != error_codes::METHOD_NOT_ALLOWED, "{}", code.name);
+    }
+}
+
+#[test]
+fn schema_references_resolve() {
+    let document = openapi();
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+    let text = document.to_string();
+    let references: BTreeSet<&str> =
+        text.split("#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+    assert!(references.len() > 20, "{references:?}");
+    for name in &references {
+        assert!(schemas.contains_key(*name), "{name}");
+    }
+    for name in schemas.keys() {
+        assert!(references.contains(name.as_str()), "no reference to {name}");
+    }
+    // Two types with the same schema name would overwrite each other.
+    let fields = |name: &str| schemas[name]["properties"].as_object().unwrap().keys().cloned().collect::<Vec<_>>();
+    assert!(fields("Action").contains(&"work_item".to_owned()), "expected the message schema");
+    assert!(fields("EmittedMessage").contains(&"idempotency_key".to_owned()), "expected the preview schema");
+}

@@ -1,0 +1,232 @@
+//! The format of a pack's `NAME.request.json` fixtures. The API exports stored runs in it.
+//!
+//! `docs/how-to/test-a-pack.md` describes the format for pack authors.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use data_encoding::BASE64;
+use forebay_core::model::event::Header;
+use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::step::JournalEntry;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::{HeaderValue, rfc3339};
+use forebay_supervisor::Recording;
+
+/// Defines an object with optional fields and a body. `#[serde(flatten)]` would not preserve the body's exact text.
+macro_rules! with_body {
+    ($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        pub struct $name {
+            $($(#[$field_doc])* #[serde(skip_serializing_if = "Option::is_none")] pub $field: Option<$type>,)*
+            /// A JSON body, used exactly as written.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub body: Option<Box<RawValue>>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            body_text: Option<String>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            body_base64: Option<String>,
+        }
+
+        impl $name {
+            /// Returns the body, in whichever form it is given.
+            pub fn bytes(&self) -> Result<Option<Bytes>, InvalidBody> {
+                decode(self.body.as_deref(), self.body_text.as_deref(), self.body_base64.as_deref())
+            }
+
+            fn with_bytes(bytes: &[u8]) -> Self {
+                let (body, body_text, body_base64) = encode(bytes);
+                Self { $($field: None,)* body, body_text, body_base64 }
+            }
+        }
+    };
+}
+
+/// Error returned for an ambiguous or malformed body.
+#[derive(Debug, thiserror::Error)]
+#[error("set only one of `body` (JSON), `body_text` and `body_base64` (with padding)")]
+pub struct InvalidBody;
+
+/// A sequence of events and its initial conditions.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Scenario {
+    /// Initial time, in RFC 3339.
+    pub start: Option<String>,
+    /// Tenant of the events.
+    pub tenant: Option<String>,
+    /// Overrides of the pack's settings.
+    pub settings: BTreeMap<String, String>,
+    /// Initial state by source key.
+    pub state: BTreeMap<String, Content>,
+    /// The fixture's steps, in order.
+    pub scenario: Vec<Entry>,
+}
+
+with_body! {
+    /// A state document or a record.
+    Content {}
+}
+
+with_body! {
+    /// A webhook, unless `advance`, `schedule` or `timer` is set.
+    Entry {
+        /// Duration by which to advance the clock.
+        advance: String,
+        /// Schedule to run once.
+        schedule: String,
+        /// Timer to fire, with the body as its payload.
+        timer: String,
+        /// Route. Optional if the pack has only one.
+        route: String,
+        /// Source key of a timer or a stored event.
+        source: String,
+        /// Marks an event that intake has already split and identified.
+        stored: StoredEvent,
+        /// Request headers.
+        headers: BTreeMap<String, String>,
+        /// Responses by destination or reader, in call order.
+        responses: BTreeMap<String, Vec<Response>>,
+        /// Decoded records by reader and key, instead of responses. Null is a record that does not exist.
+        records: BTreeMap<String, BTreeMap<String, Option<Content>>>,
+    }
+}
+
+with_body! {
+    /// A stubbed response or step error.
+    Response {
+        /// HTTP status.
+        status: u16,
+        /// Kind of step error, instead of a status.
+        error: String,
+        /// Message of the error.
+        message: String,
+        /// Time at which the flow received it. Such a response is never retried by the host.
+        at: String,
+        /// Response headers.
+        headers: BTreeMap<String, String>,
+    }
+}
+
+/// Values that the host assigned to an event. The IDs and the generation seed the guest's random numbers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoredEvent {
+    /// Event ID.
+    pub id: String,
+    /// Generation that admitted the event.
+    pub generation: u32,
+    /// Attempt number.
+    pub attempt: u32,
+    /// Dedup key.
+    pub dedup_key: String,
+    /// Content type.
+    pub content_type: String,
+    /// Arrival time, in RFC 3339.
+    pub received_at: String,
+    /// Message ID of the timer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timer_id: Option<String>,
+}
+
+impl From<Recording> for Scenario {
+    fn from(Recording { event, attempt, timer, state, settings, reads, journal }: Recording) -> Self {
+        let stored = StoredEvent {
+            id: event.id.to_string(),
+            generation: event.generation.0,
+            attempt,
+            dedup_key: event.dedup_key,
+            content_type: event.content_type,
+            received_at: rfc3339(event.received_at),
+            timer_id: timer.as_ref().map(|timer| timer.id.to_string()),
+        };
+        let mut entry = Entry {
+            timer: timer.as_ref().map(|timer| timer.name.clone()),
+            route: Some(event.route.to_string()),
+            source: event.source_key.clone(),
+            stored: Some(stored),
+            headers: Some(header_map(event.headers)),
+            ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
+        };
+        for step in journal {
+            entry
+                .responses
+                .get_or_insert_default()
+                .entry(step.request.destination.to_string())
+                .or_default()
+                .push(step.into());
+        }
+        if let RecordedReads::Retained(readings) = reads {
+            for reading in readings {
+                let records = entry.records.get_or_insert_default().entry(reading.reader.to_string()).or_default();
+                records.insert(reading.key, reading.value.as_deref().map(Content::with_bytes));
+            }
+        }
+        Self {
+            start: Some(rfc3339(timer.map_or(event.received_at, |timer| timer.due_at))),
+            tenant: Some(event.tenant.to_string()),
+            settings: settings.as_deref().cloned().unwrap_or_default(),
+            state: event.source_key.zip(state.as_deref().map(Content::with_bytes)).into_iter().collect(),
+            scenario: vec![entry],
+        }
+    }
+}
+
+impl From<JournalEntry> for Response {
+    fn from(step: JournalEntry) -> Self {
+        let at = Some(rfc3339(step.finished_at));
+        match step.outcome {
+            Ok(response) => Self {
+                status: Some(response.status),
+                at,
+                headers: Some(header_map(response.headers)),
+                ..Self::with_bytes(&response.body)
+            },
+            Err(error) => Self {
+                error: Some(<&str>::from(error.kind).to_owned()),
+                message: Some(error.message),
+                at,
+                ..Self::default()
+            },
+        }
+    }
+}
+
+/// Omits credentials, and keeps the first value of a repeated header.
+fn header_map(headers: Vec<Header>) -> BTreeMap<String, String> {
+    headers.into_iter().rev().map(HeaderValue::from).filter_map(|header| Some((header.name, header.value?))).collect()
+}
+
+fn decode(json: Option<&RawValue>, text: Option<&str>, base64: Option<&str>) -> Result<Option<Bytes>, InvalidBody> {
+    match (json.map(RawValue::get), text, base64) {
+        (text, None, None) | (None, text, None) => Ok(text.map(|text| text.to_owned().into())),
+        (None, None, Some(base64)) => Ok(Some(BASE64.decode(base64.as_bytes()).map_err(|_| InvalidBody)?.into())),
+        _ => Err(InvalidBody),
+    }
+}
+
+/// Chooses the most readable form that preserves every byte.
+fn encode(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>, Option<String>) {
+    let Ok(text) = std::str::from_utf8(bytes) else { return (None, None, Some(BASE64.encode(bytes))) };
+    match RawValue::from_string(text.to_owned()) {
+        Ok(json) if json.get() == text && text != "null" => (Some(json), None, None),
+        _ => (None, Some(text.to_owned()), None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bodies_survive_byte_for_byte() {
+        for bytes in [&b"{\"b\": 1.0,\n\"a\":2}"[..], b"[]\n", b"null", b"", b"a=b", b"\xff"] {
+            let text = serde_json::to_string_pretty(&Content::with_bytes(bytes)).unwrap();
+            assert_eq!(serde_json::from_str::<Content>(&text).unwrap().bytes().unwrap().unwrap(), bytes);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Request and response types of the send API.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::message::limits::HEADERS_MAX;
+use forebay_store::SentItem;
+use serde::de::{Error, IgnoredAny};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use super::syntax;
+use crate::parameters::convert_whole_floats;
+
+/// Maximum number of messages in a request.
+const SEND_BATCH_MAX: usize = 1_000;
+/// Maximum size of a message's `headers`, as JSON.
+const HEADERS_BYTES_MAX: usize = 64 * 1_024;
+
+/// Request body of `POST /api/v1/messages`.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum SendBody {
+    /// One message.
+    Single(Box<SendMessage>),
+    /// Several messages.
+    Batch(SendBatch),
+}
+
+/// Messages that are stored in order: all of them, or none.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendBatch {
+    /// The messages.
+    #[schema(min_items = 1, max_items = 1000)]
+    pub messages: Vec<SendMessage>,
+}
+
+/// A message to send. It needs `destination` or `type`, and exactly one of `body`, `body_text` and `body_base64`.
+// Its serialization is the content that an idempotency key stands for. Reordering fields would make retries conflict.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendMessage {
+    /// Destination name. If unset, each destination that subscribes to `type` gets a copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<syntax::DestinationName>)]
+    pub destination: Option<String>,
+    /// Message type, such as `invoice.paid`. Sent as the `forebay-event-type` header.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub event_type: Option<String>,
+    /// Any JSON value but null, delivered byte for byte. The content type defaults to `application/json`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub body: Option<Box<RawValue>>,
+    /// A text body. The content type defaults to `text/plain; charset=utf-8`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_text: Option<String>,
+    /// A binary body, in padded base64. The content type defaults to `application/octet-stream`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_base64: Option<String>,
+    /// Value of the `content-type` header.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    /// Up to 63 additional request headers. `authorization` and those that the host sets are not allowed.
+    #[serde(default, deserialize_with = "bounded_headers", skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, String>,
+    /// Due time in RFC 3339 format, at most ten years ahead. Defaults to now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = DateTime)]
+    pub due_at: Option<String>,
+    /// Delay in milliseconds from the time of storage. Alternative to `due_at`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "whole_number")]
+    pub delay_ms: Option<u64>,
+    /// Time in RFC 3339 format from which the message is no longer sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = DateTime)]
+    pub expire_at: Option<String>,
+    /// On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordering_key: Option<String>,
+    /// Makes retries safe: the tenant's first use of a key is the only one that stores anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[!-~]{1,255}$")]
+    pub idempotency_key: Option<String>,
+}
+
+/// Response to `POST /api/v1/messages`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct SendResponse {
+    /// One result for each message of the request, in order.
+    pub items: Vec<SendResult>,
+}
+
+/// Result for one message of a request.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct SendResult {
+    /// Whether the idempotency key was already known. If so, `messages` are the original ones.
+    pub duplicate: bool,
+    /// One entry per destination. Empty if nothing subscribes to the type.
+    pub messages: Vec<SentMessage>,
+}
+
+/// A stored message.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct SentMessage {
+    /// Message ID (`msg_…`).
+    pub id: String,
+    /// Destination name.
+    pub destination: String,
+}
+
+impl SendBody {
+    /// Parses either form into its messages. An untagged `Deserialize` would lose the raw bodies and the cause of errors.
+    pub(crate) fn parse(json: &[u8]) -> serde_json::Result<Vec<SendMessage>> {
+        /// Counts a batch without allocating.
+        #[derive(Deserialize)]
+        struct Outline {
+            messages: Option<Vec<IgnoredAny>>,
+        }
+        if !json.trim_ascii_start().starts_with(b"{") {
+            return Err(Error::custom(r#"expected a JSON object: one message, or {"messages":[…]}"#));
+        }
+        match serde_json::from_slice::<Outline>(json)?.messages.map(|messages| messages.len()) {
+            None => Ok(vec![serde_json::from_slice(json)?]),
+            Some(1..=SEND_BATCH_MAX) => Ok(serde_json::from_slice::<SendBatch>(json)?.messages),
+            Some(_) => Err(Error::custom(format_args!("`messages` must have 1 to {SEND_BATCH_MAX} entries"))),
+        }
+    }
+}
+
+/// Applies the limits while parsing, because a map of short strings needs far more memory than its JSON.
+fn bounded_headers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+    let json = Some(<&RawValue>::deserialize(deserializer)?.get()).filter(|json| json.len() <= HEADERS_BYTES_MAX);
+    let headers: Option<BTreeMap<_, _>> = json.and_then(|json| serde_json::from_str(json).ok());
+    // One header is left for the type.
+    headers.filter(|headers| headers.len() < HEADERS_MAX).ok_or_else(|| {
+        Error::custom(format_args!(
+            "`headers` must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
+        ))
+    })
+}
+
+/// Also accepts `5.0`. The request as a whole cannot be converted, because message bodies are kept as written.
+fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let mut value = serde_json::Value::from(Option::<serde_json::Number>::deserialize(deserializer)?);
+    convert_whole_floats(&mut value);
+    serde_json::from_value(value).map_err(Error::custom)
+}
+
+impl From<SentItem> for SendResult {
+    fn from(item: SentItem) -> Self {
+        let messages =
+            item.messages.iter().map(|(id, name)| SentMessage { id: id.to_string(), destination: name.to_string() });
+        Self { duplicate: item.is_duplicate, messages: messages.collect() }
+    }
+}

@@ -1,0 +1,374 @@
+//! The top-level document, and the constraints between its keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::reading::ReaderOrigin;
+use forebay_core::model::redact::quotable;
+use forebay_core::model::retention::EVENTS_DAYS_MIN;
+use forebay_delivery::destinations::{InFlightMax, RawDestination};
+use forebay_platform::outbound::Proxy;
+use forebay_platform::secrets::Secret;
+use forebay_settings::{Report, schema, section};
+use forebay_wasm::PackFile;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::admin::{AdminConfig, RawAdmin, check_admin};
+use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
+use super::forward::{RawForward, check_destinations};
+use super::operational_events::RawOperationalEvents;
+use super::origins::{self, RawReader};
+use super::sections::{
+    FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, SendConfig,
+    ShutdownConfig, StoreConfig, TimelineConfig,
+};
+use super::sources::Sources;
+use forebay_supervisor::operational_events::OperationalEventOptions;
+
+/// The JSON Schema of `forebay.toml`.
+pub static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawConfig>);
+
+/// Minimum margin of the lease over the flow deadline, so that one late renewal does not lose an execution.
+const LEASE_MARGIN: Duration = Duration::from_secs(5);
+
+/// Configuration of a Forebay host.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schemars(title = "forebay.toml")]
+pub(super) struct RawConfig {
+    /// Tenant names. Each tenant has its own webhook URLs (`/in/{tenant}/{route}`) and secrets.
+    #[serde(default = "default_tenants")]
+    tenants: Vec<String>,
+    /// Each tenant's share of workers, reader calls and deliveries, as `tenant=weight` entries (`acme=4`).
+    /// Weights range from 1 to 1,000 and default to 1. They apply only while tenants compete.
+    tenant_weights: Vec<String>,
+    intake: IntakeConfig,
+    admin: RawAdmin,
+    send: SendConfig,
+    inbound: InboundConfig,
+    flow: FlowConfig,
+    database: RawDatabase,
+    store: StoreConfig,
+    timeline: TimelineConfig,
+    checkpoints: RawCheckpoints,
+    publish: PublishConfig,
+    proxy: RawProxy,
+    retention: RetentionConfig,
+    guest: GuestConfig,
+    log: LogConfig,
+    operational_events: RawOperationalEvents,
+    shutdown: ShutdownConfig,
+    forward: BTreeMap<String, RawForward>,
+    destinations: BTreeMap<String, RawDestination>,
+    readers: BTreeMap<String, RawReader>,
+}
+
+fn default_tenants() -> Vec<String> {
+    vec!["default".to_owned()]
+}
+
+section! {
+    /// The database that hosts share.
+    pub(super) struct RawDatabase {
+        /// URL of the database that hosts share: `postgres://user:password@host:port/database` or the same with
+        /// `mysql://`. Append `?sslmode=verify-full` to verify the server. If unset, the host uses a private SQLite
+        /// database in its data directory. Prefer the environment variable, since the URL contains a password.
+        #[schemars(length(min = 1))]
+        url: Option<String> = None,
+    }
+}
+
+section! {
+    /// Egress proxy for messages and reads. `HTTP_PROXY` and similar variables are ignored.
+    pub(super) struct RawProxy {
+        /// URL of an HTTP proxy: `http://[user:password@]host:port`. It must allow `CONNECT` to IP addresses, because
+        /// the host resolves and checks names itself.
+        #[schemars(length(min = 1))]
+        url: Option<String> = None,
+        /// Networks to connect to directly, in CIDR notation. Private ones must also be in `publish.allow_networks`.
+        bypass_networks: Vec<String> = Vec::new(),
+    }
+}
+
+/// The validated host configuration.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Tenant names. Non-empty and free of duplicates.
+    pub tenants: Vec<TenantName>,
+    /// Scheduling weights. Unlisted tenants have weight 1.
+    pub tenant_weights: BTreeMap<TenantName, u32>,
+    /// Delivery scheduling weights by shard number. Unlisted shards have weight 1.
+    pub shard_weights: BTreeMap<u16, u32>,
+    /// Webhook listener and admission limits.
+    pub intake: IntakeConfig,
+    /// Admin listener settings.
+    pub admin: AdminConfig,
+    /// Send API settings.
+    pub send: SendConfig,
+    /// WorkItem processing settings.
+    pub inbound: InboundConfig,
+    /// Flow execution settings.
+    pub flow: FlowConfig,
+    /// URL of the shared database (`mysql://user:password@host:port/database`), or `None` for local SQLite.
+    pub database_url: Option<Secret>,
+    /// Store settings.
+    pub store: StoreConfig,
+    /// Delay Shard settings.
+    pub timeline: TimelineConfig,
+    /// Shard checkpoint settings.
+    pub checkpoints: CheckpointsConfig,
+    /// Outbound delivery settings.
+    pub publish: PublishConfig,
+    /// Egress proxy for messages and reads.
+    pub proxy: Option<Proxy>,
+    /// Retention periods.
+    pub retention: RetentionConfig,
+    /// Wasm engine limits.
+    pub guest: GuestConfig,
+    /// Log format and level.
+    pub log: LogConfig,
+    /// Settings of operational events, if they are enabled.
+    pub operational_events: Option<OperationalEventOptions>,
+    /// Graceful shutdown settings.
+    pub shutdown: ShutdownConfig,
+    /// The packs that `[forward.NAME]` tables define.
+    pub forwards: Vec<PackFile>,
+    /// Destinations defined in the configuration file.
+    pub destinations: Destinations,
+    /// Overrides for the reader hosts declared in pack manifests.
+    pub readers: Vec<ReaderOrigin>,
+    /// Problems that do not prevent startup, such as unknown environment variables.
+    pub warnings: Vec<String>,
+    /// Source location of each setting, for error messages.
+    report: Report,
+}
+
+impl Config {
+    /// Reads, merges and validates the configuration.
+    pub fn load(sources: &Sources<'_>) -> Result<Self, ConfigError> {
+        let mut report = Report::default();
+        let warnings = sources.warnings(&SCHEMA);
+        match sources.merge(&SCHEMA, &mut report).and_then(|document| report.deserialize(document)) {
+            Some(raw) => check(raw, report, warnings),
+            None => Err(ConfigError { problems: report.into_messages() }),
+        }
+    }
+
+    /// Returns the in-flight limits shared by all destinations.
+    pub fn in_flight_max(&self) -> InFlightMax {
+        in_flight_max(&self.publish, &self.timeline)
+    }
+
+    /// Builds an error that lists `rejections` with the source location of each key.
+    pub fn rejection_error(&self, rejections: &[RejectedSetting]) -> ConfigError {
+        let mut report = self.report.clone();
+        for RejectedSetting { key, reason } in rejections {
+            report.reject(key, reason);
+        }
+        ConfigError { problems: report.into_messages() }
+    }
+}
+
+fn in_flight_max(publish: &PublishConfig, timeline: &TimelineConfig) -> InFlightMax {
+    let messages = publish.in_flight_max.min(timeline.claimed_max);
+    InFlightMax { messages, bytes: publish.in_flight_bytes_max }
+}
+
+/// A well-formed setting that a component or the machine cannot support.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RejectedSetting {
+    /// Key path.
+    pub key: &'static str,
+    /// Error text that follows the key name, such as "must be at least 8".
+    pub reason: String,
+}
+
+/// All problems found in a configuration, displayed one per line.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid configuration:\n  {}", .problems.join("\n  "))]
+pub struct ConfigError {
+    pub(super) problems: Vec<String>,
+}
+
+/// Builds a [`Config`] from a document whose types and ranges have already been checked.
+fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> Result<Config, ConfigError> {
+    check_constraints(&raw, &mut report);
+    if let Some(url) = raw.intake.public_url.take() {
+        match origins::parse_public_url(&url) {
+            Ok(url) => raw.intake.public_url = Some(url),
+            Err(reason) => report.reject("intake.public_url", reason),
+        }
+    }
+    check_networks("publish.allow_networks", &raw.publish.allow_networks, &mut report);
+    check_networks("publish.tenant_networks", &raw.publish.tenant_networks, &mut report);
+    let proxy = check_proxy(&raw.proxy, &mut report);
+    let tenants = check_tenants(raw.tenants, &mut report);
+    let tenant_weights =
+        check_weights("tenant_weights", "tenant", &raw.tenant_weights, &tenants, "listed in `tenants`", &mut report);
+    let shards: Vec<u16> = (0..raw.store.shards.unwrap_or(forebay_store::SHARDS_MAX)).collect();
+    let shard_weights = check_weights(
+        "timeline.shard_weights",
+        "shard",
+        &raw.timeline.shard_weights,
+        &shards,
+        "below `store.shards`",
+        &mut report,
+    );
+    let admin = check_admin(raw.admin, &mut report);
+    let operational_events = raw.operational_events.check(&tenants, &mut report);
+    let checkpoints = raw.checkpoints.check(&mut report);
+    let limits = in_flight_max(&raw.publish, &raw.timeline);
+    let destinations =
+        raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
+    let forwards: Vec<PackFile> =
+        raw.forward.into_iter().filter_map(|(name, forward)| forward.check(&name, &raw.intake, &mut report)).collect();
+    warnings.extend(forwards.iter().flat_map(|pack| check_destinations(pack, &destinations)));
+    let readers = raw.readers.into_iter().filter_map(|(name, reader)| reader.check(&name, &mut report)).collect();
+    if !report.is_ok() {
+        // A misspelled variable may be the reason why a setting is missing.
+        return Err(ConfigError { problems: [report.into_messages(), warnings].concat() });
+    }
+    Ok(Config {
+        tenants,
+        tenant_weights,
+        shard_weights,
+        intake: raw.intake,
+        admin,
+        send: raw.send,
+        forwards,
+        inbound: raw.inbound,
+        flow: raw.flow,
+        database_url: raw.database.url.map(|url| Secret::new(url.into_bytes())),
+        store: raw.store,
+        timeline: raw.timeline,
+        checkpoints,
+        publish: raw.publish,
+        proxy,
+        retention: raw.retention,
+        guest: raw.guest,
+        log: raw.log,
+        operational_events,
+        shutdown: raw.shutdown,
+        destinations,
+        readers,
+        warnings,
+        report,
+    })
+}
+
+/// Checks the constraints between keys.
+fn check_constraints(raw: &RawConfig, report: &mut Report) {
+    let RawConfig { intake, admin, inbound, flow, store, retention, .. } = raw;
+    if intake.body_bytes_max > intake.bytes_max {
+        report.reject("intake.body_max_mib", "must not exceed `intake.bytes_max_mib`");
+    }
+    if intake.body_bytes_max > store.queue_bytes_max {
+        report.reject("intake.body_max_mib", "must not exceed `store.queue_max_mib`");
+    }
+    if intake.listen == admin.listen && intake.listen.port() != 0 {
+        report.reject("admin.listen", "must differ from `intake.listen`");
+    }
+    if inbound.lease < flow.deadline + LEASE_MARGIN {
+        let (minimum, margin) = ((flow.deadline + LEASE_MARGIN).as_secs_f64().ceil(), LEASE_MARGIN.as_secs());
+        let reason = format!("must be at least {minimum} (`flow.deadline_ms` plus {margin} s)");
+        report.reject("inbound.lease_seconds", reason);
+    }
+    if inbound.retry_initial > inbound.retry_max {
+        report.reject("inbound.retry_initial_ms", "must not exceed `inbound.retry_max_ms`");
+    }
+    if (1..EVENTS_DAYS_MIN).contains(&retention.failed_days) {
+        let reason = format!(
+            "must be 0 (keep forever) or at least {EVENTS_DAYS_MIN}, so that redeliveries are still deduplicated"
+        );
+        report.reject("retention.failed_days", reason);
+    }
+}
+
+fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
+    if names.is_empty() {
+        report.reject("tenants", "must contain at least one tenant");
+    }
+    let mut seen = BTreeSet::new();
+    for name in names {
+        match name.parse::<TenantName>() {
+            Ok(tenant) if seen.contains(&tenant) => {
+                report.reject("tenants", format_args!("contains `{tenant}` twice"));
+            }
+            Ok(tenant) => {
+                seen.insert(tenant);
+            }
+            Err(error) => report.reject("tenants", format_args!("is invalid: {error}")),
+        }
+    }
+    seen.into_iter().collect()
+}
+
+/// Maximum tenant weight. Destination weights have the same limit.
+const WEIGHT_MAX: u32 = 1_000;
+
+/// Parses the `name=weight` entries of `key`. `requirement` describes the `known` names in errors.
+fn check_weights<K: std::str::FromStr + std::fmt::Display + Ord + Clone>(
+    key: &str,
+    kind: &str,
+    entries: &[String],
+    known: &[K],
+    requirement: &str,
+    report: &mut Report,
+) -> BTreeMap<K, u32> {
+    let mut weights = BTreeMap::new();
+    for entry in entries {
+        let parsed = entry.split_once('=').map(|(name, weight)| (name.trim().parse::<K>(), weight.trim().parse()));
+        match parsed {
+            Some((Ok(name), Ok(weight))) if (1..=WEIGHT_MAX).contains(&weight) => {
+                if !known.contains(&name) {
+                    report.reject(key, format_args!("contains `{name}`, which is not {requirement}"));
+                } else if weights.insert(name.clone(), weight).is_some() {
+                    report.reject(key, format_args!("contains `{name}` twice"));
+                }
+            }
+            Some(_) | None => {
+                let entry = quotable(entry);
+                let reason = format!(
+                    "has invalid entry `{entry}`: expected `{kind}=weight` with a weight from 1 to {WEIGHT_MAX}"
+                );
+                report.reject(key, reason);
+            }
+        }
+    }
+    weights
+}
+
+fn check_proxy(raw: &RawProxy, report: &mut Report) -> Option<Proxy> {
+    check_networks("proxy.bypass_networks", &raw.bypass_networks, report);
+    let bypass = raw.bypass_networks.iter().filter_map(|network| network.parse().ok()).collect();
+    let proxy = Proxy::new(raw.url.as_deref()?, bypass);
+    if proxy.is_none() {
+        report.reject("proxy.url", "must have the form http://[user:password@]host:port");
+    }
+    proxy
+}
+
+fn check_networks(key: &str, networks: &[String], report: &mut Report) {
+    for network in networks {
+        if !is_cidr(network) {
+            let network = quotable(network);
+            let reason = format!("contains `{network}`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8");
+            report.reject(key, reason);
+        }
+    }
+}
+
+fn is_cidr(text: &str) -> bool {
+    let Some((address, prefix)) = text.split_once('/') else { return false };
+    match (address.parse(), prefix.parse::<u8>()) {
+        (Ok(IpAddr::V4(_)), Ok(bits)) => bits <= 32,
+        (Ok(IpAddr::V6(_)), Ok(bits)) => bits <= 128,
+        (Err(_), _) | (_, Err(_)) => false,
+    }
+}

@@ -1,0 +1,50 @@
+//! The `[operational_events]` section.
+
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_settings::units::Seconds;
+use forebay_settings::{Report, section};
+
+use forebay_supervisor::operational_events::OperationalEventOptions;
+
+section! {
+    /// Messages about dead work, open circuits and credentials that need reconnecting.
+    pub(super) struct RawOperationalEvents {
+        /// Name of the shared destination that receives them. If unset, this host sends none.
+        #[schemars(length(min = 1))]
+        destination: Option<String> = None,
+        /// Tenant that sends them, which must be listed in `tenants`. Required if several are listed. Its API
+        /// tokens can read the events, which name other tenants.
+        #[schemars(length(min = 1))]
+        tenant: Option<String> = None,
+        /// Minimum time between two events of one type, across all hosts. Each sums up the problems since the last.
+        #[serde(rename = "interval_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 3_600))]
+        interval: Duration = Duration::from_secs(60),
+        /// Time after which the same circuit or credential is reported again if it still fails.
+        #[serde(rename = "repeat_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 604_800))]
+        repeat: Duration = Duration::from_secs(3_600),
+    }
+}
+
+impl RawOperationalEvents {
+    /// Returns the options, or `None` if they are unset or invalid.
+    pub(super) fn check(self, tenants: &[TenantName], report: &mut Report) -> Option<OperationalEventOptions> {
+        let destination =
+            self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow() && !name.is_owned());
+        if destination.is_none() {
+            report.reject("operational_events.destination", "must be the name of a shared destination, such as `ops`");
+        }
+        let tenant = match &self.tenant {
+            Some(name) => tenants.iter().find(|tenant| tenant.as_str() == name),
+            None => tenants.first().filter(|_| tenants.len() == 1),
+        };
+        if tenant.is_none() {
+            report.reject("operational_events.tenant", "must be set to one of `tenants`");
+        }
+        let Self { interval, repeat, .. } = self;
+        Some(OperationalEventOptions { tenant: tenant?.clone(), destination: destination?, interval, repeat })
+    }
+}

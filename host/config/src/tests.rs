@@ -1,0 +1,546 @@
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use expect_test::{Expect, expect, expect_file};
+use forebay_delivery::destinations::{InFlightMax, parse_destination};
+use forebay_settings::schema::properties;
+use forebay_settings::{Report, validate};
+use serde_json::json;
+
+use super::*;
+
+fn load(file: &str, environment: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    load_with_flags(file, environment, Vec::new())
+}
+
+fn load_with_flags(file: &str, environment: &[(&str, &str)], flags: Vec<FlagOverride>) -> Result<Config, ConfigError> {
+    let mut temp_file = tempfile::NamedTempFile::new().unwrap();
+    temp_file.write_all(file.as_bytes()).unwrap();
+    let environment = environment.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    Config::load(&Sources { file: Some(temp_file.path()), environment, flags }).map_err(|mut error| {
+        for problem in &mut error.problems {
+            *problem = problem.replace(&temp_file.path().display().to_string(), "forebay.toml");
+        }
+        error
+    })
+}
+
+fn assert_rejected(file: &str, environment: &[(&str, &str)], expected: Expect) {
+    expected.assert_eq(&load(file, environment).unwrap_err().to_string());
+}
+
+#[test]
+fn empty_file_uses_defaults() {
+    let config = load("", &[]).unwrap();
+    assert_eq!(config.intake, IntakeConfig::default());
+    assert_eq!(config.tenants, ["default".parse().unwrap()]);
+    assert!(config.destinations.is_empty());
+}
+
+#[test]
+fn invalid_urls_are_reported_with_line() {
+    let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\
+                [destinations.c]\nurl = 'http://c.example:0/'\n[readers.d]\npack = 'd'\norigin = 'http://256.1.1.1'\n\
+                [checkpoints]\nbucket = 'b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
+                secret_access_key = 's'\n";
+    assert_rejected(
+        file,
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 2: `destinations.a.url` has the host `127.1`, which is neither a canonical IP address nor a DNS name
+              forebay.toml line 4: `destinations.b.url` must have a port between 1 and 65535
+              forebay.toml line 6: `destinations.c.url` must have a port between 1 and 65535
+              forebay.toml line 9: `readers.d.origin` has the host `256.1.1.1`, which is neither a canonical IP address nor a DNS name
+              forebay.toml line 12: `checkpoints.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
+    );
+}
+
+#[test]
+fn integer_overflow_names_the_key() {
+    let file = "[inbound]\nworkers_per_pack = 18446744073709551616\n\n[destinations.a]\nurl = 'http://a/'\n\
+                weight = 0xffffffffffffffffff\n";
+    assert_rejected(
+        file,
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 2: `inbound.workers_per_pack` must be an integer from 0 to 1024
+              forebay.toml line 6: `destinations.a.weight` must be an integer from 1 to 1000"#]],
+    );
+}
+
+// FLG-1
+#[test]
+fn flags_override_env_and_env_overrides_file() {
+    let file = "[inbound]\nworkers_per_pack = 4\n[flow]\ndeadline_ms = 5000\n[intake]\nlisten = '127.0.0.1:1'\n";
+    let environment = [
+        ("FOREBAY_INBOUND_WORKERS_PER_PACK", "8"),
+        ("FOREBAY_INBOUND_MAX_PROCESSING_ROWS", "24"),
+        ("FOREBAY_INBOUND_QUEUE_PROFILE", "default-heavy"),
+        ("FOREBAY_INBOUND_STAGE_TIMING", "true"),
+        ("FOREBAY_INTAKE_LISTEN", "127.0.0.1:2"),
+        ("FOREBAY_TENANTS", "acme, globex"),
+        ("FOREBAY_LOG", "forebay=trace"),
+        ("FOREBAY_SHUTDOWN_TIMEOUT_SECONDS", ""),
+        ("PATH", "/bin"),
+    ];
+    let flag = FlagOverride { flag: "--intake", key: "intake.listen", value: "127.0.0.1:3".to_owned() };
+    let config = load_with_flags(file, &environment, vec![flag]).unwrap();
+    assert_eq!(config.inbound.workers_per_pack, 8);
+    assert_eq!(config.inbound.max_processing_rows, Some(24));
+    assert_eq!(config.inbound.queue_profile, QueueProfile::DefaultHeavy);
+    assert!(config.inbound.stage_timing);
+    assert_eq!(config.flow.deadline, Duration::from_secs(5));
+    assert_eq!(config.intake.listen.port(), 3);
+    assert_eq!(config.tenants, ["acme".parse().unwrap(), "globex".parse().unwrap()]);
+    assert_eq!(config.shutdown, ShutdownConfig::default());
+}
+
+#[test]
+fn parses_destination() {
+    let file = "[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm-signing'\nuncertain = 'hold'\n\
+                deadline_ms = 2000\nin_flight_mib = 2\nattempts_max = 3\nweight = 4\n";
+    let config = load(file, &[]).unwrap();
+    let destination = config.destinations.get(&"crm".parse().unwrap()).unwrap();
+    assert_eq!(destination.url, "https://crm.example/hooks?a=b");
+    assert_eq!(destination.secret.as_ref().unwrap().as_str(), "crm-signing");
+    assert_eq!(destination.uncertain, forebay_core::model::message::UncertainPolicy::Hold);
+    assert_eq!(destination.deadline, Duration::from_secs(2));
+    assert_eq!(destination.limits.bytes, 2 * 1_024 * 1_024);
+    assert_eq!(destination.retry.failures_max, 3);
+    assert_eq!(destination.weight, 4);
+}
+
+// FLG-1
+#[test]
+fn unknown_keys_report_line_and_suggestion() {
+    assert_rejected(
+        "[inbound]\nworkers_per_pack = 4\n\nworker_per_pack = 8\n[flows]\ndeadline_ms = 1\n[destinations.crm]\nurl = \
+         'http://a'\ndeadline = 5\n[zebra]\n",
+        &[
+            ("FOREBAY_INBOUND_WORKER_PER_PACK", "8"),
+            ("FOREBAY_DESTINATIONS_CRM_URL", "x"),
+            ("FOREBAY_DATABASE_URL", "y"),
+            ("FOREBAY_FOO", "z"),
+        ],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
+              forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
+              forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, tenant_weights, tenants, operational_events, proxy, publish, readers, retention, send, shutdown, store, timeline
+              ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
+              ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
+              ignoring unknown environment variable FOREBAY_FOO"#]],
+    );
+}
+
+#[test]
+fn kubernetes_service_variables_produce_one_warning() {
+    let suffixes = "SERVICE_HOST SERVICE_PORT SERVICE_PORT_HTTP PORT PORT_80_TCP PORT_80_TCP_PROTO PORT_80_TCP_PORT \
+                    PORT_80_TCP_ADDR PORT_53_UDP";
+    // A Service can be named after any section, such as `forebay-admin`, so no key may end like these variables.
+    let services = properties(&SCHEMA).map(|(section, _)| sources::env_var(section)).chain(["FOREBAY".to_owned()]);
+    for service in services {
+        let names: Vec<_> = suffixes.split(' ').map(|suffix| format!("{service}_{suffix}")).collect();
+        let environment: Vec<_> = names.iter().map(|name| (name.as_str(), "tcp://10.0.0.1:80")).collect();
+        let warnings = load("", &environment).unwrap().warnings;
+        assert!(matches!(&warnings[..], [warning] if warning.contains(&names.join(", "))), "{warnings:?}");
+    }
+}
+
+#[test]
+fn no_key_echoes_a_credential() {
+    let sections = properties(&SCHEMA).map(|(name, schema)| match schema["additionalProperties"].is_object() {
+        true => (format!("{name}.a"), &schema["additionalProperties"]),
+        false => (name.to_owned(), schema),
+    });
+    for (section, schema) in sections {
+        let required = match section.as_str() {
+            "destinations.a" => "url = 'https://a.example'",
+            "readers.a" => "origin = 'https://a.example'",
+            _ => "",
+        };
+        for (key, _) in properties(schema) {
+            let required = if required.starts_with(key) { "" } else { required };
+            for value in ["'https://u:hunter2@a'", "['https://u:hunter2@a']", "'whsec_hunter2='", "'hunter2", "hunter2"]
+            {
+                let error = load(&format!("[{section}]\n{required}\n{key} = {value}\n"), &[]).err();
+                assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn debug_output_omits_credentials() {
+    let file = "admin.token = 'hunter2-hunter2-hunter2'\ndatabase.url = 'mysql://u:hunter2@db/a'\n\
+                checkpoints = { bucket = 'b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
+                destinations.a.url = 'https://a.example/hunter2?key=hunter2'\n\
+                readers.a = { pack = 'a', origin = 'https://a.example/hunter2' }";
+    let config = format!("{:?}", load(file, &[("FOREBAY_ADMIN_TOKNE", "hunter2")]).unwrap());
+    assert!(!config.contains("hunter2"), "{config}");
+}
+
+#[test]
+fn invalid_values_report_source_and_expected_type() {
+    assert_rejected(
+        "tenants = 'default'\n[inbound]\nworkers_per_pack = -1\nstage_timing = 1\n[log]\nformat = 'xml'\n[intake]\nlisten \
+         = 'localhost'\n[admin]\ntoken = 12345\n",
+        &[("FOREBAY_FLOW_DEADLINE_MS", "10s"), ("FOREBAY_STORE_SHARDS", "-1")],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 1: `tenants` must be an array of strings
+              forebay.toml line 3: `inbound.workers_per_pack` must be an integer from 0 to 1024
+              forebay.toml line 4: `inbound.stage_timing` must be true or false
+              forebay.toml line 6: `log.format` must be one of text, json
+              forebay.toml line 8: `intake.listen` must be an IP address and port, such as 127.0.0.1:8080 or [::1]:8080
+              forebay.toml line 10: `admin.token` must be a non-empty string
+              environment variable FOREBAY_FLOW_DEADLINE_MS: `flow.deadline_ms` must be an integer from 10 to 600000
+              environment variable FOREBAY_STORE_SHARDS: `store.shards` must be an integer from 1 to 64"#]],
+    );
+}
+
+#[test]
+fn toml_syntax_error_reports_line() {
+    assert_rejected(
+        "[inbound]\nworkers_per_pack = = 4\n",
+        &[],
+        expect![[r#"
+        invalid configuration:
+          forebay.toml line 2: extra `=`, expected nothing"#]],
+    );
+}
+
+#[test]
+fn checks_cross_key_constraints() {
+    assert_rejected(
+        "tenants = ['a', 'A', 'a']\n[intake]\nlisten = '127.0.0.1:9'\nbytes_max_mib = 10\n[store]\nqueue_max_mib = \
+         20\n[admin]\nlisten = '127.0.0.1:9'\n[inbound]\nlease_seconds = 12\nretry_initial_ms = 2\nretry_max_ms = 1\n\
+         [publish]\nallow_networks = ['10.0.0.0/8', '10.0.0.1', '10.0.0.0/33', '::1/128']\n",
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 1: `tenants` contains `a` twice
+              forebay.toml line 2: `intake.body_max_mib` must not exceed `intake.bytes_max_mib`
+              forebay.toml line 2: `intake.body_max_mib` must not exceed `store.queue_max_mib`
+              forebay.toml line 8: `admin.listen` must differ from `intake.listen`
+              forebay.toml line 10: `inbound.lease_seconds` must be at least 15 (`flow.deadline_ms` plus 5 s)
+              forebay.toml line 11: `inbound.retry_initial_ms` must not exceed `inbound.retry_max_ms`
+              forebay.toml line 14: `publish.allow_networks` contains `10.0.0.1`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8
+              forebay.toml line 14: `publish.allow_networks` contains `10.0.0.0/33`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8"#]],
+    );
+}
+
+// RET-1, RET-2
+#[test]
+fn retention_must_cover_deduplication_window() {
+    assert_rejected(
+        "[retention]\nevents_days = 6\nmessages_days = 0\nfailed_days = 3\n",
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 2: `retention.events_days` must be an integer from 7 to 36525
+              forebay.toml line 3: `retention.messages_days` must be an integer from 1 to 36525
+              forebay.toml line 4: `retention.failed_days` must be 0 (keep forever) or at least 7, so that redeliveries are still deduplicated"#]],
+    );
+    let retention = load("[retention]\nevents_days = 7\nmessages_days = 1\nfailed_days = 7\n", &[]).unwrap().retention;
+    assert_eq!((retention.events_days, retention.messages_days, retention.failed_days), (7, 1, 7));
+    assert_eq!(load("", &[]).unwrap().retention, RetentionConfig::default());
+}
+
+#[test]
+fn rejects_invalid_destinations() {
+    assert_rejected(
+        "[destinations.none]\n[destinations.ftp]\nurl = 'ftp://a/'\n[destinations.path]\nurl = '/hooks'\n\
+         [destinations.user]\nurl = 'https://me:hunter2@a/'\n[destinations.fragment]\nurl = 'https://a/#b'\n\
+         [destinations.Big]\nurl = 'https://a/'\n[destinations.secret]\nurl = 'https://a/'\nsecret = \
+         'whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw'\n[destinations.retry]\nurl = 'https://a/'\nretry_initial_ms = \
+         5\nretry_max_ms = 4\n",
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 1: `destinations.none.url` is missing: add e.g. `url = "https://crm.example/hooks"`
+              forebay.toml line 3: `destinations.ftp.url` must begin with http:// or https://
+              forebay.toml line 5: `destinations.path.url` must begin with http:// or https://
+              forebay.toml line 7: `destinations.user.url` must not contain a user or a password: sign with `secret` instead
+              forebay.toml line 9: `destinations.fragment.url` must not contain a fragment
+              forebay.toml line 10: `destinations.Big` is invalid: `Big` is not a valid destination name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 14: `destinations.secret.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
+              forebay.toml line 17: `destinations.retry.retry_initial_ms` must not exceed `retry_max_ms`"#]],
+    );
+}
+
+// LAN-3
+#[test]
+fn permanent_statuses_accepts_only_failures() {
+    let load_statuses = |statuses: &str| {
+        load(&format!("[destinations.crm]\nurl = 'http://a/'\npermanent_statuses = {statuses}\n"), &[])
+    };
+    let config = load_statuses("['401', '404', '302']").unwrap();
+    assert_eq!(config.destinations.get(&"crm".parse().unwrap()).unwrap().permanent_statuses, [401, 404, 302]);
+    for invalid in ["200", "600", "soon", "-1"] {
+        let error = load_statuses(&format!("['404', '{invalid}']")).unwrap_err().to_string();
+        assert!(error.contains(&format!("`destinations.crm.permanent_statuses` contains `{invalid}`")), "{error}");
+    }
+}
+
+// LAN-2
+#[test]
+fn destination_limits_cannot_exceed_half_of_host_limits() {
+    let file = "[publish]\nin_flight_max = 100\n[timeline]\nclaimed_max = 60\n[destinations.greedy]\nurl = 'http://a/'\n\
+                in_flight_messages = 31\n[destinations.default]\nurl = 'http://a/'\n[destinations.half]\nurl = 'http://a/'\n\
+                in_flight_messages = 30\n";
+    assert_rejected(
+        file,
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 7: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 62
+              forebay.toml line 8: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 128"#]],
+    );
+    let low_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "1024"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "127")];
+    assert!(load(file, &low_limits).is_err(), "the smaller limit should apply");
+    let high_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "128"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "128")];
+    assert_eq!(load(file, &high_limits).unwrap().destinations.len(), 3);
+    let file = "[publish]\nin_flight_mib = 30\n[destinations.greedy]\nurl = 'http://a/'\nin_flight_mib = 16\n\
+                [destinations.half]\nurl = 'http://a/'\nin_flight_mib = 15\n";
+    assert_rejected(
+        file,
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 5: `destinations.greedy.in_flight_mib` is 16, but must not exceed half of `publish.in_flight_mib`: lower it, or raise that limit to at least 32"#]],
+    );
+}
+
+#[test]
+fn non_loopback_admin_listener_requires_token() {
+    let public = "[admin]\nlisten = '0.0.0.0:8081'\n";
+    assert_rejected(
+        public,
+        &[],
+        expect![[r#"
+        invalid configuration:
+          forebay.toml line 2: `admin.listen` is not a loopback address: set `admin.token` or `admin.token_file`, or listen on 127.0.0.1"#]],
+    );
+    assert_rejected(
+        public,
+        &[("FOREBAY_ADMIN_TOKEN", "short")],
+        expect![[r#"
+        invalid configuration:
+          environment variable FOREBAY_ADMIN_TOKEN: `admin.token` must be at least 16 visible ASCII characters"#]],
+    );
+    let both = "[admin]\ntoken = 'a-token-of-20-letters'\ntoken_file = '/run/token'\n";
+    assert_rejected(
+        both,
+        &[],
+        expect![[r#"
+        invalid configuration:
+          forebay.toml line 3: `admin.token_file` must not be set together with `admin.token`"#]],
+    );
+    let config = load(public, &[("FOREBAY_ADMIN_TOKEN", "a-token-of-20-letters")]).unwrap();
+    assert!(matches!(config.admin.token, Some(TokenSource::Inline(_))));
+}
+
+#[test]
+fn checkpoint_bucket_must_be_complete_and_exclusive() {
+    assert_rejected(
+        "[checkpoints]\ndirectory = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
+        &[],
+        expect![[r#"
+        invalid configuration:
+          forebay.toml line 3: `checkpoints.endpoint` requires `checkpoints.bucket`"#]],
+    );
+    assert_rejected(
+        "[checkpoints]\ndirectory = '/mnt/checkpoints'\nbucket = 'backups'\nendpoint = 's3.example.com'\n",
+        &[("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id")],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 1: `checkpoints.secret_access_key` is required with `checkpoints.bucket`
+              forebay.toml line 2: `checkpoints.directory` must not be set together with `checkpoints.bucket`
+              forebay.toml line 4: `checkpoints.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
+    );
+    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
+    let config = load("[checkpoints]\nbucket = 'backups'\ninterval_seconds = 0\n", &keys).unwrap();
+    assert!(
+        matches!(&config.checkpoints.storage, CheckpointStorageConfig::Bucket(bucket) if bucket.region == "us-east-1")
+    );
+    assert_eq!(config.checkpoints.interval, None);
+}
+
+// OBS-3
+#[test]
+fn debug_output_redacts_secrets() {
+    let config = load("[admin]\ntoken = 'a-token-of-20-letters'\n", &[]).unwrap();
+    assert!(!format!("{config:?}").contains("letters"));
+    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
+    let config = load("[checkpoints]\nbucket = 'backups'\n", &keys).unwrap();
+    assert!(!format!("{config:?}").contains("letters"));
+}
+
+// OBS-3
+#[test]
+fn proxy_credentials_are_never_shown() {
+    let config = load("", &[("FOREBAY_PROXY_URL", "http://user:letters@proxy:3128")]).unwrap();
+    assert!(config.proxy.is_some() && !format!("{config:?}").contains("letters"));
+    for url in ["socks5://user:letters@proxy", "http://user:letters", "http://user:letters@proxy/path"] {
+        let error = load("", &[("FOREBAY_PROXY_URL", url)]).unwrap_err().to_string();
+        assert!(error.contains("must have the form") && !error.contains("letters"), "{error}");
+    }
+}
+
+#[test]
+fn missing_file_error_includes_path() {
+    let sources = Sources { file: Some(Path::new("/nowhere/forebay.toml")), ..Sources::default() };
+    expect![[r#"
+        invalid configuration:
+          failed to read /nowhere/forebay.toml: No such file or directory (os error 2)"#]]
+    .assert_eq(&Config::load(&sources).unwrap_err().to_string());
+}
+
+#[test]
+fn every_key_has_a_description_a_valid_default_and_bounds_that_fit() {
+    let mut report = Report::default();
+    for (section, schema) in properties(&SCHEMA) {
+        let entry = schema.get("additionalProperties").filter(|entry| entry.is_object());
+        for (name, key) in properties(entry.unwrap_or(schema)) {
+            assert!(key["description"].is_string(), "{section}.{name} has no description");
+            if let Some(default) = key.get("default") {
+                validate(key, name, &mut default.clone(), &mut report);
+            }
+            if key["type"] == "integer" {
+                let table = json!({ name: key["maximum"].as_u64().expect(name) });
+                let table = if entry.is_some() { json!({ "a": table }) } else { table };
+                report.deserialize::<document::RawConfig>(json!({ section: table }));
+            }
+        }
+    }
+    assert_eq!(report.into_messages(), Vec::<String>::new());
+}
+
+#[test]
+fn variable_for_a_malformed_section_does_not_panic() {
+    assert_rejected(
+        "flow = 1\n",
+        &[("FOREBAY_FLOW_DEADLINE_MS", "100")],
+        expect![[r#"
+        invalid configuration:
+          forebay.toml line 1: `flow` must be a table"#]],
+    );
+}
+
+#[test]
+fn schema_is_up_to_date() {
+    expect_file!["../../../docs/reference/forebay.schema.json"].assert_eq(&format!("{:#}\n", *SCHEMA));
+}
+
+// FLG-1
+#[test]
+fn reference_is_up_to_date() {
+    expect_file!["../../../docs/reference/configuration.md"].assert_eq(&reference());
+}
+
+#[test]
+fn validates_public_url_and_reader_origins() {
+    assert_rejected(
+        "[intake]\npublic_url = 'hooks.example.com'\n[readers.a]\nreader = 'contacts'\norigin = 'https://user@a.example'\n\
+         [readers.b]\npack = 'Bad'\norigin = 'https://a.example/?x=1'\n[readers.c]\npack = 'hubspot'\nhost = 'a'\n",
+        &[],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 2: `intake.public_url` must begin with http:// or https://
+              forebay.toml line 3: `readers.a.pack` is missing: add e.g. `pack = "hubspot"`
+              forebay.toml line 5: `readers.a.origin` must not contain a user or a password
+              forebay.toml line 7: `readers.b.pack` is invalid: `Bad` is not a valid pack name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 8: `readers.b.origin` must not contain a query
+              forebay.toml line 9: `readers.c.origin` is missing: add e.g. `origin = "https://proxy.example.com"`
+              forebay.toml line 11: `readers.c.host` is not a known key; expected one of origin, pack, reader"#]],
+    );
+    let text = "[intake]\npublic_url = 'https://hooks.example.com/'\n[readers.eu]\npack = 'hubspot'\norigin = 'https://eu.example/v1'\n";
+    let config = load(text, &[]).unwrap();
+    assert_eq!(config.intake.public_url.as_deref(), Some("https://hooks.example.com"));
+    assert_eq!((config.readers[0].pack.as_str(), config.readers[0].reader.is_none()), ("hubspot", true));
+    assert_eq!(config.readers[0].origin.to_string(), "https://eu.example/v1");
+}
+
+// DRR-1
+#[test]
+fn validates_shard_weights() {
+    let load_weights =
+        |weights: &str| load(&format!("[store]\nshards = 2\n[timeline]\nshard_weights = {weights}\n"), &[]);
+    assert_eq!(load_weights("['1=4']").unwrap().shard_weights, [(1, 4)].into());
+    for invalid in ["['2=4']", "['0=0']", "['0=2', '0=3']", "['first=2']"] {
+        assert!(load_weights(invalid).is_err(), "{invalid}");
+    }
+}
+
+// DRR-1
+#[test]
+fn validates_tenant_weights() {
+    let load_weights =
+        |weights: &str| load(&format!("tenants = ['acme', 'globex']\ntenant_weights = {weights}\n"), &[]);
+    let config = load_weights("['acme=4', 'globex = 1000']").unwrap();
+    let expected = [("acme".parse().unwrap(), 4), ("globex".parse().unwrap(), 1_000)];
+    assert_eq!(config.tenant_weights, expected.into());
+    for (invalid, reason) in [
+        ("['umbrella=2']", "contains `umbrella`, which is not listed in `tenants`"),
+        ("['acme=2', 'acme=3']", "contains `acme` twice"),
+        ("['acme=0']", "invalid entry `acme=0`: expected `tenant=weight` with a weight from 1 to 1000"),
+        ("['acme=1001']", "invalid entry `acme=1001`"),
+        ("['acme']", "invalid entry `acme`"),
+        ("['=4']", "invalid entry `=4`"),
+    ] {
+        let error = load_weights(invalid).unwrap_err().to_string();
+        assert!(error.contains(reason), "{invalid}: {error}");
+    }
+}
+
+#[test]
+fn flow_destinations_cannot_be_configured() {
+    let error = load("[destinations.'flow:github']\nurl = 'http://a/'\n", &[]).unwrap_err().to_string();
+    assert!(error.contains("destinations.flow:github"), "{error}");
+}
+
+// LAN-6
+#[test]
+fn api_destinations_follow_file_rules() {
+    let parse = |name: &str, document: serde_json::Value| {
+        let name = name.parse().map_err(|error| format!("{error}"))?;
+        parse_destination(&name, &document.to_string(), InFlightMax { messages: 200, bytes: 64 << 20 })
+            .map_err(|problems| problems.join("\n"))
+    };
+    let file = "[publish]\nin_flight_max = 200\n[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm'\n\
+                ordering = 'hashed'\nordering_domains = 4\nweight = 3\npermanent_statuses = ['404']\nattempts_max = 2\n";
+    let document = serde_json::json!({
+        "url": "https://crm.example/hooks?a=b", "secret": "crm", "ordering": "hashed", "ordering_domains": 4, "weight": 3,
+        "permanent_statuses": ["404"], "attempts_max": 2,
+    });
+    let config = load(file, &[]).unwrap();
+    assert_eq!(parse("crm", document).unwrap(), *config.destinations.get(&"crm".parse().unwrap()).unwrap());
+    let invalid = serde_json::json!({
+        "url": "https://me:hunter2@a/", "secret": "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "weight": 0, "deadline": 5,
+        "permanent_statuses": [404], "uncertain": "maybe", "in_flight_messages": 101, "attempts_max": 1.5, "ordering": null,
+        "a.b": {"c": [[]]}, "retry_initial_ms": 18_446_744_073_709_551_615_u64,
+    });
+    expect![[r#"
+        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, idempotency_header, in_flight_messages, in_flight_mib, ordering, ordering_domains, partitions, permanent_statuses, rate_limit, retry_initial_ms, retry_max_ms, secret, subscribe, total_rate_limit, uncertain, url, weight
+        `destinations.crm.attempts_max` must be an integer from 1 to 1000000000
+        `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
+        `destinations.crm.ordering` must be one of none, exact, hashed
+        `destinations.crm.permanent_statuses[0]` must be a string
+        `destinations.crm.retry_initial_ms` must be an integer from 1 to 86400000
+        `destinations.crm.uncertain` must be one of retry, hold, end
+        `destinations.crm.weight` must be an integer from 1 to 1000
+        `destinations.crm.url` must not contain a user or a password: sign with `secret` instead
+        `destinations.crm.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
+        `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 100, or raise both to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
+    for name in ["", "a.b.c", "Big", "flow:github", "a/b", &"x".repeat(64)] {
+        let problem = parse(name, serde_json::json!({"url": "https://a/"})).unwrap_err();
+        assert!(problem.contains("is not a valid destination name"), "{name}: {problem}");
+    }
+    assert!(parse("crm", serde_json::json!({})).unwrap_err().contains("`destinations.crm.url` is missing"));
+}

@@ -1,0 +1,199 @@
+//! Raises the file descriptor limit and checks that the configuration fits in it.
+//!
+//! Running out of descriptors blocks new connections and prevents RocksDB and SQLite from opening files, so a low limit
+//! is reported at startup rather than under load.
+
+use forebay_core::lanes::DESCRIPTORS_FLOOR;
+use forebay_delivery::publish;
+use forebay_delivery::timeline;
+use forebay_inbound::intake;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::StartError;
+use forebay_config::{Config, PublishConfig};
+
+/// Descriptors reserved for connections to destinations.
+const RESERVED_CHANNELS: usize = 32;
+/// Allowance for listeners, tokio internals and standard streams.
+const OVERHEAD: usize = 24;
+/// The admin listener limits anonymous, admin and send connections separately.
+const ADMIN_KINDS: usize = 3;
+/// Range of the limit for each of these kinds.
+const ADMIN_CONNECTIONS_MIN: usize = 16;
+const ADMIN_CONNECTIONS_MAX: usize = 1_024;
+
+/// Raises and logs the descriptor limit. Fails if the configuration needs more.
+pub(super) fn ensure_limit(config: &Config) -> Result<(), StartError> {
+    let limit = raise_limit();
+    match limit {
+        Some(limit) => {
+            let ConnectionLimits { intake, admin } = ConnectionLimits::current(config);
+            tracing::info!(limit, intake_connections = intake, admin_connections = admin, "file descriptor limit");
+        }
+        None => tracing::info!("file descriptors are unlimited"),
+    }
+    check(config, limit)
+}
+
+/// Raises the soft limit to the hard limit. Returns the effective limit, or `None` if unlimited.
+fn raise_limit() -> Option<u64> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current == maximum {
+        return current;
+    }
+    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        Ok(()) => maximum,
+        Err(error) => {
+            tracing::warn!(%error, "failed to raise the file descriptor limit");
+            current
+        }
+    }
+}
+
+/// Fails unless `limit` covers intake, the host's own files and the publishing reserve.
+///
+/// A limit that is only too low for peak publishing logs a warning instead, since failed attempts are retried.
+fn check(config: &Config, limit: Option<u64>) -> Result<(), StartError> {
+    let Some(limit) = limit else { return Ok(()) };
+    let needed = ConnectionLimits::minimum(config).required(config);
+    if needed as u64 > limit {
+        return Err(StartError::Descriptors { requests_max: config.intake.requests_max, needed, limit });
+    }
+    if let Some(warning) = DescriptorBudget::with_limit(config, Some(limit)).warning_for(config.destinations.len()) {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
+/// Descriptor budget for destinations, which can be added at runtime.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DescriptorBudget {
+    limit: Option<u64>,
+    /// Descriptors needed for everything except destination connections.
+    baseline: usize,
+    in_flight_max: usize,
+    idle_connections_max: usize,
+}
+
+impl DescriptorBudget {
+    /// Creates a budget from the current process limit.
+    pub(super) fn new(config: &Config) -> Self {
+        Self::with_limit(config, getrlimit(Resource::Nofile).current)
+    }
+
+    fn with_limit(config: &Config, limit: Option<u64>) -> Self {
+        let needed = ConnectionLimits::within(config, limit).required(config);
+        let PublishConfig { in_flight_max, idle_connections_max, .. } = config.publish;
+        let baseline = needed.saturating_sub(reserved_channels(config));
+        Self { limit, baseline, in_flight_max, idle_connections_max }
+    }
+
+    /// Returns a warning if this many destinations could exhaust the limit at peak load.
+    pub(super) fn warning_for(&self, destinations: usize) -> Option<String> {
+        let limit = self.limit?;
+        let peak = self.baseline + publish::channels_max(self.in_flight_max, destinations, self.idle_connections_max);
+        (peak as u64 > limit).then(|| {
+            format!(
+                "too few file descriptors for peak load (need {peak}, limit {limit}): raise the limit (LimitNOFILE, \
+                 ulimit -n), or lower intake.requests_max, publish.in_flight_max or publish.idle_connections_max"
+            )
+        })
+    }
+}
+
+/// Connection limits of the listeners.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectionLimits {
+    pub(super) intake: usize,
+    /// Applies to each kind of connection.
+    pub(super) admin: usize,
+}
+
+impl ConnectionLimits {
+    /// Returns the limits that fit the process's descriptor limit.
+    pub(super) fn current(config: &Config) -> Self {
+        Self::within(config, getrlimit(Resource::Nofile).current)
+    }
+
+    /// Allows intake one connection per admitted request, and as many again for new clients.
+    fn minimum(config: &Config) -> Self {
+        Self { intake: 2 * config.intake.requests_max, admin: ADMIN_CONNECTIONS_MIN }
+    }
+
+    /// Each kind of admin connection gets up to a sixteenth of `limit`. Beyond its minimum, intake gets half of what
+    /// publishing then leaves spare. A connection flood therefore cannot starve destinations or readers.
+    fn within(config: &Config, limit: Option<u64>) -> Self {
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let mut limits = Self::minimum(config);
+        let spare = limit.saturating_sub(limits.required(config));
+        limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, limits.admin + spare / ADMIN_KINDS);
+        let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
+        limits.intake = config.intake.connections_max.clamp(limits.intake, limits.intake + spare / 2);
+        limits
+    }
+
+    /// Returns the descriptors that the host needs with these limits.
+    fn required(self, config: &Config) -> usize {
+        internal_descriptors(config)
+            + publish_reserve(config)
+            + intake::descriptors(self.intake)
+            + ADMIN_KINDS * self.admin
+    }
+}
+
+/// Returns the descriptors needed apart from client and destination connections.
+fn internal_descriptors(config: &Config) -> usize {
+    forebay_store::descriptors_max(config.store.writers, config.store.readers)
+        + timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
+        + OVERHEAD
+}
+
+/// Returns the descriptors reserved for publishing, so that accepted work can always finish. Includes the floor of free
+/// descriptors below which publishing is throttled.
+fn publish_reserve(config: &Config) -> usize {
+    DESCRIPTORS_FLOOR as usize + reserved_channels(config)
+}
+
+fn reserved_channels(config: &Config) -> usize {
+    config.publish.in_flight_max.min(RESERVED_CHANNELS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::config;
+    use super::*;
+
+    // WRK-3
+    #[test]
+    fn rejects_config_that_exceeds_limit() {
+        let defaults = config(&[]);
+        assert!(check(&defaults, None).is_ok());
+        assert!(check(&defaults, Some(1_024)).is_ok(), "defaults should fit the common limit");
+
+        let large = config(&[("intake.requests_max", "1000")]);
+        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 48;
+        assert!(check(&large, Some(needed as u64)).is_ok());
+        let error = check(&large, Some(1_024)).unwrap_err().to_string();
+        let expected = format!(
+            "intake.requests_max = 1000 needs {needed} file descriptors, but the limit is 1024: raise the limit \
+             (LimitNOFILE, ulimit -n), or lower intake.requests_max"
+        );
+        assert_eq!(error, expected);
+    }
+
+    // ADM-8
+    #[test]
+    fn intake_connections_fit_the_limit() {
+        let [low, medium, high] =
+            [1_024, 4_096, 65_536].map(|limit| ConnectionLimits::within(&config(&[]), Some(limit)).intake);
+        assert_eq!((low, high), (512, 8_192));
+        assert!((1_024..2_048).contains(&medium), "{medium}");
+    }
+
+    #[test]
+    fn raises_soft_limit_to_hard_limit() {
+        let raised = raise_limit();
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        assert_eq!((current, raised), (maximum, maximum));
+    }
+}

@@ -1,0 +1,282 @@
+//! Converts the configuration into each component's options, and logs the effective settings.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::lanes::Profile;
+use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_delivery::destinations::DestinationDeps;
+use forebay_delivery::publish::PublishOptions;
+use forebay_delivery::timeline::{
+    CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, S3Location, TimelineOptions,
+};
+use forebay_inbound::claim::ClaimOptions;
+use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
+use forebay_inbound::intake::IntakeOptions;
+use forebay_platform::outbound::ClientOptions;
+use forebay_platform::secrets::{Secret, Secrets};
+use forebay_store::{DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
+use forebay_tenants::Tenants;
+use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
+
+use super::descriptors::DescriptorBudget;
+use super::directories::Directories;
+use super::{RunningApp, StartError};
+use forebay_config::{BucketConfig, CheckpointStorageConfig, Config, QueueProfile, RetentionConfig};
+use forebay_supervisor::{RetentionOptions, SuperviseOptions};
+
+/// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
+const DRAIN_FRACTION: f64 = 0.6;
+
+pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreOptions, StartError> {
+    Ok(StoreOptions {
+        data: directories.data.clone(),
+        database_url: shared_database(config)?,
+        lease_clock: LeaseClock::Database,
+        shards: config.store.shards,
+        queue_requests_max: config.store.queue_requests_max,
+        queue_bytes_max: config.store.queue_bytes_max,
+        writers: config.store.writers,
+        readers: config.store.readers,
+        read_timeout: config.store.read_timeout,
+        timeouts: transaction_timeouts(config),
+    })
+}
+
+fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
+    TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease))
+}
+
+/// Returns the time after a deletion by which the server has ended all transactions that still saw the tenant.
+pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
+    if store.is_shared() { 2 * transaction_timeouts(config).total } else { Duration::ZERO }
+}
+
+/// Returns a new set of tenants that has only the configured ones.
+pub(super) fn tenant_directory(config: &Config) -> TenantDirectory {
+    config.tenants.iter().map(|name| (name.clone(), config.tenant_weights.get(name).copied().unwrap_or(1))).collect()
+}
+
+/// Returns the URL of the shared database, or `None` for local SQLite.
+pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, StartError> {
+    parse_database(config).map_err(StartError::Database)
+}
+
+/// Like [`shared_database`], but returns the bare error message.
+pub(super) fn parse_database(config: &Config) -> Result<Option<DatabaseUrl>, String> {
+    let parse = |url: &Secret| std::str::from_utf8(url.expose()).map_err(|error| error.to_string())?.parse();
+    config.database_url.as_ref().map(parse).transpose()
+}
+
+pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions {
+    GuestOptions {
+        cache_dir: directories.cache.clone(),
+        instances_max: config.guest.instances_max,
+        long_calls_max: long_calls_max(),
+        memory_bytes_max: config.guest.memory_bytes_max as u64,
+        ceilings: LimitCeilings {
+            fuel: config.guest.fuel_max_millions.saturating_mul(1_000_000),
+            output_bytes: config.guest.output_bytes_max as u64,
+            messages: config.guest.messages_max,
+            log_bytes: config.guest.log_bytes_max as u64,
+        },
+        compilations_max: config.guest.compilations_max,
+        compilation_timeout: config.guest.compilation_time_max,
+    }
+}
+
+pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> PublishOptions {
+    PublishOptions {
+        in_flight_max: config.publish.in_flight_max,
+        in_flight_bytes_max: config.publish.in_flight_bytes_max as u64,
+        response_bytes_max: config.publish.response_bytes_max,
+        allow_networks: config.publish.allow_networks.clone(),
+        tenant_networks: config.publish.tenant_networks.clone(),
+        ca_file: config.publish.ca_file.clone(),
+        deny_addresses: deny_addresses.into(),
+        idle_connections_max: config.publish.idle_connections_max,
+        connection_lifetime: config.publish.connection_lifetime,
+        proxy: config.proxy.clone(),
+    }
+}
+
+/// Builds the destination registry's dependencies. Stored destinations are validated like configured ones.
+pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store, tenants: &Tenants) -> DestinationDeps {
+    let descriptors = DescriptorBudget::new(config);
+    DestinationDeps {
+        configured: config.destinations.clone(),
+        configured_tenants: config.tenants.clone(),
+        in_flight_max: config.in_flight_max(),
+        check_capacity: Arc::new(move |destinations| descriptors.warning_for(destinations)),
+        secrets: secrets.clone(),
+        store: store.clone(),
+        tenants: tenants.clone(),
+    }
+}
+
+/// Builds the HTTP client options for readers and token requests, which share the `[publish]` network policy.
+pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
+    ClientOptions {
+        allow_networks: config.publish.allow_networks.clone(),
+        ca_file: config.publish.ca_file.clone(),
+        deny_addresses: deny_addresses.into(),
+        idle_connections_max: config.publish.idle_connections_max,
+        connection_lifetime: config.publish.connection_lifetime,
+        proxy: config.proxy.clone(),
+    }
+}
+
+/// Like [`outbound`], for the token endpoints that tenants choose. Those are many, and rarely called.
+pub(super) fn tenant_outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
+    ClientOptions {
+        allow_networks: config.publish.tenant_networks.clone(),
+        idle_connections_max: 0,
+        ..outbound(config, deny_addresses)
+    }
+}
+
+pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: &Directories) -> TimelineOptions {
+    TimelineOptions {
+        directory: directories.timeline.clone(),
+        lease: config.timeline.lease,
+        poll: config.timeline.poll,
+        claimed_max: config.timeline.claimed_max,
+        memory_bytes: config.timeline.memory_bytes,
+        floors: ResourceFloors::default(),
+        restart_policy: PANIC_RESTART_POLICY,
+        tenants: tenants.clone(),
+        shard_weights: config
+            .shard_weights
+            .iter()
+            .map(|(shard, weight)| (forebay_store::ShardId(*shard), *weight))
+            .collect(),
+        clock_uncertainty_max: config.timeline.clock_uncertainty_max,
+        checkpoints: checkpoints(config, directories),
+    }
+}
+
+fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions {
+    let storage = match config.checkpoints.storage.clone() {
+        CheckpointStorageConfig::Directory(dir) => {
+            CheckpointLocation::Directory(dir.unwrap_or_else(|| directories.checkpoints.clone()))
+        }
+        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(s3_location(bucket)),
+    };
+    CheckpointOptions {
+        location: storage,
+        interval: config.checkpoints.interval,
+        retained: config.checkpoints.retained,
+    }
+}
+
+pub(super) fn s3_location(config: BucketConfig) -> S3Location {
+    let BucketConfig { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file } = config;
+    S3Location { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file }
+}
+
+pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {
+    IntakeOptions {
+        connections_max: super::descriptors::ConnectionLimits::current(config).intake,
+        upload_bytes_max: config.intake.bytes_max,
+        // The store's queue has no per-tenant shares, so it must not be the tighter limit.
+        requests_max: config.intake.requests_max.min(config.store.queue_requests_max),
+        bytes_max: config.intake.bytes_max.min(config.store.queue_bytes_max),
+        tenants: tenants.clone(),
+        body_bytes_max: config.intake.body_bytes_max,
+        deadline: config.intake.deadline,
+        public_url: config.intake.public_url.clone(),
+    }
+}
+
+pub(super) fn supervise(
+    config: &Config,
+    tenants: &TenantDirectory,
+    directories: &Directories,
+    guests: &GuestHost,
+) -> SuperviseOptions {
+    let defaults = SuperviseOptions::default();
+    let claim = ClaimOptions {
+        max_processing_rows: config.inbound.max_processing_rows.and_then(NonZeroU32::new),
+        calls_waiting: guests.waiting_calls(),
+        ..ClaimOptions::default()
+    };
+    // A healthy pool reports progress at least once per poll interval, and whenever a flow finishes.
+    let progress_interval = claim.poll.max(config.flow.deadline);
+    SuperviseOptions {
+        tenants: tenants.clone(),
+        directory: directories.data.clone(),
+        execute: ExecuteOptions {
+            slots: config.inbound.workers_per_pack,
+            profile: profile(config.inbound.queue_profile),
+            tenants: tenants.clone(),
+            bodies_bytes_max: config.inbound.bodies_bytes_max,
+            deadline_max: config.flow.deadline,
+            lease: config.inbound.lease,
+            retry: RetryPolicy {
+                initial: config.inbound.retry_initial,
+                max: config.inbound.retry_max,
+                failures_max: config.inbound.failures_max,
+            },
+            stage_timing: config.inbound.stage_timing,
+        },
+        claim,
+        stall_timeout: defaults.stall_timeout.max(2 * progress_interval),
+        drain_timeout: drain_timeout(config.shutdown.timeout),
+        ..defaults
+    }
+}
+
+pub(super) fn retention(config: &Config) -> RetentionOptions {
+    let RetentionConfig { events_days, messages_days, failed_days, audit_days, start_after } = config.retention;
+    let policy = RetentionPeriods::from_days(events_days, messages_days, (failed_days > 0).then_some(failed_days));
+    RetentionOptions { policy, audit: DAY * audit_days, start_after }
+}
+
+fn profile(profile: QueueProfile) -> Profile {
+    match profile {
+        QueueProfile::Reserved => Profile::Reserved,
+        QueueProfile::DefaultHeavy => Profile::DefaultHeavy,
+    }
+}
+
+fn drain_timeout(timeout: Duration) -> Duration {
+    timeout.mul_f64(DRAIN_FRACTION)
+}
+
+/// Logs the effective settings and warns about risky ones.
+pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
+    let workers_per_pack = config.inbound.workers_per_pack;
+    let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
+    let admin_scheme = if config.admin.tls_cert_file.is_some() { "https" } else { "http" };
+    // OBS-2
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        intake = %running.intake_addr(),
+        admin = %running.admin_addr(),
+        console = %forebay_admin::console_url(admin_scheme, running.admin_addr()),
+        workers_per_pack,
+        max_processing_rows,
+        store_readers = config.store.readers,
+        store_queue_requests_max = config.store.queue_requests_max,
+        guest_instances_max = config.guest.instances_max,
+        publish_in_flight_max = config.publish.in_flight_max,
+        shards,
+        destinations = config.destinations.len(),
+        tenants = config.tenants.len(),
+        "server started"
+    );
+    if workers_per_pack == 0 {
+        tracing::warn!("inbound.workers_per_pack is 0; this host will not process work items");
+    }
+    if workers_per_pack > SLOTS_SAFE_MAX {
+        tracing::warn!(
+            workers_per_pack,
+            safe_max = SLOTS_SAFE_MAX,
+            "inbound.workers_per_pack exceeds the known safe maximum"
+        );
+    }
+}

@@ -1,0 +1,366 @@
+//! The handle to a running host, and ordered shutdown.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::ids::HostId;
+use forebay_delivery::publish::{PublishOptions, Publisher};
+use forebay_delivery::timeline::{Timeline, TimelineOptions};
+use forebay_inbound::execute::ReadTransport;
+use forebay_inbound::intake::{self, IntakeDeps, IntakeOptions, RejectionLog, RouteTable, SendAdmission};
+use forebay_platform::env::{self, Env};
+use forebay_platform::listener::Listener;
+use forebay_platform::secrets::Secrets;
+use forebay_store::Store;
+use forebay_wasm::{GuestHost, PackFile};
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::StartError;
+use crate::telemetry;
+use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_inbound::service::WorkItemService;
+use forebay_supervisor::history;
+use forebay_supervisor::operational_events::{OperationalEventOptions, OperationalEvents};
+use forebay_supervisor::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps};
+
+/// Handle to a running host. Created once the store is open; other components are added as they start.
+pub struct RunningApp {
+    env: Env,
+    store: Store,
+    metrics: PrometheusHandle,
+    intake_addr: SocketAddr,
+    admin_addr: SocketAddr,
+    stage: watch::Sender<Stage>,
+    upkeep: JoinHandle<()>,
+    history: Option<(JoinHandle<()>, DropGuard)>,
+    admin: Option<Service>,
+    intake: Option<Service>,
+    rejections: RejectionLog,
+    publisher: Option<Publisher>,
+    credentials: Option<Service>,
+    /// The registry follows changes in the store until the guard is dropped.
+    destinations: Option<(DestinationRegistry, DropGuard)>,
+    timeline: Option<(Timeline, CancellationToken)>,
+    supervisor: Option<Supervisor>,
+    retention: RetentionTask,
+    retention_service: Option<Service>,
+    operational_events: Option<AbortOnDropHandle<()>>,
+    guest_runtime: Option<GuestRuntime>,
+}
+
+/// A background task and its cancellation token.
+struct Service {
+    task: JoinHandle<()>,
+    stop: CancellationToken,
+}
+
+impl Service {
+    async fn shutdown(self) {
+        self.stop.cancel();
+        // A panic has already been logged, and the task has finished either way.
+        let _ = self.task.await;
+    }
+}
+
+/// Returns the number of guest threads: one per core, plus one so that short calls never wait behind long-running ones
+/// (see `long_calls_max`), even on a single core.
+pub(super) fn guest_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from) + 1
+}
+
+/// The tokio runtime for guests. Shuts down in the background on drop, because a blocking drop panics in async code.
+struct GuestRuntime(Option<Runtime>);
+
+impl GuestRuntime {
+    fn start() -> std::io::Result<(Self, Handle)> {
+        let runtime =
+            Builder::new_multi_thread().worker_threads(guest_threads()).thread_name("guest").enable_all().build()?;
+        let handle = runtime.handle().clone();
+        Ok((Self(Some(runtime)), handle))
+    }
+}
+
+impl Drop for GuestRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Error returned when shutdown times out. Unfinished work is reclaimed when its leases expire.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "shutdown timed out after {} s while {step}; unfinished work will be reclaimed when its leases expire",
+    timeout.as_secs()
+)]
+pub struct ShutdownError {
+    timeout: Duration,
+    step: &'static str,
+}
+
+impl RunningApp {
+    pub(super) fn new(
+        store: Store,
+        metrics: PrometheusHandle,
+        env: Env,
+        retention: RetentionTask,
+        [intake_addr, admin_addr]: [SocketAddr; 2],
+    ) -> Self {
+        let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
+        let (recorder, stop) =
+            (history::Recorder::new(store.clone(), metrics.clone(), env.clone()), CancellationToken::new());
+        let history = Some((env::spawn("history", recorder.run(stop.clone())), stop.drop_guard()));
+        Self {
+            env,
+            store,
+            metrics,
+            intake_addr,
+            admin_addr,
+            stage: watch::Sender::new(Stage::Starting),
+            upkeep,
+            history,
+            admin: None,
+            intake: None,
+            rejections: RejectionLog::default(),
+            publisher: None,
+            credentials: None,
+            destinations: None,
+            timeline: None,
+            supervisor: None,
+            retention,
+            retention_service: None,
+            operational_events: None,
+            guest_runtime: None,
+        }
+    }
+
+    /// Returns the address of the intake listener.
+    pub fn intake_addr(&self) -> SocketAddr {
+        self.intake_addr
+    }
+
+    /// Returns the address of the admin listener.
+    pub fn admin_addr(&self) -> SocketAddr {
+        self.admin_addr
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    pub(super) fn env(&self) -> &Env {
+        &self.env
+    }
+
+    /// Returns the intake and admin addresses.
+    pub(super) fn addresses(&self) -> [SocketAddr; 2] {
+        [self.intake_addr, self.admin_addr]
+    }
+
+    pub(super) fn serve_admin(&mut self, listener: Listener, options: AdminOptions) {
+        let deps = AdminDeps {
+            store: self.store.clone(),
+            metrics: self.metrics.clone(),
+            rejections: self.rejections.clone(),
+            stage: self.stage.subscribe(),
+            env: self.env.clone(),
+            retention: self.retention.clone(),
+        };
+        let stop = CancellationToken::new();
+        let task = env::spawn("admin", admin::serve(listener, options, deps, stop.clone()));
+        self.admin = Some(Service { task, stop });
+    }
+
+    pub(super) fn start_publisher(
+        &mut self,
+        options: PublishOptions,
+        registry: DestinationRegistry,
+        secrets: Secrets,
+    ) -> Result<(), StartError> {
+        let destinations = registry.subscribe().borrow().clone();
+        let (tenants, stop) = (registry.tenants().clone(), CancellationToken::new());
+        let task = env::spawn("credentials", Arc::clone(tenants.credentials()).run(stop.clone()));
+        self.credentials = Some(Service { task, stop });
+        let publisher =
+            Publisher::start(options, &destinations, self.store.clone(), secrets, tenants, self.env.clone())?;
+        let stop = CancellationToken::new();
+        env::spawn("destinations", registry.clone().run(publisher.clone(), stop.clone()));
+        self.publisher = Some(publisher);
+        self.destinations = Some((registry, stop.drop_guard()));
+        Ok(())
+    }
+
+    pub(super) async fn start_timeline(&mut self, options: TimelineOptions, host_id: HostId) -> Result<(), StartError> {
+        let publisher = self.publisher.clone().expect("publisher must start before the timeline");
+        let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
+        let destinations = registry.subscribe();
+        let stop = CancellationToken::new();
+        let (store, env) = (self.store.clone(), self.env.clone());
+        let timeline = Timeline::start(options, host_id, destinations, store, publisher, env, stop.clone()).await?;
+        self.timeline = Some((timeline, stop));
+        Ok(())
+    }
+
+    pub(super) async fn start_supervisor(
+        &mut self,
+        options: SuperviseOptions,
+        packs: Vec<PackFile>,
+        guests: GuestHost,
+        caller: Arc<dyn ReadTransport>,
+        routes: RouteTable,
+    ) -> Result<(), StartError> {
+        let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::GuestRuntime)?;
+        self.guest_runtime = Some(threads);
+        let (store, env) = (self.store.clone(), self.env.clone());
+        let deps = SupervisorDeps {
+            resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().resources())),
+            service: WorkItemService::new(store.clone()),
+            store,
+            guests,
+            routes,
+            env,
+            caller,
+            guest_runtime,
+        };
+        self.supervisor = Some(Supervisor::start(options, packs, deps).await?);
+        Ok(())
+    }
+
+    pub(super) fn start_operational_events(&mut self, options: OperationalEventOptions) {
+        let (timeline, _) = self.timeline.clone().expect("the timeline must start before operational events");
+        let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
+        let credentials = Arc::clone(registry.tenants().credentials());
+        let task =
+            OperationalEvents { options, store: self.store.clone(), timeline, credentials, env: self.env.clone() };
+        self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
+    }
+
+    /// Starts the deletion of expired rows and the erasure of deleted tenants.
+    pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
+        let stop = CancellationToken::new();
+        let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
+        let erasure = Arc::clone(registry.tenants().resources()).run_erasure(erasure_grace, stop.clone());
+        let retention = self.retention.clone().run(stop.clone());
+        let task = env::spawn("retention", async {
+            tokio::join!(retention, erasure);
+        });
+        self.retention_service = Some(Service { task, stop });
+    }
+
+    pub(super) fn serve_intake(
+        &mut self,
+        listener: Listener,
+        options: IntakeOptions,
+        backlog_max: u64,
+        routes: RouteTable,
+        secrets: Secrets,
+    ) {
+        let stop = CancellationToken::new();
+        let (store, env) = (self.store.clone(), self.env.clone());
+        let intake = Arc::new(admin::IntakeRoutes {
+            table: routes.clone(),
+            secrets: secrets.clone(),
+            public_url: options.public_url.clone(),
+            scheme: listener.scheme(),
+            address: self.intake_addr,
+        });
+        let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
+        let sends = Arc::new(SendAdmission::new(options.clone(), backlog_max, self.store.clone()));
+        let service = intake::serve(listener, options, deps, stop.clone());
+        self.intake = Some(Service { task: env::spawn("intake", service), stop });
+        if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some((destinations, _))) =
+            (&self.supervisor, &self.timeline, &self.publisher, &self.destinations)
+        {
+            let (supervisor, timeline, publisher) = (supervisor.clone(), timeline.clone(), publisher.clone());
+            let destinations = destinations.clone();
+            self.stage.send_replace(Stage::Serving { supervisor, timeline, publisher, intake, destinations, sends });
+        }
+    }
+
+    /// Stops all components in order, giving up after `timeout`.
+    pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
+        let step = watch::Sender::new("starting shutdown");
+        let result = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
+        let last_step = *step.borrow();
+        match result {
+            Ok(()) => {
+                tracing::info!("server stopped");
+                Ok(())
+            }
+            Err(_) => Err(ShutdownError { timeout, step: last_step }),
+        }
+    }
+
+    async fn stop_in_order(&mut self, step: &watch::Sender<&'static str>) {
+        self.stage.send_replace(Stage::Stopping);
+        self.operational_events = None;
+        if let Some(intake) = self.intake.take() {
+            step.send_replace("draining intake requests");
+            intake.shutdown().await;
+        }
+        if let Some(retention_service) = self.retention_service.take() {
+            step.send_replace("stopping retention");
+            retention_service.shutdown().await;
+        }
+        if let Some(supervisor) = self.supervisor.take() {
+            step.send_replace("finishing executions");
+            supervisor.drain().await;
+        }
+        if let Some((timeline, stop)) = self.timeline.take() {
+            step.send_replace("settling claimed messages");
+            stop.cancel();
+            timeline.stopped().await;
+        }
+        self.destinations = None;
+        if let Some(publisher) = self.publisher.take() {
+            step.send_replace("recording delivery outcomes");
+            publisher.drain().await;
+        }
+        if let Some(credentials) = self.credentials.take() {
+            step.send_replace("saving refreshed tokens");
+            credentials.shutdown().await;
+        }
+        if let Some((task, stop)) = self.history.take() {
+            step.send_replace("saving the traffic history");
+            Service { task, stop: stop.disarm() }.shutdown().await;
+        }
+        if let Some(admin) = self.admin.take() {
+            step.send_replace("draining admin requests");
+            admin.shutdown().await;
+        }
+        step.send_replace("closing the store");
+        self.store.close().await;
+    }
+}
+
+impl Drop for RunningApp {
+    fn drop(&mut self) {
+        // Cancel the tasks that `shutdown` did not stop.
+        self.upkeep.abort();
+        for service in [self.intake.take(), self.retention_service.take(), self.credentials.take(), self.admin.take()]
+            .into_iter()
+            .flatten()
+        {
+            service.stop.cancel();
+        }
+        if let Some((_, stop)) = self.timeline.take() {
+            stop.cancel();
+        }
+    }
+}
+
+/// Drains histograms between scrapes.
+async fn run_metrics_upkeep(metrics: PrometheusHandle) {
+    loop {
+        env::sleep(forebay_platform::recorder::UPKEEP_INTERVAL).await;
+        metrics.run_upkeep();
+    }
+}

@@ -1,0 +1,67 @@
+//! Loads the admin bearer token.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use forebay_platform::secrets::Secret;
+
+use forebay_config::{TOKEN_BYTES_MIN, TokenSource};
+
+/// Maximum size of the token file. Lines after the first are ignored.
+const FILE_BYTES_MAX: u64 = 64 * 1_024;
+
+/// Reads the token from `source`, if there is one.
+pub(super) fn read(source: Option<&TokenSource>) -> Result<Option<Secret>, String> {
+    match source {
+        None => Ok(None),
+        Some(TokenSource::Inline(token)) => Ok(Some(token.clone())),
+        Some(TokenSource::File(path)) => {
+            // A path that does not exist may be the token itself, set under the wrong key.
+            let name = if path.exists() { path.to_string_lossy() } else { "the token file".into() };
+            let text = read_file(path).map_err(|reason| format!("{name} {reason}"))?;
+            let token = text.lines().next().unwrap_or_default().trim();
+            if token.len() < TOKEN_BYTES_MIN {
+                return Err(format!("the first line of {} is shorter than {TOKEN_BYTES_MIN} bytes", path.display()));
+            }
+            Ok(Some(Secret::new(token.as_bytes())))
+        }
+    }
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    let unreadable = |error: std::io::Error| format!("cannot be read: {error}");
+    // Check before opening: opening a FIFO blocks until it has a writer, and a device may never reach EOF.
+    if !std::fs::metadata(path).map_err(unreadable)?.is_file() {
+        return Err("is not a regular file".to_owned());
+    }
+    let mut text = String::new();
+    let file = File::open(path).map_err(unreadable)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
+    if text.len() as u64 > FILE_BYTES_MAX { Err(format!("is larger than {FILE_BYTES_MAX} bytes")) } else { Ok(text) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_error(path: &Path) -> String {
+        read(Some(&TokenSource::File(path.to_owned()))).unwrap_err()
+    }
+
+    #[test]
+    fn validates_token_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
+        std::fs::write(&file, "a-token-of-20-letters\na comment\n").unwrap();
+        let token = read(Some(&TokenSource::File(file.clone()))).unwrap().unwrap();
+        assert_eq!(token.expose(), b"a-token-of-20-letters");
+        std::fs::write(&file, "a".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
+        assert!(read_error(&file).ends_with("is larger than 65536 bytes"));
+        std::fs::write(&file, "short\n").unwrap();
+        assert!(read_error(&file).ends_with("is shorter than 16 bytes"));
+        assert_eq!(read_error(Path::new("/dev/zero")), "/dev/zero is not a regular file");
+        assert!(read_error(dir.path()).ends_with("is not a regular file"));
+        assert!(read_error(&dir.path().join("none")).contains("cannot be read"));
+    }
+}

@@ -1,0 +1,515 @@
+//! Pack supervision: installs packs, opens their routes, loads their generations and runs one worker pool per pack.
+//!
+//! [`Supervisor`] runs the periodic tick and wires up these components. Each depends only on those listed before it.
+//!
+//! | Component | Owns |
+//! |---|---|
+//! | `Loader` | the limit on concurrent generation loads |
+//! | `Routes` | the intake route table |
+//! | `ScheduleRunner` | the ticks of manifest schedules |
+//! | `Pools` | the worker pools and their readiness gates |
+//! | `Reconciler` | the set of loaded generations |
+//! | [`Rollouts`] | installation, activation and the upload limit |
+//! | [`Previewer`], [`Verifier`] | dry runs of past events |
+//!
+//! Invariants:
+//! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
+//! - A pack's pool starts once a generation is loaded and its gate is open. It runs until the host stops or a gap is
+//!   confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
+//! - A failure in one pack is reported through readiness and does not affect other packs.
+//! - The store is the source of truth for which generations are served. All hosts converge on it.
+
+mod gates;
+pub mod history;
+mod loader;
+pub mod operational_events;
+mod pool;
+mod pools;
+mod preview;
+mod readiness;
+mod reconciler;
+mod recording;
+mod retention;
+mod rollout;
+mod routes;
+mod schedules;
+mod start;
+mod sweeper;
+mod tasks;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+use parking_lot::{Mutex, MutexGuard};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::start::CONFIGURED_VERSION;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
+use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
+use forebay_inbound::intake::{RouteConflict, RouteTable};
+use forebay_inbound::service::WorkItemService;
+use forebay_platform::env::{self, Env};
+use forebay_store::{Store, StoreError};
+use forebay_tenants::ResourceCache;
+use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
+use metrics::{describe_counter, describe_gauge, gauge};
+pub use pool::Pool;
+pub use preview::{
+    Cost, Difference, PREVIEW_EVENTS_MAX, Preview, PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX,
+};
+pub use readiness::Readiness;
+pub use recording::Recording;
+pub use retention::{CompletedPass, PassStats, RetentionOptions, RetentionPhase, RetentionProgress, RetentionTask};
+pub use rollout::{GenerationSwitch, InstalledPack, RolloutError, Rollouts, UploadPermit};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+pub use verify::{RunComparison, Verification, VerifiedRun, Verifier};
+
+use self::loader::Loader;
+use self::pools::Pools;
+use self::readiness::StallLog;
+use self::reconciler::Reconciler;
+use self::routes::Routes;
+use self::schedules::ScheduleRunner;
+use self::start::Staged;
+use self::sweeper::Sweeper;
+use self::tasks::TaskSet;
+
+/// Timeout for each store probe and check.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Registers descriptions for this module's metrics.
+pub fn describe() {
+    describe_gauge!("forebay_guest_generations", "Generations whose compiled code is in memory");
+    describe_gauge!("forebay_guest_instances", "Guest instances currently executing a call");
+    describe_gauge!("forebay_guest_calls_waiting", "Guest calls waiting for an instance");
+    describe_gauge!("forebay_stale_rows", "Processing work items with an expired lease, across all hosts");
+    describe_gauge!("forebay_readiness_failed_checks", "Failed schema, privilege or coverage checks that block claims");
+    describe_counter!("forebay_pools_stopped_total", "Worker pools stopped by a failed readiness check");
+    describe_gauge!("forebay_stalls", "Failing store operations, failed checks and worker pools without progress");
+    retention::describe();
+    describe_counter!(pool::REBUILDS, "Claim scheduler rebuilds, by reason");
+}
+
+/// Configuration for a [`Supervisor`].
+#[derive(Debug, Clone)]
+pub struct SuperviseOptions {
+    /// Tenants that this host serves.
+    pub tenants: TenantDirectory,
+    /// Data directory. It is monitored for free disk space, and records the configured forwards.
+    pub directory: PathBuf,
+    /// Claim scheduler options.
+    pub claim: ClaimOptions,
+    /// Executor options.
+    pub execute: ExecuteOptions,
+    /// Interval between supervisor ticks. Bounds how long an activation on another host takes to reach this one.
+    pub reconcile_interval: Duration,
+    /// How long an unreferenced generation stays loaded.
+    pub linger: Duration,
+    /// A pool that makes no progress for this long is reported as not ready. Must exceed both the poll interval and the
+    /// flow deadline.
+    pub stall_timeout: Duration,
+    /// Grace period for running executions at shutdown. Work items still running afterwards are released.
+    pub drain_timeout: Duration,
+}
+
+impl Default for SuperviseOptions {
+    fn default() -> Self {
+        Self {
+            tenants: TenantDirectory::default(),
+            directory: PathBuf::from("."),
+            claim: ClaimOptions::default(),
+            execute: ExecuteOptions::default(),
+            reconcile_interval: Duration::from_secs(2),
+            linger: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(60),
+            drain_timeout: Duration::from_secs(15),
+        }
+    }
+}
+
+/// Dependencies of a [`Supervisor`].
+#[derive(Clone)]
+pub struct SupervisorDeps {
+    /// Source of per-tenant settings, if there are any.
+    pub resources: Option<Arc<ResourceCache>>,
+    /// Database handle.
+    pub store: Store,
+    /// The service that worker pools use.
+    pub service: WorkItemService,
+    /// The guest engine.
+    pub guests: GuestHost,
+    /// Intake route table, which the supervisor keeps up to date.
+    pub routes: RouteTable,
+    /// Clock and source of randomness.
+    pub env: Env,
+    /// Client that performs the readers' outbound calls.
+    pub caller: Arc<dyn ReadTransport>,
+    /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
+    pub guest_runtime: Handle,
+}
+
+/// Error returned by [`Supervisor::start`].
+#[derive(Debug, thiserror::Error)]
+pub enum SuperviseError {
+    /// Two files contain the same pack.
+    #[error("pack `{0}` is specified more than once: pass only one file per pack")]
+    DuplicatePack(PackName),
+    /// Two packs declare the same route.
+    #[error(transparent)]
+    Conflict(#[from] RouteConflict),
+    /// A pack could not be read.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// A file in the data directory could not be read or written.
+    #[error("failed to access {}: {error}", path.display())]
+    File {
+        /// Path of the file.
+        path: PathBuf,
+        /// The cause.
+        error: std::io::Error,
+    },
+    /// A store operation failed.
+    #[error("failed to install packs: {0}")]
+    Store(#[from] StoreError),
+}
+
+/// Manages this host's generations and worker pools. Clones share the same state.
+#[derive(Clone)]
+pub struct Supervisor {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    options: SuperviseOptions,
+    deps: SupervisorDeps,
+    generations: Generations,
+    routes: Arc<Routes>,
+    pools: Arc<Pools>,
+    reconciler: Arc<Reconciler>,
+    rollouts: Rollouts,
+    previewer: Previewer,
+    verifier: Verifier,
+    /// Notified to run a tick before the reconcile interval elapses.
+    wakeup: Notify,
+    sweeper: Sweeper,
+    probes: PressureProbes,
+    state: Mutex<State>,
+    tasks: TaskSet,
+    stop: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    /// Errors for startup pack files that failed to replace the active generation.
+    activation_errors: Vec<(Staged, RolloutError)>,
+    stall_log: StallLog,
+    /// Error from the last store probe, if it failed.
+    store_error: Option<String>,
+}
+
+impl Supervisor {
+    /// Installs any new files in `packs`, opens the routes of all active generations, and starts loading and serving
+    /// them in the background.
+    pub async fn start(
+        options: SuperviseOptions,
+        packs: Vec<PackFile>,
+        deps: SupervisorDeps,
+    ) -> Result<Self, SuperviseError> {
+        let supervisor = Self::new(options, deps);
+        let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
+        deps.store.ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
+        let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
+        supervisor.check_gates().await;
+        reconciler.reconcile().await?;
+        tasks.track(env::spawn("supervisor", supervisor.clone().run()));
+        tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
+        if !staged.is_empty() {
+            tasks.track(env::spawn("startup activation", supervisor.clone().activate_staged(staged)));
+        }
+        Ok(supervisor)
+    }
+
+    /// Creates a supervisor without starting any pools or tasks.
+    fn new(options: SuperviseOptions, deps: SupervisorDeps) -> Self {
+        let probes = PressureProbes::new(deps.store.clone(), options.directory.clone());
+        let (generations, tasks, stop) = (Generations::default(), TaskSet::default(), CancellationToken::new());
+        let loader = Loader::new(deps.store.clone(), deps.guests.clone());
+        let routes = Arc::new(Routes::new(deps.store.clone(), deps.routes.clone(), options.tenants.clone()));
+        let pools = Arc::new(Pools::new(options.clone(), deps.clone(), generations.clone(), stop.clone()));
+        let reconciler = Arc::new(Reconciler::new(
+            &deps,
+            options.linger,
+            generations.clone(),
+            loader.clone(),
+            Arc::clone(&routes),
+            Arc::clone(&pools),
+            tasks.clone(),
+        ));
+        let previewer = Previewer::new(&deps, loader.clone(), options.execute.deadline_max);
+        let verifier = Verifier::new(&deps, loader.clone(), options.execute.deadline_max);
+        let rollouts =
+            Rollouts::new(deps.store.clone(), deps.env.clone(), loader, Arc::clone(&routes), Arc::clone(&reconciler));
+        let shared = Shared {
+            options,
+            deps,
+            generations,
+            routes,
+            pools,
+            reconciler,
+            rollouts,
+            previewer,
+            verifier,
+            wakeup: Notify::new(),
+            sweeper: Sweeper::new(),
+            probes,
+            state: Mutex::default(),
+            tasks,
+            stop,
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Returns the component that installs, activates and drains generations.
+    pub fn rollouts(&self) -> &Rollouts {
+        &self.shared.rollouts
+    }
+
+    /// Returns the component that compares generations on past events.
+    pub fn previewer(&self) -> &Previewer {
+        &self.shared.previewer
+    }
+
+    /// Returns the component that checks past runs for determinism.
+    pub fn verifier(&self) -> &Verifier {
+        &self.shared.verifier
+    }
+
+    /// Activates the generations that were staged at startup, in order. Waits out store outages, but never overrides an
+    /// activation that happened in the meantime.
+    async fn activate_staged(self, staged: Vec<Staged>) {
+        for staged in staged {
+            let generation = generation_label(&staged.pack, staged.number);
+            while let Err(error) = self.rollouts().activate(&staged.pack, staged.number, Some(staged.replaces)).await {
+                match error {
+                    RolloutError::Store(
+                        StoreError::Busy { .. } | StoreError::Unavailable(_) | StoreError::Unknown(_),
+                    ) => {
+                        tracing::warn!(generation, %error, "failed to activate pack at startup; will retry");
+                        env::sleep(self.shared.options.reconcile_interval).await;
+                        continue;
+                    }
+                    RolloutError::Conflict(_) => tracing::info!(generation, %error, "skipped activation at startup"),
+                    error => {
+                        tracing::error!(generation, %error, "failed to activate pack at startup");
+                        self.state().activation_errors.push((staged, error));
+                    }
+                }
+                break;
+            }
+        }
+    }
+
+    async fn run(self) {
+        loop {
+            tokio::select! {
+                () = self.shared.stop.cancelled() => return,
+                () = env::sleep(self.shared.options.reconcile_interval) => {}
+                () = self.shared.wakeup.notified() => {}
+            }
+            self.tick().await;
+        }
+    }
+
+    async fn run_schedules(self) {
+        let Shared { options, deps, routes, .. } = &*self.shared;
+        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone());
+        loop {
+            if let Err(error) = runner.poll(&routes.scheduled(), &options.tenants).await {
+                tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
+                env::sleep(options.reconcile_interval).await;
+            }
+            env::sleep(schedules::POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs one supervision cycle: probes the store, reports pressure to the pools, restarts dead tasks, sweeps lanes
+    /// and reconciles generations.
+    pub async fn tick(&self) {
+        self.maintain_pools().await;
+        let stalls = self.stalls();
+        self.state().stall_log.report(&stalls, self.shared.deps.env.clock.monotonic());
+        // The probe already reports store outages. The current generations keep serving in the meantime.
+        if let Err(error) = self.shared.reconciler.reconcile().await {
+            tracing::debug!(%error, "failed to reconcile generations");
+        }
+        self.record_guest_metrics();
+    }
+
+    /// Updates the guest gauges, which reveal retired generations that were never freed.
+    fn record_guest_metrics(&self) {
+        let guests = &self.shared.deps.guests;
+        gauge!("forebay_guest_calls_waiting").set(guests.waiting_calls().count());
+        let usage = guests.usage();
+        gauge!("forebay_guest_generations").set(usage.generations as f64);
+        gauge!("forebay_guest_instances").set(usage.instances as f64);
+    }
+
+    async fn maintain_pools(&self) {
+        let store_error = match timeout(PROBE_TIMEOUT, self.shared.deps.store.probe()).await {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!("timed out after {} s", PROBE_TIMEOUT.as_secs())),
+        };
+        let probe = if store_error.is_none() { ProbeStatus::Succeeded } else { ProbeStatus::Failed };
+        self.record_store_probe(store_error);
+        self.shared.pools.maintain(self.shared.probes.measure(probe));
+        if probe == ProbeStatus::Succeeded {
+            self.check_gates().await;
+            self.record_stale_rows().await;
+            self.sweep().await;
+            self.record_legacy_completions().await;
+        }
+    }
+
+    /// Runs the gate checks. Schedules another tick at once if the coverage scan is incomplete.
+    async fn check_gates(&self) {
+        self.shared.pools.check_gates().await;
+        if self.shared.pools.gates().has_pending_scan() {
+            self.shared.wakeup.notify_one();
+        }
+    }
+
+    async fn record_legacy_completions(&self) {
+        let SupervisorDeps { store, env, .. } = &self.shared.deps;
+        for pack in self.shared.pools.gates().legacy_packs() {
+            if let Ok(Err(error)) = timeout(PROBE_TIMEOUT, store.record_legacy_completions(&pack, env)).await {
+                tracing::debug!(%pack, %error, "failed to record the events that legacy workers completed");
+            }
+        }
+    }
+
+    async fn sweep(&self) {
+        match timeout(PROBE_TIMEOUT, self.shared.sweeper.tick(&self.shared.deps.store)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::debug!(%error, "lane sweep failed"),
+            Err(_) => tracing::debug!("lane sweep timed out"),
+        }
+    }
+
+    /// Updates the gauge of work items whose lease has expired and that are waiting to be reclaimed.
+    async fn record_stale_rows(&self) {
+        for pack in self.shared.pools.packs() {
+            let now = self.shared.deps.env.now();
+            if let Ok(Ok(rows)) = timeout(PROBE_TIMEOUT, self.shared.deps.store.processing_rows(&pack, now)).await {
+                gauge!("forebay_stale_rows", "pack" => pack.to_string()).set(rows.stale as f64);
+            }
+        }
+    }
+
+    fn record_store_probe(&self, store_error: Option<String>) {
+        let mut state = self.state();
+        if store_error != state.store_error {
+            match &store_error {
+                Some(error) => tracing::warn!(%error, "store probe failed"),
+                None => tracing::info!("store recovered"),
+            }
+        }
+        state.store_error = store_error;
+    }
+
+    /// Requests that this host claim the given work item next, if it is claimable.
+    ///
+    /// Returns `None` if the pack has no pool on this host or too many such requests are pending.
+    pub async fn run_next(&self, pack: &PackName, id: WorkItemId, class: QueueClass) -> Option<ManualClaimResult> {
+        self.shared.pools.run_next(pack, id, class).await
+    }
+
+    /// Triggers an immediate reconciliation, so that a generation with new work is loaded without waiting for the next
+    /// tick.
+    pub fn request_load(&self, pack: &PackName, number: GenerationNumber) {
+        // Clear any earlier load failure: the operator may have fixed the cause.
+        self.shared.reconciler.clear_load_error(pack, number);
+        self.shared.wakeup.notify_one();
+    }
+
+    /// Returns the generations of `pack` that are loaded on this host.
+    pub fn loaded_generations(&self, pack: &PackName) -> Vec<GenerationNumber> {
+        self.shared.generations.numbers(pack)
+    }
+
+    /// Returns the destinations declared by active, loaded packs, each paired with the declaring pack.
+    pub fn declared_destinations(&self) -> Vec<(PackName, DestinationName)> {
+        let mut destinations = Vec::new();
+        for (pack, number) in self.shared.routes.routed() {
+            if let Some(flow) = self.shared.generations.get(&pack, number) {
+                destinations
+                    .extend(flow.manifest().destinations.iter().map(|destination| (pack.clone(), destination.clone())));
+            }
+        }
+        destinations
+    }
+
+    /// Returns the manifest of a pack's active generation, if it is loaded.
+    pub fn active_manifest(&self, pack: &PackName) -> Option<Manifest> {
+        let (_, number) = self.shared.routes.routed().into_iter().find(|(name, _)| name == pack)?;
+        Some(Manifest::clone(self.shared.generations.get(pack, number)?.manifest()))
+    }
+
+    /// Returns `true` if this host processes events for `tenant`.
+    pub fn serves(&self, tenant: &TenantName) -> bool {
+        self.shared.options.tenants.serves(tenant)
+    }
+
+    /// Returns whether this host is ready, with the reasons if it is not.
+    pub fn readiness(&self) -> Readiness {
+        let mut reasons = Vec::new();
+        if self.shared.stop.is_cancelled() {
+            reasons.push("the host is shutting down".to_owned());
+        }
+        reasons.extend(self.shared.reconciler.unready_reasons());
+        reasons.extend(self.stalls());
+        reasons.extend(self.shared.routes.unready_reasons());
+        Readiness::from_reasons(reasons)
+    }
+
+    /// Returns the problems with the store and the pools that keep work from being processed (RDY-7).
+    fn stalls(&self) -> Vec<String> {
+        let mut reasons =
+            Vec::from_iter(self.state().store_error.as_ref().map(|error| format!("store probe failed: {error}")));
+        reasons.extend(self.shared.pools.unready_reasons());
+        reasons.extend(self.shared.deps.store.failing_operations());
+        reasons
+    }
+
+    /// Returns problems that do not affect readiness: startup pack files whose predecessor is still serving.
+    pub fn notes(&self) -> Vec<String> {
+        let routed = self.shared.routes.routed();
+        let describe = |(Staged { pack, replaces, .. }, error): &(Staged, RolloutError)| {
+            routed
+                .contains(&(pack.clone(), *replaces))
+                .then(|| format!("failed to activate the new version of pack `{pack}` at startup: {error}"))
+        };
+        self.state().activation_errors.iter().filter_map(describe).collect()
+    }
+
+    /// Stops claiming, waits up to the drain timeout for running executions, and releases the rest.
+    pub async fn drain(&self) {
+        self.shared.stop.cancel();
+        self.shared.tasks.abort_all().await;
+        self.shared.pools.drain().await;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.shared.state.lock()
+    }
+}

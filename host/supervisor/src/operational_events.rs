@@ -1,0 +1,183 @@
+//! Operational events: messages that tell the operator about dead work, stopped deliveries and lost authorizations.
+//!
+//! The store counts failures as they are committed. Once per interval, every host adds the conditions that it sees and
+//! offers a report of everything pending, with one message per kind. The store accepts one report per interval.
+//!
+//! Invariants:
+//! - Problems with delivering operational events cause no further ones (OBS-7).
+//! - A body contains only the host's own IDs, configured names and counts (A13).
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::lanes::BlockReason;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::{NewMessage, type_header};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_delivery::publish::GONE_REASON;
+use forebay_delivery::timeline::Timeline;
+use forebay_platform::env::{self, Env};
+use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
+use forebay_tenants::{CredentialState, Credentials, Listing};
+use serde_json::{Value, json};
+
+/// Maximum number of subjects listed in one message. The totals include the others.
+const ITEMS_MAX: usize = 50;
+
+type Incident<'a> = (&'a IncidentKey, &'a Occurrences);
+
+/// Where operational events go, and how often.
+#[derive(Debug, Clone)]
+pub struct OperationalEventOptions {
+    /// Tenant that owns the messages.
+    pub tenant: TenantName,
+    /// Destination of the messages.
+    pub destination: DestinationName,
+    /// Minimum time between two reports.
+    pub interval: Duration,
+    /// Time after which a lasting condition is reported again.
+    pub repeat: Duration,
+}
+
+/// The task that sends operational events.
+pub struct OperationalEvents {
+    pub options: OperationalEventOptions,
+    pub store: Store,
+    pub timeline: Timeline,
+    pub credentials: Arc<Credentials>,
+    pub env: Env,
+}
+
+impl OperationalEvents {
+    /// Runs forever. It can be cancelled at any point, because all of its state is in the store.
+    pub async fn run(self) {
+        let destination = &self.options.destination;
+        loop {
+            if !self.timeline.can_deliver_to(destination) {
+                tracing::warn!(%destination, "`operational_events.destination` does not exist: create it to get events");
+            } else if let Err(error) = self.report().await {
+                tracing::warn!(%error, "failed to store operational events; retrying");
+            }
+            env::sleep(self.options.interval).await;
+        }
+    }
+
+    async fn report(&self) -> Result<(), StoreError> {
+        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await].concat();
+        self.store.raise_incidents(conditions, self.options.repeat, self.env.now()).await?;
+        let pending = self.store.pending_incidents().await?;
+        if pending.incidents.is_empty() {
+            return Ok(());
+        }
+        let now = self.env.now();
+        let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
+        let messages =
+            incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, now)).collect();
+        let items = vec![SendItem { key: None, messages }];
+        let request = SendRequest { tenant: self.options.tenant.clone(), items, backlog_max: None, now };
+        self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
+    }
+
+    /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
+    async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
+        let gone = self.store.gates().await?.into_iter().filter(|gate| gate.reason.as_deref() == Some(GONE_REASON));
+        let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
+        let mut keys = Vec::new();
+        for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
+            // A tenant's first messages can reach a shard just before its new destination does.
+            let is_unknown = lane.blocked == Some(BlockReason::Capability) && !lane.name.destination.is_owned();
+            let endpoint = (lane.name.tenant, lane.name.destination);
+            if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
+                keys.push(IncidentKey::new(IncidentKind::BlockedDestination, endpoint.0, endpoint.1));
+            } else if matches!(lane.circuit, "open" | "half_open") {
+                keys.push(IncidentKey::new(IncidentKind::OpenCircuit, endpoint.0, endpoint.1));
+            }
+        }
+        Ok(keys)
+    }
+
+    async fn lost_authorizations(&self) -> Vec<IncidentKey> {
+        let mut keys = Vec::new();
+        for id in self.credentials.ids(&Listing::ALL) {
+            // A credential that awaits its first authorization has neither an error nor an expired token.
+            if let Ok(status) = self.credentials.status(&id)
+                && status.state == CredentialState::NeedsAuthorization
+                && (status.error.is_some() || status.expires_at.is_some())
+            {
+                let tenant = id.tenant.as_ref().map_or("", TenantName::as_str);
+                keys.push(IncidentKey::new(IncidentKind::LostAuthorization, tenant, &id.name));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        keys
+    }
+
+    /// Returns `true` if the incident concerns the lane that carries operational events.
+    fn is_own(&self, key: &IncidentKey) -> bool {
+        !matches!(key.kind, IncidentKind::DeadWorkItem | IncidentKind::LostAuthorization)
+            && key.tenant == self.options.tenant.as_str()
+            && key.subject == self.options.destination.as_str()
+    }
+
+    fn message(&self, incidents: &mut [Incident<'_>], now: Timestamp) -> NewMessage {
+        let (id, destination) = (MessageId::new(now, self.env.id_entropy()), self.options.destination.clone());
+        let message =
+            NewMessage::new(id, destination, "application/json", body(incidents, now).to_string().into(), now);
+        NewMessage { headers: vec![type_header(incidents[0].0.kind.into())], ..message }
+    }
+}
+
+/// Describes one or more incidents of the same kind, largest first.
+fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
+    incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
+    let IncidentKey { kind, tenant, subject } = incidents[0].0;
+    let (title, field, command) = match kind {
+        IncidentKind::DeadWorkItem => ("Dead work items", "pack", "event list --state dead"),
+        IncidentKind::DeadMessage => ("Dead messages", "destination", "message list --state dead"),
+        IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message list --state uncertain"),
+        IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane list"),
+        IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane list"),
+        IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential list"),
+    };
+    let item = |(key, occurrences): &Incident<'_>| {
+        json!({
+            "tenant": (!key.tenant.is_empty()).then_some(&key.tenant),
+            field: key.subject,
+            "count": occurrences.count,
+            "since": occurrences.since.to_string(),
+            "example": occurrences.example,
+        })
+    };
+    let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(item).collect();
+    let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();
+    let owner = if tenant.is_empty() { String::new() } else { format!(" in {tenant}") };
+    let others = if incidents.len() > 1 { format!(", and {} more", incidents.len() - 1) } else { String::new() };
+    json!({
+        "type": <&str>::from(kind),
+        "timestamp": now.to_string(),
+        "text": format!("{title}: {count} ({field} {subject}{owner}{others}). See `forebay {command}`."),
+        "data": {"count": count, "items_omitted": incidents.len() - items.len(), "items": items},
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // OBS-7
+    #[test]
+    fn storm_lists_the_largest_incidents_and_counts_all() {
+        let since = Timestamp::default();
+        let key = |count| IncidentKey::new(IncidentKind::DeadMessage, format!("t{count}"), "crm");
+        let all: Vec<_> = (1..=100).map(|count| (key(count), Occurrences { count, since, example: None })).collect();
+        let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), since);
+        assert!(
+            body["text"].as_str().unwrap().starts_with("Dead messages: 5050 (destination crm in t100, and 99 more)")
+        );
+        assert_eq!(body["data"]["items"].as_array().unwrap().len(), ITEMS_MAX);
+        assert_eq!(body["data"]["items_omitted"], 50);
+    }
+}

@@ -1,0 +1,150 @@
+//! Tests for scheduler restarts and pool shutdown, against a real store.
+
+use std::time::Duration;
+
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::work_item::WorkState;
+use forebay_inbound::claim::{ClaimOptions, HostPressure, ProbeStatus};
+use forebay_inbound::execute::ExecuteOptions;
+use forebay_inbound::execute::testing::{Harness, Step, succeed};
+use forebay_store::testing::pack;
+
+use super::Pool;
+use crate::readiness::unready_reason;
+
+fn pool(harness: &Harness, slots: u32) -> Pool {
+    Pool::start(ClaimOptions::default(), harness.deps(ExecuteOptions { slots, ..ExecuteOptions::default() }))
+}
+
+// SCH-3
+#[tokio::test]
+async fn blocked_and_delayed_rows_do_not_trigger_rebuild() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| Step::Fail(FailureClass::Trap));
+    let [head, follower] = harness.enqueue_in_lane("pr-1", ["head", "behind"]).await;
+    let mut pool = pool(&harness, 2);
+    let first = pool.scheduler.id();
+    starts.recv().await.unwrap();
+    pool.executors().idle().await;
+    assert_eq!(harness.detail(head).await.state, WorkState::Delayed);
+    assert_eq!(harness.detail(follower).await.state, WorkState::Blocked);
+    for _ in 0..3 {
+        pool.ensure_running(&ClaimOptions::default());
+    }
+    assert_eq!(pool.scheduler.id(), first);
+    pool.drain(Duration::ZERO).await;
+}
+
+// SCH-3
+#[tokio::test]
+async fn dead_scheduler_is_rebuilt() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| succeed());
+    let mut pool = pool(&harness, 2);
+    let first = pool.scheduler.id();
+    pool.scheduler.abort();
+    while pool.health().scheduler_alive {
+        tokio::task::yield_now().await;
+    }
+    harness.enqueue(["a"]).await;
+    pool.ensure_running(&ClaimOptions::default());
+    assert_ne!(pool.scheduler.id(), first);
+    assert!(pool.health().scheduler_alive);
+    starts.recv().await.unwrap();
+    pool.drain(Duration::from_secs(10)).await;
+}
+
+// SCH-3
+#[tokio::test]
+async fn scheduler_is_rebuilt_only_when_config_changes() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| succeed());
+    let mut pool = pool(&harness, 2);
+    let first = pool.scheduler.id();
+    let new_options = ClaimOptions { poll: Duration::from_secs(3), ..ClaimOptions::default() };
+    assert_eq!(ClaimOptions::default().fingerprint(), ClaimOptions::default().fingerprint());
+    assert_ne!(ClaimOptions::default().fingerprint(), new_options.fingerprint());
+    pool.ensure_running(&ClaimOptions::default());
+    assert_eq!(pool.scheduler.id(), first);
+    // The old scheduler must exit first, because a pack has only one at a time.
+    pool.ensure_running(&new_options);
+    while pool.health().scheduler_alive {
+        tokio::task::yield_now().await;
+    }
+    pool.ensure_running(&new_options);
+    let second = pool.scheduler.id();
+    assert_ne!(second, first);
+    pool.ensure_running(&new_options);
+    assert_eq!(pool.scheduler.id(), second);
+    harness.enqueue(["a"]).await;
+    starts.recv().await.unwrap();
+    pool.drain(Duration::from_secs(10)).await;
+}
+
+// RDY-2
+#[tokio::test]
+async fn pool_survives_failed_probe_and_resumes() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| succeed());
+    let mut pool = pool(&harness, 2);
+    let first = pool.scheduler.id();
+    pool.set_pressure(HostPressure { probe: ProbeStatus::Failed, ..HostPressure::default() });
+    pool.ensure_running(&ClaimOptions::default());
+    assert_eq!(pool.scheduler.id(), first);
+    assert!(pool.health().scheduler_alive);
+    harness.enqueue(["a"]).await;
+    pool.set_pressure(HostPressure::default());
+    starts.recv().await.unwrap();
+    pool.drain(Duration::from_secs(10)).await;
+}
+
+// SCH-5
+#[tokio::test]
+async fn flow_panic_does_not_affect_scheduler_or_other_items() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|event, _| if event.body == "bad" { Step::Panic } else { succeed() });
+    let pool = pool(&harness, 1);
+    let first = pool.scheduler.id();
+    let [bad, good] = harness.enqueue(["bad", "good"]).await;
+    starts.recv().await.unwrap();
+    starts.recv().await.unwrap();
+    pool.executors().idle().await;
+    assert_eq!(harness.detail(bad).await.failures, 1);
+    assert_eq!(harness.detail(good).await.state, WorkState::Done);
+    assert_eq!(pool.scheduler.id(), first);
+    assert!(pool.health().scheduler_alive);
+    pool.drain(Duration::ZERO).await;
+}
+
+#[tokio::test]
+async fn pool_that_only_requeues_is_not_ready() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| Step::Fail(FailureClass::NotRun));
+    let pool = pool(&harness, 1);
+    harness.enqueue(["a"]).await;
+    starts.recv().await.unwrap();
+    // Shorter than the lease, so the row is not reclaimed.
+    let stall = Duration::from_secs(10);
+    harness.clock.advance(stall + Duration::from_secs(1));
+    starts.recv().await.unwrap();
+    starts.recv().await.unwrap();
+    let now = harness.env.clock.monotonic();
+    let reason = unready_reason(&pack(), pool.health(), now, stall).unwrap();
+    assert_eq!(reason, "pack `github` has made no progress for 11 s");
+    pool.drain(Duration::ZERO).await;
+}
+
+#[tokio::test]
+async fn drain_releases_unfinished_items() {
+    let harness = Harness::new().await;
+    let mut starts = harness.load(|_, _| Step::Hang);
+    let ids = harness.enqueue(["a", "b", "c"]).await;
+    let pool = pool(&harness, 2);
+    starts.recv().await.unwrap();
+    starts.recv().await.unwrap();
+    pool.drain(Duration::ZERO).await;
+    for id in ids {
+        let row = harness.detail(id).await;
+        assert_eq!((row.state, row.failures), (WorkState::Ready, 0));
+    }
+}

@@ -1,0 +1,144 @@
+//! Installs the pack files that are given at startup.
+//!
+//! A file that is already installed is not reactivated, so a restart does not undo a rollback. If a pack has no active
+//! generation, a new file is activated immediately. Otherwise it is activated only after it has loaded successfully,
+//! and the current generation keeps serving until then.
+//!
+//! Packs that the configuration defines follow it instead: each start activates the configured ones and deactivates
+//! those that were removed (FWD-2). On a shared store, a missing forward may instead be one that another host has
+//! added, so each host records its own in its data directory.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_inbound::intake::ActiveGeneration;
+use forebay_store::{InstallMode, ServingGeneration, Store};
+use forebay_wasm::{PackFile, generation_label, parse_manifest};
+
+use super::SuperviseError;
+use super::rollout::{RolloutError, Rollouts};
+use super::routes::Routes;
+
+/// The version that marks a forwarding pack as defined by the configuration.
+pub const CONFIGURED_VERSION: &str = "configured";
+
+/// File in the data directory that lists the forwards of the previous start, one per line.
+const FORWARDS_FILE: &str = "forwards";
+
+/// A generation that was installed at startup to replace the active one.
+pub(super) struct Staged {
+    pub(super) pack: PackName,
+    pub(super) number: GenerationNumber,
+    pub(super) replaces: GenerationNumber,
+}
+
+/// Installs the new files in `packs`. Returns the generations that were staged and still need to be activated.
+pub(super) async fn install_packs(
+    store: &Store,
+    routes: &Routes,
+    rollouts: &Rollouts,
+    packs: Vec<PackFile>,
+    directory: &Path,
+) -> Result<Vec<Staged>, SuperviseError> {
+    let mut active = store.serving_generations().await?;
+    active.retain(|generation| generation.active);
+    let record = directory.join(FORWARDS_FILE);
+    let record_error = |error| SuperviseError::File { path: record.clone(), error };
+    let previous = match fs::read_to_string(&record) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        result => result.map_err(record_error)?,
+    };
+    for pack in validate_startup_packs(store, routes, &packs, &active, &previous).await? {
+        tracing::warn!(%pack, "forward is no longer configured; closing its route");
+        rollouts.unconfigure(&pack).await?;
+    }
+    let forwards = packs.iter().filter(|file| is_configured(&file.manifest));
+    let current = forwards.map(|file| file.manifest.name.as_str()).collect::<Vec<_>>().join("\n");
+    if store.is_shared() && current != previous {
+        fs::write(&record, current).map_err(record_error)?;
+    }
+    let mut staged = Vec::new();
+    for file in packs {
+        staged.extend(install_if_new(store, rollouts, file, &active).await?);
+    }
+    Ok(staged)
+}
+
+/// Rejects duplicate packs and route conflicts before anything is stored. Returns the packs to deactivate.
+async fn validate_startup_packs(
+    store: &Store,
+    routes: &Routes,
+    packs: &[PackFile],
+    active: &[ServingGeneration],
+    previous_forwards: &str,
+) -> Result<Vec<PackName>, SuperviseError> {
+    let mut names = BTreeSet::new();
+    if let Some(duplicate) = packs.iter().find(|file| !names.insert(&file.manifest.name)) {
+        return Err(SuperviseError::DuplicatePack(duplicate.manifest.name.clone()));
+    }
+    let mut generations: Vec<ActiveGeneration> = packs
+        .iter()
+        .map(|file| ActiveGeneration {
+            pack: file.manifest.name.clone(),
+            number: GenerationNumber(0),
+            manifest: Arc::new(file.manifest.clone()),
+        })
+        .collect();
+    let mut removed = Vec::new();
+    for serving in active.iter().filter(|serving| !names.contains(&serving.pack)) {
+        let Some(generation) = store.generation(&serving.pack, serving.number).await? else {
+            continue;
+        };
+        // An unparsable manifest opens no routes, so it cannot conflict. Readiness reports it.
+        if let Ok(manifest) = parse_manifest(&generation.manifest) {
+            let (pack, number) = (generation.pack, generation.number);
+            if is_configured(&manifest) {
+                if !store.is_shared() || previous_forwards.lines().any(|name| name == pack.as_str()) {
+                    removed.push(pack);
+                    continue;
+                }
+                tracing::warn!(%pack, "serving another host's forward: add its table, or run `forebay pack deactivate`");
+            }
+            generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
+        }
+    }
+    routes.check_conflicts(&generations)?;
+    Ok(removed)
+}
+
+fn is_configured(manifest: &Manifest) -> bool {
+    manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
+}
+
+/// Installs a file if it is new. Returns the new generation if it was staged to replace an active one.
+async fn install_if_new(
+    store: &Store,
+    rollouts: &Rollouts,
+    file: PackFile,
+    active: &[ServingGeneration],
+) -> Result<Option<Staged>, SuperviseError> {
+    let pack = file.manifest.name.clone();
+    let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
+    let is_configured = is_configured(&file.manifest);
+    if let Some(existing) = store.generation_by_digest(&pack, file.digest).await?
+        && (!is_configured || serving == Some(existing))
+    {
+        if serving != Some(existing) {
+            let (generation, serving) = (generation_label(&pack, existing), serving.map(|serving| serving.0));
+            tracing::warn!(generation, serving, "pack file is already installed but inactive; not activating it");
+        }
+        return Ok(None);
+    }
+    // The built-in flow cannot fail to load, so it needs no staging.
+    let replaces = serving.filter(|_| !is_configured);
+    let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
+    let installation = rollouts.stage(file, mode).await.map_err(|error| match error {
+        RolloutError::Store(error) => SuperviseError::Store(error),
+        other => SuperviseError::Load(forebay_wasm::LoadError(other.to_string())),
+    })?;
+    Ok(replaces.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
+}

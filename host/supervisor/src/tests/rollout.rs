@@ -1,0 +1,300 @@
+//! Tests for online rollouts, using real guests.
+
+use bytes::Bytes;
+use forebay_core::model::names::PackName;
+use forebay_inbound::intake::RouteTable;
+use forebay_inbound::service::WorkItemService;
+use forebay_store::testing::Fixture;
+use forebay_store::{DrainTarget, EnqueueOutcome, NewEvent, Webhook};
+use forebay_wasm::testing::example;
+
+use super::*;
+use crate::{GenerationSwitch, InstalledPack, RolloutError};
+
+/// A single host with a store, a guest engine and a supervisor.
+pub(super) struct TestHost {
+    pub(super) fixture: Fixture,
+    pub(super) supervisor: Supervisor,
+    guests: GuestHost,
+}
+
+pub(super) fn hostile() -> PackName {
+    "hostile".parse().unwrap()
+}
+
+/// Returns the example pack with version `0.1.{number}`, which gives it a distinct digest.
+pub(super) fn version(number: u32) -> Bytes {
+    with_manifest(|text| text.replace("0.1.0", &format!("0.1.{number}")))
+}
+
+pub(super) fn with_manifest(edit: impl FnOnce(String) -> String) -> Bytes {
+    let pack = example("hostile");
+    PackFile::encode(&edit(pack.manifest_text), &pack.component).unwrap().into()
+}
+
+impl TestHost {
+    pub(super) async fn start(fixture: Fixture) -> Self {
+        Self::start_with(fixture, Vec::new()).await
+    }
+
+    async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
+        fixture.store.activate(&pack(), None, None, fixture.now()).await.unwrap();
+        let guests = GuestOptions {
+            cache_dir: fixture.directory.path().join("cache"),
+            instances_max: 4,
+            long_calls_max: 1,
+            memory_bytes_max: 64 * 1024 * 1024,
+            ceilings: LimitCeilings::UNLIMITED,
+            compilations_max: 1,
+            compilation_timeout: Duration::from_secs(120),
+        };
+        let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();
+        let deps = SupervisorDeps {
+            resources: None,
+            store: fixture.store.clone(),
+            service: WorkItemService::new(fixture.store.clone()),
+            guests: guests.clone(),
+            routes: RouteTable::empty(),
+            env: fixture.env.clone(),
+            caller: Arc::new(forebay_inbound::execute::DisabledTransport),
+            guest_runtime: Handle::current(),
+        };
+        let supervisor = Supervisor::start(options(), packs, deps).await.unwrap();
+        Self { fixture, supervisor, guests }
+    }
+
+    pub(super) async fn install(&self, file: Bytes) -> Result<InstalledPack, RolloutError> {
+        let permit = self.supervisor.rollouts().try_acquire_upload()?;
+        self.supervisor.rollouts().install(file, &permit).await
+    }
+
+    pub(super) async fn roll_out(&self, file: Bytes) -> GenerationSwitch {
+        let number = self.install(file).await.unwrap().installed.number;
+        self.supervisor.rollouts().activate(&hostile(), number, None).await.unwrap()
+    }
+
+    async fn active(&self) -> Option<u32> {
+        let serving = self.fixture.store.serving_generations().await.unwrap();
+        serving.into_iter().find(|serving| serving.active && serving.pack == hostile()).map(|serving| serving.number.0)
+    }
+
+    /// Delivers an event to a generation and waits until it is done.
+    pub(super) async fn deliver_until_done(&self, generation: u32, key: &str) {
+        self.deliver_until(generation, key, r#"{"do":"note","text":"fine"}"#, WorkState::Done).await;
+    }
+
+    /// Delivers an event that the guest rejects and waits until it is dead.
+    pub(super) async fn deliver_until_dead(&self, generation: u32, key: &str, body: &str) {
+        self.deliver_until(generation, key, body, WorkState::Dead).await;
+    }
+
+    async fn deliver_until(&self, generation: u32, key: &str, body: &str, state: WorkState) {
+        let event = self.fixture.event(key, None, body);
+        let id = event.work_item_id;
+        self.deliver(generation, event).await;
+        while self.fixture.store.work_item(id).await.unwrap().unwrap().state != state {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    pub(super) async fn deliver(&self, generation: u32, event: NewEvent) {
+        let delivery = Webhook {
+            pack: hostile(),
+            generation: GenerationNumber(generation),
+            route: "hostile".parse().unwrap(),
+            ..self.fixture.delivery(vec![event])
+        };
+        let result = self.fixture.store.enqueue(delivery).await;
+        assert!(matches!(result, Ok(EnqueueOutcome::Stored { .. })), "{result:?}");
+    }
+
+    /// Advances the clock past the linger period so that unreferenced generations are unloaded.
+    async fn expire_linger(&self) {
+        self.supervisor.tick().await;
+        self.fixture.advance(options().linger);
+        self.supervisor.tick().await;
+    }
+}
+
+fn active_and_previous(switch: &GenerationSwitch) -> (Option<u32>, Option<u32>) {
+    (switch.active.map(|number| number.0), switch.previous.map(|number| number.0))
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn rollouts_keep_serving_and_unload_old_generations() {
+    let host = TestHost::start(Fixture::new().await).await;
+    for number in 1..=6 {
+        let switch = host.roll_out(version(number)).await;
+        assert_eq!(active_and_previous(&switch), (Some(number), (number > 1).then(|| number - 1)));
+        host.deliver_until_done(number, &format!("under-{number}")).await;
+        // An event admitted just before the switch completes on the old generation.
+        host.deliver_until_done(number.saturating_sub(1).max(1), &format!("late-{number}")).await;
+    }
+    host.expire_linger().await;
+    while host.guests.usage().generations > 1 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(host.supervisor.shared.generations.all(), [(hostile(), GenerationNumber(6))]);
+    assert_eq!(host.guests.usage().instances, 0);
+    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
+    // A retired generation is reloaded when new work refers to it.
+    host.deliver_until_done(2, "replayed").await;
+    host.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_activates_earlier_generation() {
+    let host = TestHost::start(Fixture::new().await).await;
+    for number in 1..=3 {
+        host.roll_out(version(number)).await;
+    }
+    let never_active = host.install(version(4)).await.unwrap();
+    assert_eq!(never_active.installed.number, GenerationNumber(4));
+    let rollback =
+        async |to: Option<u32>| host.supervisor.rollouts().rollback(&hostile(), to.map(GenerationNumber)).await;
+    assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(2), Some(3)));
+    host.deliver_until_done(2, "after the rollback").await;
+    assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(1), Some(2)));
+    let error = rollback(None).await.unwrap_err().to_string();
+    assert!(error.ends_with("no earlier generation was ever active"), "{error}");
+    assert_eq!(active_and_previous(&rollback(Some(3)).await.unwrap()), (Some(3), Some(1)));
+    host.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_pack_is_rejected_and_old_generation_serves() {
+    let host = TestHost::start(Fixture::new().await).await;
+    host.roll_out(version(1)).await;
+    let too_much_memory = with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"));
+    let no_component = PackFile::encode(&example("hostile").manifest_text, b"not a component").unwrap();
+    let cases = [
+        (too_much_memory, "requests 536870912 bytes of memory"),
+        (no_component.into(), "not a WebAssembly component"),
+        (Bytes::from_static(b"PK\x03\x04"), "it is a zip file"),
+    ];
+    for (file, reason) in cases {
+        let error = host.install(file).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1, "nothing is stored");
+
+    // Simulate an install by a host with higher limits. This host cannot load the generation, so it must not activate
+    // it.
+    let pack = PackFile::parse(&with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"))).unwrap();
+    let staged = host.supervisor.rollouts().stage(pack, forebay_store::InstallMode::Staged).await.unwrap();
+    let error = host.supervisor.rollouts().activate(&hostile(), staged.installed.number, None).await.unwrap_err();
+    assert!(
+        matches!(&error, RolloutError::Rejected(reason) if reason.contains("failed to load generation")),
+        "{error}"
+    );
+    assert_eq!(host.active().await, Some(1));
+    host.deliver_until_done(1, "still serving").await;
+    host.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn activation_rejects_route_conflict() {
+    let host = TestHost::start(Fixture::new().await).await;
+    host.roll_out(version(1)).await;
+    let other =
+        host.install(with_manifest(|text| text.replace("name = \"hostile\"", "name = \"other\""))).await.unwrap();
+    let error = host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap_err();
+    assert!(matches!(&error, RolloutError::Rejected(reason) if reason.contains("both declare the route")), "{error}");
+    host.supervisor.rollouts().deactivate(&hostile()).await.unwrap();
+    host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap();
+    host.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn startup_activates_new_file_but_preserves_rollback() {
+    let parse = |number| PackFile::parse(&version(number)).unwrap();
+    let host = TestHost::start_with(Fixture::new().await, vec![parse(1)]).await;
+    assert_eq!(host.active().await, Some(1));
+    host.supervisor.drain().await;
+
+    let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
+    while host.active().await != Some(2) {
+        tokio::task::yield_now().await;
+    }
+    host.supervisor.rollouts().rollback(&hostile(), None).await.unwrap();
+    host.supervisor.drain().await;
+
+    let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
+    host.deliver_until_done(1, "after the rollback").await;
+    assert_eq!(host.active().await, Some(1));
+    host.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_requires_target_with_same_routes() {
+    let host = TestHost::start(Fixture::new().await).await;
+    let unloadable =
+        PackFile::parse(&with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"))).unwrap();
+    host.supervisor.rollouts().stage(unloadable, forebay_store::InstallMode::Staged).await.unwrap();
+    let event = host.fixture.event("stuck", None, r#"{"do":"note","text":"fine"}"#);
+    let id = event.work_item_id;
+    host.deliver(1, event).await;
+    host.roll_out(with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""))).await;
+    host.roll_out(version(3)).await;
+    let drain = async |to| host.supervisor.rollouts().drain_generation(&hostile(), GenerationNumber(1), to).await;
+    let to = |number| DrainTarget::Generation(GenerationNumber(number));
+    let error = drain(to(2)).await.unwrap_err().to_string();
+    assert!(error.contains("does not declare `hostile`, which generation 1 does"), "{error}");
+    assert!(matches!(drain(to(1)).await, Err(RolloutError::Conflict(_))));
+    assert!(matches!(drain(to(9)).await, Err(RolloutError::NotFound(_))));
+    let drained = drain(to(3)).await.unwrap();
+    assert_eq!((drained.rows, drained.remaining), (1, 0));
+    while host.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {
+        tokio::task::yield_now().await;
+    }
+    host.supervisor.drain().await;
+}
+
+// GST-6, MAT-2
+#[tokio::test(flavor = "multi_thread")]
+async fn activation_propagates_to_all_hosts() {
+    let fixture = Fixture::on_server().await;
+    let second_fixture = fixture.peer(0).await;
+    let (first, second) = (TestHost::start(fixture).await, TestHost::start(second_fixture).await);
+    for number in 1..=3 {
+        first.roll_out(version(number)).await;
+        second.supervisor.tick().await;
+        let is_loaded = || second.supervisor.shared.generations.get(&hostile(), GenerationNumber(number)).is_some();
+        while !is_loaded() {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(second.supervisor.shared.routes.routed(), [(hostile(), GenerationNumber(number))]);
+        second.deliver_until_done(number, &format!("d-{number}")).await;
+    }
+    assert_eq!(
+        active_and_previous(&second.supervisor.rollouts().rollback(&hostile(), None).await.unwrap()),
+        (Some(2), Some(3))
+    );
+    first.supervisor.tick().await;
+    assert_eq!(first.supervisor.shared.routes.routed(), [(hostile(), GenerationNumber(2))]);
+    first.supervisor.drain().await;
+    second.supervisor.drain().await;
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn startup_file_that_fails_to_load_is_a_note_until_replaced() {
+    let host = TestHost::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;
+    host.deliver_until_done(1, "before").await;
+    host.supervisor.drain().await;
+    let host = TestHost::start_with(host.fixture, vec![unloadable_pack("hostile", "hostile")]).await;
+    host.deliver_until_done(1, "still serving").await;
+    while host.supervisor.notes().is_empty() {
+        tokio::task::yield_now().await;
+    }
+    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
+    host.roll_out(version(3)).await;
+    assert!(host.supervisor.notes().is_empty());
+    host.supervisor.drain().await;
+}

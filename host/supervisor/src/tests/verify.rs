@@ -1,0 +1,58 @@
+//! Tests for verifying completed runs.
+
+use forebay_core::model::ids::EventId;
+
+use super::rollout::{TestHost, hostile, version};
+use super::*;
+use crate::{RunComparison, Verification};
+
+async fn start_host() -> TestHost {
+    let host = TestHost::start(forebay_store::testing::Fixture::new().await).await;
+    host.roll_out(version(1)).await;
+    host
+}
+
+async fn newest_event(node: &TestHost) -> EventId {
+    let page = forebay_store::PageRequest { after: None, limit: 1 };
+    host.fixture.store.list_events(&Default::default(), page).await.unwrap().items[0].id
+}
+
+fn counts(verification: &Verification) -> [u64; 3] {
+    [verification.same, verification.differing, verification.unknown]
+}
+
+// GST-5
+#[tokio::test(flavor = "multi_thread")]
+async fn completed_runs_reproduce_on_original_generation() {
+    let host = start_host().await;
+    for number in 0..3 {
+        host.deliver_until_done(1, &format!("d-{number}")).await;
+    }
+    // Each run is verified on the generation that executed it, even after that generation has been replaced.
+    host.roll_out(version(2)).await;
+    host.deliver_until_done(2, "later").await;
+    let before = host.fixture.store.stats().await.unwrap();
+    let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
+    let all = host.supervisor.verifier().verify_last(Some(hostile()), 100, &permit).await.unwrap();
+    assert_eq!((counts(&all), all.runs.len(), all.timed_out), ([4, 0, 0], 0, false));
+    let limited = host.supervisor.verifier().verify_last(None, 2, &permit).await.unwrap();
+    assert_eq!(counts(&limited), [2, 0, 0]);
+    let single = host.supervisor.verifier().verify_event(newest_event(&host).await).await.unwrap().unwrap();
+    assert_eq!((counts(&single), single.runs[0].generation), ([1, 0, 0], GenerationNumber(2)));
+    assert!(matches!(single.runs[0].result, RunComparison::Same));
+    assert_eq!(host.fixture.store.stats().await.unwrap(), before, "verification has no side effects");
+    assert!(host.supervisor.verifier().verify_event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
+    host.supervisor.drain().await;
+}
+
+// GST-5
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_work_item_is_not_comparable() {
+    let host = start_host().await;
+    host.deliver_until_dead(1, "rejected", r#"{"do":"reject","reason":"no"}"#).await;
+    let verification = host.supervisor.verifier().verify_event(newest_event(&host).await).await.unwrap().unwrap();
+    assert_eq!(counts(&verification), [0, 0, 1]);
+    let RunComparison::Unknown { reason } = &verification.runs[0].result else { panic!("{verification:?}") };
+    assert_eq!(reason, "the work item is dead: only successful runs have an output");
+    host.supervisor.drain().await;
+}
