@@ -276,7 +276,7 @@ impl Store {
     pub async fn acquire_shard(
         &self,
         shard: ShardId,
-        node: HostId,
+        host: HostId,
         lease_duration: Duration,
         now: Timestamp,
     ) -> Result<Option<ShardLease>, StoreError> {
@@ -302,13 +302,13 @@ impl Store {
     }
 
     /// Marks `host` as live for `duration`. Returns the membership, including `host`.
-    pub async fn heartbeat(&self, node: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
+    pub async fn heartbeat(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
         let heartbeat = Heartbeat { host, duration, now };
         self.writer.control(|reply| Control::Heartbeat(heartbeat, reply)).await
     }
 
     /// Removes `host` from the membership, so that no more shards are placed on it.
-    pub async fn leave(&self, node: HostId, now: Timestamp) -> Result<(), StoreError> {
+    pub async fn leave(&self, host: HostId, now: Timestamp) -> Result<(), StoreError> {
         let heartbeat = Heartbeat { host, duration: Duration::ZERO, now };
         self.writer.control(|reply| Control::Heartbeat(heartbeat, reply)).await.map(drop)
     }
@@ -317,7 +317,7 @@ impl Store {
     pub async fn withdraw(
         &self,
         shard: ShardId,
-        node: HostId,
+        host: HostId,
         duration: Duration,
         reason: String,
         now: Timestamp,

@@ -44,7 +44,7 @@ enum Fault {
 /// Two hosts that share a database server and a sink.
 struct Cluster {
     server: DatabaseServer,
-    nodes: [Harness; 2],
+    hosts: [Harness; 2],
     /// Shared checkpoint directory.
     _checkpoints: TempDir,
 }
@@ -62,7 +62,7 @@ impl Cluster {
         let mut second = Harness::prepare_with_sink(Arc::clone(&first.sink), &PACKS, &settings)?;
         first.restart().await?;
         second.restart().await?;
-        Ok(Self { server, nodes: [first, second], _checkpoints: checkpoints })
+        Ok(Self { server, hosts: [first, second], _checkpoints: checkpoints })
     }
 
     async fn inject(&mut self, fault: Fault) -> anyhow::Result<()> {

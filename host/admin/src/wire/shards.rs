@@ -75,7 +75,7 @@ pub struct Checkpoint {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct HostWithdrawal {
     /// Host ID.
-    pub node: String,
+    pub host: String,
     /// Earliest time at which the host will retry.
     pub until: String,
     /// Error that prevented the host from opening the shard.
@@ -148,7 +148,7 @@ impl From<CheckpointRow> for Checkpoint {
 
 impl From<Withdrawal> for HostWithdrawal {
     fn from(row: Withdrawal) -> Self {
-        Self { node: row.host.to_string(), until: rfc3339(row.until), reason: row.reason }
+        Self { host: row.host.to_string(), until: rfc3339(row.until), reason: row.reason }
     }
 }
 

@@ -163,7 +163,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.flows[id.0].is_registered = true;
         for pool in pools {
             self.pools[pool].drr.insert(&[
-                (Key::TenantName(tenant), spec.tenant_weight),
+                (Key::Tenant(tenant), spec.tenant_weight),
                 (Key::Shard { tenant, pool: shard_pool }, shard_weight),
                 (Key::Flow(id), spec.destination_weight),
             ]);
@@ -211,7 +211,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 self.pools[pools[stage + 1]].messages_by_destination.remove(&destination);
             }
         }
-        if !self.pools[pools[STAGES - 1]].drr.contains(Key::TenantName(self.tenants[&tenant])) {
+        if !self.pools[pools[STAGES - 1]].drr.contains(Key::Tenant(self.tenants[&tenant])) {
             self.tenants.remove(&tenant);
         }
         self.flow_ids.remove(&(shard, tenant, name));

@@ -42,7 +42,7 @@ pub fn assign_shards(
     owners
 }
 
-fn rank(shard: u16, node: &HostId) -> u64 {
+fn rank(shard: u16, host: &HostId) -> u64 {
     let hash = fnv1a(host.as_bytes().iter().copied().chain(shard.to_be_bytes()));
     // FNV mixes its last bytes poorly into the high bits that dominate comparisons, so apply splitmix64's finalizer.
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -118,7 +118,7 @@ mod tests {
         let live = hosts(3);
         let before = assign_all(9, &live);
         for (shard, owner) in (0..).zip(&before) {
-            let withdrawn = |other: u16, node: &HostId| other == shard && Some(*host) == *owner;
+            let withdrawn = |other: u16, host: &HostId| other == shard && Some(*host) == *owner;
             let after = assign_shards(9, &live, withdrawn);
             assert_ne!(after[usize::from(shard)], *owner);
             let mut reversed = live.clone();

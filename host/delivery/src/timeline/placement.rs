@@ -139,7 +139,7 @@ impl HostHeartbeat {
         }
     }
 
-    fn update_assignment(&self, nodes: &Membership, assignment_tx: &watch::Sender<AssignedShards>) {
+    fn update_assignment(&self, hosts: &Membership, assignment_tx: &watch::Sender<AssignedShards>) {
         let Membership { live, withdrawn } = hosts;
         let has_withdrawn = |shard, host_id: &HostId| withdrawn.contains(&(ShardId(shard), *host_id));
         let owners = lanes::assign_shards(self.store.shard_count(), live, has_withdrawn);

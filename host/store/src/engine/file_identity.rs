@@ -6,7 +6,7 @@ use std::path::Path;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileIdentity {
     device: u64,
-    inode: u64,
+    ihost: u64,
 }
 
 impl FileIdentity {
@@ -18,12 +18,12 @@ impl FileIdentity {
         use std::os::unix::fs::MetadataExt;
 
         let metadata = std::fs::metadata(path)?;
-        Ok(Self { device: metadata.dev(), inode: metadata.ino() })
+        Ok(Self { device: metadata.dev(), ihost: metadata.ino() })
     }
 
     /// Returns a constant identity. An open file cannot be replaced on these platforms.
     #[cfg(not(unix))]
     pub(crate) fn from_path(path: &Path) -> std::io::Result<Self> {
-        std::fs::metadata(path).map(|_| Self { device: 0, inode: 0 })
+        std::fs::metadata(path).map(|_| Self { device: 0, ihost: 0 })
     }
 }

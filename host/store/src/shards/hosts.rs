@@ -29,7 +29,7 @@ pub struct Membership {
 /// A host's liveness report.
 #[derive(Debug, Clone)]
 pub(crate) struct Heartbeat {
-    pub(crate) node: HostId,
+    pub(crate) host: HostId,
     /// How long the heartbeat is valid. Zero if the host is leaving.
     pub(crate) duration: Duration,
     pub(crate) now: Timestamp,
@@ -51,7 +51,7 @@ pub(crate) async fn apply(
 ) -> Result<Results<Membership>, sqlx::Error> {
     let mut results = Vec::with_capacity(heartbeats.len());
     for heartbeat in heartbeats {
-        let nodes: Vec<(HostId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![HOSTS_MAX]).await?;
+        let hosts: Vec<(HostId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![HOSTS_MAX]).await?;
         let now = tx.time(heartbeat.now);
         let withdrawn = withdrawals::current(tx, now).await?;
         let id = heartbeat.host;

@@ -146,7 +146,7 @@ impl Partitions {
 /// A shard lease operation.
 #[derive(Debug, Clone)]
 pub(super) enum ShardRequest {
-    Acquire { shard: ShardId, node: HostId, lease_duration: Duration, now: Timestamp },
+    Acquire { shard: ShardId, host: HostId, lease_duration: Duration, now: Timestamp },
     Renew { lease: ShardLease, lease_duration: Duration, now: Timestamp },
     Release { lease: ShardLease },
 }

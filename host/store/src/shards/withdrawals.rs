@@ -24,7 +24,7 @@ pub struct Withdrawal {
     /// Shard that could not be opened.
     pub shard: ShardId,
     /// Host that withdrew.
-    pub node: HostId,
+    pub host: HostId,
     /// Expiry of the withdrawal.
     pub until: Timestamp,
     /// Description of the failure.
@@ -35,7 +35,7 @@ pub struct Withdrawal {
 #[derive(Debug, Clone)]
 pub(crate) struct Withdraw {
     pub(crate) shard: ShardId,
-    pub(crate) node: HostId,
+    pub(crate) host: HostId,
     pub(crate) duration: Duration,
     pub(crate) reason: String,
     pub(crate) now: Timestamp,
@@ -80,12 +80,12 @@ pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<
     Ok(current)
 }
 
-async fn delete(tx: &mut Transaction<'_>, shard: ShardId, node: HostId) -> Result<(), sqlx::Error> {
+async fn delete(tx: &mut Transaction<'_>, shard: ShardId, host: HostId) -> Result<(), sqlx::Error> {
     tx.connection.write(DELETE, values![shard, host]).await
 }
 
 impl FromColumns for Withdrawal {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { shard: columns.next()?, node: columns.next()?, until: columns.next()?, reason: columns.next()? })
+        Ok(Self { shard: columns.next()?, host: columns.next()?, until: columns.next()?, reason: columns.next()? })
     }
 }

@@ -50,7 +50,7 @@ pub struct Fixture {
     pub directory: TempDir,
     pub(super) options: StoreOptions,
     /// Number of hosts opened on this database so far. Gives each host its own seed and id range.
-    nodes: Arc<AtomicU64>,
+    hosts: Arc<AtomicU64>,
     ids: AtomicU64,
 }
 
@@ -109,7 +109,7 @@ pub fn env(clock: &Arc<ManualClock>) -> Env {
 }
 
 /// Like [`env()`], but with a separate seed for each host.
-fn host_env(clock: &Arc<ManualClock>, node: u64) -> Env {
+fn host_env(clock: &Arc<ManualClock>, host: u64) -> Env {
     Env { clock: Arc::clone(clock) as _, entropy: Arc::new(SeededEntropy::new(host)) }
 }
 

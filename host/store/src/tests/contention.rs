@@ -60,7 +60,7 @@ enum StopAfter {
 
 /// The workload of one host.
 struct Worker {
-    node: Arc<Fixture>,
+    host: Arc<Fixture>,
     writer: u32,
     rng: StdRng,
     tally: Tally,
@@ -68,7 +68,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(node: Arc<Fixture>, writer: u32) -> Self {
+    fn new(host: Arc<Fixture>, writer: u32) -> Self {
         let rng = StdRng::seed_from_u64(u64::from(writer));
         Self { host, writer, rng, tally: Tally::default(), dead: Vec::new() }
     }
@@ -168,7 +168,7 @@ fn is_terminal(disposition: &Disposition) -> bool {
 }
 
 /// Tails a shard's feed and polls statistics until the writers finish and the feed is exhausted.
-async fn tail_feed(node: &Fixture, shard: ShardId, writers_done: &CancellationToken) -> BTreeSet<MessageId> {
+async fn tail_feed(host: &Fixture, shard: ShardId, writers_done: &CancellationToken) -> BTreeSet<MessageId> {
     let mut seen = BTreeSet::new();
     let mut after = 0;
     loop {

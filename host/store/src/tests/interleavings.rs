@@ -230,7 +230,7 @@ async fn racing_enqueues_produce_one_head() {
     let (first, second) = two_hosts().await;
     first.deliver("d-0", Some("repo")).await;
     first.finish_next(done(vec![])).await;
-    let deliver = |node: &Fixture, key: &str| {
+    let deliver = |host: &Fixture, key: &str| {
         let webhook = host.webhook(vec![host.event(key, Some("repo"), key)]);
         let store = host.store.clone();
         async move { store.enqueue(webhook).await.unwrap() }

@@ -50,7 +50,7 @@ async fn two_hosts_never_claim_same_row() {
 async fn webhooks_are_deduplicated_across_hosts() {
     let first = start_host(LeaseClock::Host).await;
     let second = first.peer(7).await;
-    let deliver = |node: &Fixture, n: u32| {
+    let deliver = |host: &Fixture, n: u32| {
         let event = host.event(&format!("d-{}", n % 30), Some(&format!("repo-{}", n % 30 % 7)), format!("{}", n % 30));
         let webhook = host.webhook(vec![event]);
         let store = host.store.clone();
@@ -116,7 +116,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     for host in [&first, &second] {
         host.advance(31 * DAY);
     }
-    let run_retention = async |node: &Fixture| {
+    let run_retention = async |host: &Fixture| {
         let mut removed = DeletedRows::default();
         for category in RetentionCategory::ALL {
             let mut cursor = None;
@@ -286,7 +286,7 @@ async fn revoked_privilege_is_a_capability_gap() {
 async fn repair_racing_redelivery_creates_one_item_each() {
     let host = Arc::new(start_host(LeaseClock::Host).await);
     let event =
-        |node: &Fixture, n: u32| host.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
+        |host: &Fixture, n: u32| host.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
     host.enqueue((0..200).map(|n| event(&host, n)).collect()).await;
     let mut raw = RawConnection::open(&host).await;
     for table in ["work_item", "lane", "work_item_counter"] {

@@ -12,7 +12,7 @@ async fn start_host() -> TestHost {
     host
 }
 
-async fn newest_event(node: &TestHost) -> EventId {
+async fn newest_event(host: &TestHost) -> EventId {
     let page = forebay_store::PageRequest { after: None, limit: 1 };
     host.fixture.store.list_events(&Default::default(), page).await.unwrap().items[0].id
 }

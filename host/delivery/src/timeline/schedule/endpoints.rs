@@ -96,7 +96,7 @@ impl Endpoints {
         let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
         let number = *self.numbers.entry((tenant, spec.destination.clone())).or_insert(next);
         self.drr.insert(&[
-            (Key::TenantName(tenant), spec.tenant_weight),
+            (Key::Tenant(tenant), spec.tenant_weight),
             (Key::Endpoint(number), spec.destination_weight),
             (Key::Lane(lane), 1),
         ]);
@@ -136,7 +136,7 @@ impl Endpoints {
         self.pending_recalls.retain(|other| *other != number);
         let tenant = self.tenants[&spec.tenant];
         self.numbers.remove(&(tenant, spec.destination.clone()));
-        if !self.drr.contains(Key::TenantName(tenant)) {
+        if !self.drr.contains(Key::Tenant(tenant)) {
             self.tenants.remove(&spec.tenant);
         }
         self.by_tenant.remove(&(tenant, number));
@@ -149,7 +149,7 @@ impl Endpoints {
         let ScheduledEndpoint { spec, flow, .. } = &mut self.endpoints[number.0];
         (spec.tenant_weight, spec.destination_weight) = (tenants.weight(&spec.tenant), destination_weight);
         *flow = None;
-        self.drr.set_weight(Key::TenantName(self.tenants[&spec.tenant]), spec.tenant_weight);
+        self.drr.set_weight(Key::Tenant(self.tenants[&spec.tenant]), spec.tenant_weight);
         self.drr.set_weight(Key::Endpoint(number), destination_weight);
     }
 

@@ -14,7 +14,7 @@ impl Harness {
     }
 
     /// Advances the clock until the action is handed off.
-    async fn wait_for_handoff(&self, node: &TestHost, id: MessageId) {
+    async fn wait_for_handoff(&self, host: &TestHost, id: MessageId) {
         wait_until(async || {
             host.advance(SECOND / 10);
             env::sleep(Duration::from_millis(5)).await;

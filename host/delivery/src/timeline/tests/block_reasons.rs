@@ -6,12 +6,12 @@ use forebay_core::model::destination_lane::{Gate, Ordering};
 use super::*;
 
 impl Harness {
-    async fn block_reason(&self, node: &TestHost, id: MessageId) -> BlockReason {
+    async fn block_reason(&self, host: &TestHost, id: MessageId) -> BlockReason {
         let entry = self.entry(id).await;
         host.timeline.block_reason(forebay_store::ShardId(0), entry).await.unwrap()
     }
 
-    async fn wait_for_reason(&self, node: &TestHost, id: MessageId, reason: BlockReason) {
+    async fn wait_for_reason(&self, host: &TestHost, id: MessageId, reason: BlockReason) {
         wait_until(async || self.block_reason(host, id).await == reason).await;
     }
 }

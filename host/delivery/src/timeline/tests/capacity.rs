@@ -13,11 +13,11 @@ const CLAIMED_MAX: usize = 8;
 /// Number of unresolved attempts at which claiming stops: half of the claim limit.
 const UNRESOLVED_MAX: u64 = 4;
 
-async fn view(node: &TestHost) -> ShardView {
+async fn view(host: &TestHost) -> ShardView {
     host.timeline.inspect().await.pop().unwrap().0
 }
 
-async fn wait_for_view(node: &TestHost, predicate: impl Fn(&ShardView) -> bool) {
+async fn wait_for_view(host: &TestHost, predicate: impl Fn(&ShardView) -> bool) {
     wait_until(async || {
         host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;

@@ -16,14 +16,14 @@ pub(super) fn index_path(harness: &Harness) -> PathBuf {
     harness.fixture.directory.path().join("timeline/shard-00000")
 }
 
-pub(super) async fn create_checkpoint(node: &TestHost) -> CheckpointRow {
+pub(super) async fn create_checkpoint(host: &TestHost) -> CheckpointRow {
     match host.timeline.checkpoint(SHARD).await {
         CheckpointOutcome::Created(row) => row,
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) async fn view(node: &TestHost) -> ShardView {
+pub(super) async fn view(host: &TestHost) -> ShardView {
     loop {
         if let Some((view, _)) = host.timeline.inspect().await.pop() {
             return view;
@@ -42,7 +42,7 @@ async fn emit_indexed(harness: &mut Harness, count: usize) -> Vec<MessageId> {
 }
 
 /// Advances by an hour and asserts that exactly `ids` are delivered.
-async fn assert_all_delivered(harness: &mut Harness, node: &TestHost, mut ids: Vec<MessageId>) {
+async fn assert_all_delivered(harness: &mut Harness, host: &TestHost, mut ids: Vec<MessageId>) {
     host.advance(HOUR);
     ids.sort();
     assert_eq!(harness.receiver.next_sorted(ids.len()).await, ids);
@@ -236,7 +236,7 @@ async fn checkpoint_is_reconciled_with_later_outcomes() {
 }
 
 /// Asserts that the uncertain head blocks its lane until resolved, and that the retry is not sent early.
-async fn assert_scenario_completes(harness: &mut Harness, node: &TestHost, scenario: Scenario, later: Vec<MessageId>) {
+async fn assert_scenario_completes(harness: &mut Harness, host: &TestHost, scenario: Scenario, later: Vec<MessageId>) {
     harness.barrier().await;
     harness
         .store

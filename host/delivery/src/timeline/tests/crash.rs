@@ -29,7 +29,7 @@ async fn schedule(harness: &Harness) -> Workload {
     Workload { sent: [due_now, due_later, ordered_ids[0], ordered_ids[1]], cancelled, expired }
 }
 
-async fn wait_until_terminal(harness: &Harness, node: &TestHost, workload: &Workload) {
+async fn wait_until_terminal(harness: &Harness, host: &TestHost, workload: &Workload) {
     wait_until(async || {
         host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;

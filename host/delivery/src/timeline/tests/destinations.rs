@@ -24,7 +24,7 @@ impl Harness {
         NewMessage { ordering_key: Some(key.to_owned()), ..self.message(destination, self.now()) }
     }
 
-    async fn wait_for_block_reason(&self, node: &TestHost, id: MessageId, reason: BlockReason) {
+    async fn wait_for_block_reason(&self, host: &TestHost, id: MessageId, reason: BlockReason) {
         wait_until(async || {
             let entry = self.entry(id).await;
             host.timeline.block_reason(forebay_store::ShardId(0), entry).await == Some(reason)
@@ -286,7 +286,7 @@ async fn destination_changes_reach_every_host() {
     }
     wait_until(async || {
         let is_removed =
-            |node: &TestHost| names.iter().all(|name| !host.timeline.can_deliver_to(&name.parse().unwrap()));
+            |host: &TestHost| names.iter().all(|name| !host.timeline.can_deliver_to(&name.parse().unwrap()));
         is_removed(&first) && is_removed(&second)
     })
     .await;

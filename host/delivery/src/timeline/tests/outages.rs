@@ -18,7 +18,7 @@ impl Harness {
     }
 
     /// Advances the clock in small steps until all messages satisfy `condition`. Panics if one of them dies.
-    async fn run_until(&self, node: &TestHost, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
+    async fn run_until(&self, host: &TestHost, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
         wait_until(async || {
             let entries = self.store.message_entries(ids).await.unwrap();
             assert!(entries.iter().all(|entry| entry.state != MessageState::Dead), "{entries:?}");
@@ -31,7 +31,7 @@ impl Harness {
     }
 
     /// Skips `duration` and waits until every message that became due has failed again.
-    async fn fail_after(&self, node: &TestHost, ids: &[MessageId], duration: Duration) {
+    async fn fail_after(&self, host: &TestHost, ids: &[MessageId], duration: Duration) {
         host.advance(duration);
         let now = self.now();
         self.run_until(host, ids, |entry| entry.state == MessageState::RetryWait && entry.eligible_at > now).await;

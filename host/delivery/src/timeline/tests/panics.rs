@@ -14,7 +14,7 @@ async fn epoch(harness: &Harness) -> u64 {
 }
 
 /// Advances the clock until a shard fault satisfies `predicate`.
-async fn wait_for_fault(node: &TestHost, predicate: impl Fn(&ShardFault) -> bool) -> ShardFault {
+async fn wait_for_fault(host: &TestHost, predicate: impl Fn(&ShardFault) -> bool) -> ShardFault {
     let mut fault = None;
     wait_until(async || {
         host.advance(SECOND / 10);

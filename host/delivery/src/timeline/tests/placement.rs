@@ -20,7 +20,7 @@ pub(super) async fn wait_for_placement(first: &TestHost, second: &TestHost, shar
         first.advance(SECOND / 10);
         second.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;
-        let active_shards = async |node: &TestHost| {
+        let active_shards = async |host: &TestHost| {
             let views = host.timeline.inspect().await;
             views.iter().filter(|(shard, _)| shard.blocked.is_none()).count()
         };

@@ -13,7 +13,7 @@ fn index_path(harness: &Harness) -> std::path::PathBuf {
 }
 
 /// Emits messages due in an hour and waits until they are indexed.
-async fn emit_indexed(harness: &mut Harness, node: &TestHost, count: usize) -> Vec<MessageId> {
+async fn emit_indexed(harness: &mut Harness, host: &TestHost, count: usize) -> Vec<MessageId> {
     let due_at = harness.now() + 3_600 * SECOND;
     let ids = harness.emit((0..count).map(|_| harness.message("ok", due_at)).collect()).await;
     // The barrier follows them in the feed.

@@ -7,7 +7,7 @@ use super::*;
 use crate::timeline::database::{Database, MemoryBudget};
 use crate::timeline::keys::ColumnFamily;
 
-async fn wait_for_lanes(node: &TestHost, count: usize) {
+async fn wait_for_lanes(host: &TestHost, count: usize) {
     wait_until(async || {
         host.advance(SECOND / 10);
         host.timeline.is_active()

@@ -10,7 +10,7 @@ use super::*;
 
 const RETENTION: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 
-async fn restored_from(node: &TestHost) -> RestoredFrom {
+async fn restored_from(host: &TestHost) -> RestoredFrom {
     loop {
         if let Some((view, _)) = host.timeline.inspect().await.pop() {
             return view.restored_from;

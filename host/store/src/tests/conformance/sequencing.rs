@@ -31,7 +31,7 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
     assert_eq!(first.store.outbox_len(ShardId(shard(&first))).await.unwrap(), 6);
 
     // Two hosts may both believe that they own the shard.
-    let read = async |node: &Fixture| host.store.feed(ShardId(shard(host)), 0, false, 100).await.unwrap();
+    let read = async |host: &Fixture| host.store.feed(ShardId(shard(host)), 0, false, 100).await.unwrap();
     let pages: [FeedPage; 2] = tokio::join!(read(&first), read(&second)).into();
     for page in pages {
         assert_eq!(page.entries.iter().map(|entry| entry.id).collect::<Vec<_>>(), emitted[..page.entries.len()]);

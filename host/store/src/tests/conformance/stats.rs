@@ -21,7 +21,7 @@ struct Workload {
     claimed: Vec<ClaimedWorkItem>,
     dead: Vec<WorkItemId>,
     messages: Vec<MessageId>,
-    node: HostId,
+    host: HostId,
     leases: Vec<ShardLease>,
     plain_outcomes: usize,
     /// States observed so far.

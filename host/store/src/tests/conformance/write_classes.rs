@@ -127,7 +127,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
-    let heartbeat = Heartbeat { node: fixture.host_id(), duration: LEASE, now: START };
+    let heartbeat = Heartbeat { host: fixture.host_id(), duration: LEASE, now: START };
     let mut group = Batches::default();
     group.push(Control::Shard(renewal, oneshot::channel().0));
     group.push(Control::Heartbeat(heartbeat, oneshot::channel().0));

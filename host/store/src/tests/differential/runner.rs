@@ -19,7 +19,7 @@ pub(super) struct Runner {
     messages: Vec<MessageId>,
     leases: Vec<ShardLease>,
     generations: Vec<GenerationNumber>,
-    nodes: Vec<HostId>,
+    hosts: Vec<HostId>,
 }
 
 /// Picks one of the last [`RECENT`] elements. Returns `None` if `list` is empty.

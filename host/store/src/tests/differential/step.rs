@@ -146,7 +146,7 @@ pub(super) enum Step {
         renews: bool,
     },
     Heartbeat {
-        node: usize,
+        host: usize,
         leaves: bool,
     },
     List {
@@ -195,7 +195,7 @@ impl Step {
                 by_operator: rng.random(),
             },
             88 => Step::Shard { shard: rng.random_range(0..2), renews: rng.random() },
-            89 => Step::Heartbeat { node: rng.random_range(0..3), leaves: rng.random_range(0..4) == 0 },
+            89 => Step::Heartbeat { host: rng.random_range(0..3), leaves: rng.random_range(0..4) == 0 },
             90..92 => Step::List { state: MessageState::ALL.choose(rng).copied(), limit: rng.random_range(1..5) },
             92..98 => match rng.random_range(1..5_000) {
                 ms if ms % 5 == 0 => Step::Retention,
