@@ -321,10 +321,10 @@ async fn list_bindings(
     let page = parameters.take_page()?;
     parameters.finish()?;
     let Services { tenants, .. } = Services::synced(&deps).await?;
-    let mut tenants = tenants.resources().bound_tenants(&name, &listing(None, &page));
-    let next = paginate(&mut tenants, &page, |tenant| format!("{tenant}/{name}"));
+    let mut bound = tenants.resources().bound_tenants(&name, &listing(None, &page));
+    let next = paginate(&mut bound, &page, |tenant| format!("{tenant}/{name}"));
     let binding = |tenant| Ok(wire::Binding::new(tenant, tenants.resources().binding(tenant, &name)?.as_deref()));
-    Ok(Json(wire::List { items: tenants.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
+    Ok(Json(wire::List { items: bound.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
 }
 
 async fn bind(

@@ -78,13 +78,13 @@ async fn describe(
     services: &Services,
     names: Vec<TenantName>,
 ) -> Result<Vec<wire::Tenant>, ApiError> {
-    let tenants = services.tenants.resources().tenants();
-    let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, tenants.get(name)?))).collect();
+    let directory = services.tenants.resources().tenants();
+    let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
     let mut erasures = deps.store.erasures(&names).await?;
     let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| wire::Tenant {
         name: name.to_string(),
         state: <&str>::from(state).to_owned(),
-        configured: tenants.is_configured(name),
+        configured: directory.is_configured(name),
         weight,
         packs: packs.map(|packs| packs.iter().map(PackName::to_string).collect()),
         erasure: erasures.remove(name).map(Into::into),

@@ -101,7 +101,7 @@ pub(super) fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteT
         })
         .collect();
     let routes = RouteTable::empty();
-    routes.replace(&super::options::tenants(config), &active).map_err(|conflict| conflict.to_string())?;
+    routes.replace(&super::options::tenant_directory(config), &active).map_err(|conflict| conflict.to_string())?;
     Ok(routes)
 }
 

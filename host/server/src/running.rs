@@ -22,7 +22,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::StartError;
-use crate::telemetry;
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::service::WorkItemService;

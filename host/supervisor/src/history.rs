@@ -27,14 +27,23 @@ const PENDING_MINUTES_MAX: usize = 24 * 60;
 #[derive(Debug, Clone, Copy, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub enum Series {
+    /// Webhooks that got a `2xx` response.
     Accepted,
+    /// Webhooks that got any other response.
     Rejected,
+    /// Runs that succeeded or ignored their event.
     Processed,
+    /// Runs that failed.
     FailedRuns,
+    /// Messages that their destination accepted.
     Delivered,
+    /// Delivery attempts that failed.
     FailedAttempts,
+    /// Time to answer a webhook.
     IntakeLatency,
+    /// Time for which a run waited to start.
     QueueLatency,
+    /// Duration of a delivery attempt.
     DeliveryLatency,
 }
 

@@ -44,10 +44,15 @@ pub struct OperationalEventOptions {
 
 /// The task that sends operational events.
 pub struct OperationalEvents {
+    /// Where and how often to report.
     pub options: OperationalEventOptions,
+    /// Holds the incidents, and receives the messages.
     pub store: Store,
+    /// Reports open circuits.
     pub timeline: Timeline,
+    /// Reports the credentials that need reconnecting.
     pub credentials: Arc<Credentials>,
+    /// Clock and source of randomness.
     pub env: Env,
 }
 

@@ -16,12 +16,19 @@ use forebay_wasm::Invocation;
 
 /// Everything that the guest of one WorkItem saw.
 pub struct Recording {
+    /// The Event that the flow ran for.
     pub event: Event,
+    /// The number of the attempt.
     pub attempt: u32,
+    /// The timer that fired, if one started the run.
     pub timer: Option<DueAction>,
+    /// The source's state when the run started.
     pub state: Option<Bytes>,
+    /// The tenant's settings when the run started.
     pub settings: Option<Arc<Settings>>,
+    /// The results of its batch reads.
     pub reads: RecordedReads,
+    /// Its steps and their outcomes.
     pub journal: Vec<JournalEntry>,
 }
 

@@ -19,7 +19,7 @@ use crate::{BODY_DISPLAY_BYTES_MAX, Stage};
 impl TestServer {
     /// Stores a delivery with one event. All events share the same source key.
     async fn deliver(&self, key: &str, body: &[u8]) -> EventId {
-        let mut delivery = self.fixture.delivery(vec![self.fixture.event(key, Some("repository-1"), body)]);
+        let mut delivery = self.fixture.webhook(vec![self.fixture.event(key, Some("repository-1"), body)]);
         let credential = Header { name: "authorization".to_owned(), value: Bytes::from_static(b"Bearer hunter2") };
         delivery.headers.push(credential);
         match self.store.enqueue(delivery).await.unwrap() {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Body, HeaderValue, rfc3339};
-use forebay_supervisor;
+use forebay_supervisor as supervise;
 
 /// Request body of `POST /api/v1/packs/{pack}/preview`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Body, Outcome, syntax};
-use forebay_supervisor;
+use forebay_supervisor as supervise;
 
 /// Request body of `POST /api/v1/events/verify`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

@@ -102,7 +102,7 @@ impl TestHost {
             pack: hostile(),
             generation: GenerationNumber(generation),
             route: "hostile".parse().unwrap(),
-            ..self.fixture.delivery(vec![event])
+            ..self.fixture.webhook(vec![event])
         };
         let result = self.fixture.store.enqueue(delivery).await;
         assert!(matches!(result, Ok(EnqueueOutcome::Stored { .. })), "{result:?}");
