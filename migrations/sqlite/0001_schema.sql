@@ -341,7 +341,7 @@ CREATE TABLE message (
     -- The message's own type, if it has one.
     event_type          TEXT,
     tenant           TEXT NOT NULL,
-    -- A destination name, or `flow:<pack>`.
+    -- A destination name, or `timer:<pack>`.
     destination         TEXT NOT NULL,
     ordering_key        TEXT,
     -- 0 scheduled, 1 publishing, 2 retry_wait, 3 uncertain, 4 published, 5 cancelled, 6 expired, 7 dead, 8 handed off.

@@ -36,7 +36,7 @@ fn push_emits_notification_ordered_by_repository() {
     let [message] = &output.messages[..] else { panic!("{output:?}") };
     assert_eq!(message.destination, "notifications");
     assert_eq!(message.ordering_key.as_deref(), Some("octo/hello"));
-    assert_eq!(message.idempotency_key.as_deref(), Some("delivery-1"));
+    assert_eq!(message.idempotency_key.as_deref(), Some("webhook-1"));
     let payload: Value = serde_json::from_slice(&message.body).unwrap();
     assert_eq!(payload["kind"], "push");
     assert_eq!(payload["ref"], "refs/heads/main");

@@ -57,7 +57,7 @@ mod tests {
         let [message] = &output.messages[..] else { panic!("{output:?}") };
         assert_eq!(message.body, BODY.as_bytes());
         assert_eq!(message.content_type, "application/json");
-        assert_eq!(message.idempotency_key.as_deref(), Some("delivery-1"));
+        assert_eq!(message.idempotency_key.as_deref(), Some("webhook-1"));
     }
 
     #[test]

@@ -199,7 +199,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
                  --destination {destination}"
             ),
         ),
-        BlockReason::ClockGated => (
+        BlockReason::ClockUntrusted => (
             "The clock is not trusted, so publishing is suspended to avoid early delivery.".to_owned(),
             "Check time synchronization on this machine and on the database server.".to_owned(),
         ),

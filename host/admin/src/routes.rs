@@ -622,7 +622,7 @@ pub(super) fn name_schema() -> Value {
     json!(wire::syntax::Name::schema())
 }
 
-/// Returns the schema for a destination name, including the `flow:PACK` and `TENANT.NAME` forms.
+/// Returns the schema for a destination name, including the `timer:PACK` and `TENANT.NAME` forms.
 fn destination_schema() -> Value {
     json!(wire::syntax::DestinationName::schema())
 }

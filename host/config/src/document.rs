@@ -45,7 +45,7 @@ pub(super) struct RawConfig {
     /// Tenant names. Each tenant has its own webhook URLs (`/in/{tenant}/{route}`) and secrets.
     #[serde(default = "default_tenants")]
     tenants: Vec<String>,
-    /// Each tenant's share of workers, reader calls and deliveries, as `tenant=weight` entries (`acme=4`).
+    /// Each tenant's share of executors, reader calls and deliveries, as `tenant=weight` entries (`acme=4`).
     /// Weights range from 1 to 1,000 and default to 1. They apply only while tenants compete.
     tenant_weights: Vec<String>,
     intake: IntakeConfig,
@@ -284,7 +284,7 @@ fn check_constraints(raw: &RawConfig, report: &mut Report) {
     }
     if (1..EVENTS_DAYS_MIN).contains(&retention.failed_days) {
         let reason = format!(
-            "must be 0 (keep forever) or at least {EVENTS_DAYS_MIN}, so that redeliveries are still deduplicated"
+            "must be 0 (keep forever) or at least {EVENTS_DAYS_MIN}, so that resent webhooks are still deduplicated"
         );
         report.reject("retention.failed_days", reason);
     }

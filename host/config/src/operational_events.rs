@@ -33,7 +33,7 @@ impl RawOperationalEvents {
     /// Returns the options, or `None` if they are unset or invalid.
     pub(super) fn check(self, tenants: &[TenantName], report: &mut Report) -> Option<OperationalEventOptions> {
         let destination =
-            self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_flow() && !name.is_owned());
+            self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_timer() && !name.is_owned());
         if destination.is_none() {
             report.reject("operational_events.destination", "must be the name of a shared destination, such as `ops`");
         }

@@ -70,16 +70,16 @@ section! {
     pub struct InboundConfig {
         /// Maximum concurrent flows per pack. Values above the default are allowed but logged as unsafe. With `0`, the
         /// host only accepts webhooks: they are processed by other hosts that share the database, or after a restart
-        /// with workers.
+        /// with executors.
         #[schemars(range(min = 0, max = 1_024))]
         pub workers_per_pack: u32 = 64,
         /// Maximum `processing` work items per pack, across all hosts that share the database. Setting it makes the
         /// hosts take turns when they claim. If unset, each host applies a local limit of three times
-        /// `inbound.workers_per_pack`: per worker, one running item and two whose outcome is being recorded.
+        /// `inbound.workers_per_pack`: per executor, one running item and two whose outcome is being recorded.
         #[schemars(range(min = 1, max = 65_536))]
         pub max_processing_rows: Option<u32> = None,
-        /// Worker allocation for packs that mix `bulk` events with other classes. Both profiles reserve a quarter of
-        /// the workers for interactive and default work, and share half among all classes, oldest first. The last
+        /// Executor allocation for packs that mix `bulk` events with other classes. Both profiles reserve a quarter of
+        /// the executors for interactive and default work, and share half among all classes, oldest first. The last
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
         pub queue_profile: QueueProfile = QueueProfile::Reserved,
         /// Maximum total size of event bodies in memory per pack. Events that do not fit wait while keeping their
@@ -108,7 +108,7 @@ section! {
     }
 }
 
-/// Allocation of a pack's workers to queue classes.
+/// Allocation of a pack's executors to queue classes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueProfile {
@@ -225,7 +225,7 @@ section! {
 section! {
     /// Retention periods for finished Events and messages.
     pub struct RetentionConfig {
-        /// Days to retain an event after its work items finish. This is also the deduplication window for redeliveries.
+        /// Days to retain an event after its work items finish. This is also the deduplication window for duplicates.
         #[schemars(range(min = EVENTS_DAYS_MIN, max = 36_525))]
         pub events_days: u32 = 30,
         /// Days to retain a message after it reaches a terminal state. This is also the lifetime of an action's

@@ -245,7 +245,7 @@ fn retention_must_cover_deduplication_window() {
             invalid configuration:
               forebay.toml line 2: `retention.events_days` must be an integer from 7 to 36525
               forebay.toml line 3: `retention.messages_days` must be an integer from 1 to 36525
-              forebay.toml line 4: `retention.failed_days` must be 0 (keep forever) or at least 7, so that redeliveries are still deduplicated"#]],
+              forebay.toml line 4: `retention.failed_days` must be 0 (keep forever) or at least 7, so that resent webhooks are still deduplicated"#]],
     );
     let retention = load("[retention]\nevents_days = 7\nmessages_days = 1\nfailed_days = 7\n", &[]).unwrap().retention;
     assert_eq!((retention.events_days, retention.messages_days, retention.failed_days), (7, 1, 7));
@@ -501,8 +501,8 @@ fn validates_tenant_weights() {
 
 #[test]
 fn flow_destinations_cannot_be_configured() {
-    let error = load("[destinations.'flow:github']\nurl = 'http://a/'\n", &[]).unwrap_err().to_string();
-    assert!(error.contains("destinations.flow:github"), "{error}");
+    let error = load("[destinations.'timer:github']\nurl = 'http://a/'\n", &[]).unwrap_err().to_string();
+    assert!(error.contains("destinations.timer:github"), "{error}");
 }
 
 // LAN-6
@@ -538,7 +538,7 @@ fn api_destinations_follow_file_rules() {
         `destinations.crm.url` must not contain a user or a password: sign with `secret` instead
         `destinations.crm.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
         `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 100, or raise both to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
-    for name in ["", "a.b.c", "Big", "flow:github", "a/b", &"x".repeat(64)] {
+    for name in ["", "a.b.c", "Big", "timer:github", "a/b", &"x".repeat(64)] {
         let problem = parse(name, serde_json::json!({"url": "https://a/"})).unwrap_err();
         assert!(problem.contains("is not a valid destination name"), "{name}: {problem}");
     }

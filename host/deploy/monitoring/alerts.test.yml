@@ -156,7 +156,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Events arrive faster than they are processed
-              description: Run `forebay stats`. Add workers or hosts.
+              description: Run `forebay stats`. Add executors or hosts.
 
   - interval: 1m
     input_series:
@@ -210,9 +210,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_timeline_clock_gated{job="forebay", instance="a", shard="0"}
+      - series: forebay_timeline_clock_untrusted{job="forebay", instance="a", shard="0"}
         values: 0+0x30 1+0x40
-      - series: forebay_timeline_clock_gated{job="forebay", instance="a", shard="1"}
+      - series: forebay_timeline_clock_untrusted{job="forebay", instance="a", shard="1"}
         values: 0+0x30 1+0x40
     alert_rule_test:
       - {alertname: ForebayClockUntrusted, eval_time: 30m}

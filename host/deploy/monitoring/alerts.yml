@@ -92,7 +92,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Events arrive faster than they are processed
-          description: Run `forebay stats`. Add workers or hosts.
+          description: Run `forebay stats`. Add executors or hosts.
 
       - alert: ForebayDestinationFailing
         expr: |
@@ -130,7 +130,7 @@ groups:
           description: Run `forebay credential list`.
 
       - alert: ForebayClockUntrusted
-        expr: max by (job, instance) (forebay_timeline_clock_gated) > 0
+        expr: max by (job, instance) (forebay_timeline_clock_untrusted) > 0
         for: 5m
         labels: {severity: critical}
         annotations:

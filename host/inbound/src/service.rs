@@ -1,4 +1,4 @@
-//! The service through which a worker pool reaches the queue (RDY-4).
+//! The service through which an executor pool reaches the queue (RDY-4).
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub trait EventLoader: Send + Sync {
     async fn load(&self, ids: &[EventId], body_bytes_max: Option<u32>) -> Result<Vec<Event>, StoreError>;
 }
 
-/// Everything that a worker pool needs from the queue. Clones share state.
+/// Everything that an executor pool needs from the queue. Clones share state.
 ///
 /// [`WorkItemService::new`] builds the complete service, and [`LegacyParts`](crate::compat::LegacyParts) one with custom
 /// parts.

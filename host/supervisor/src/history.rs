@@ -83,7 +83,7 @@ fn series_of(metric: &str) -> Option<String> {
             Series::FailedRuns
         }
         // Actions are handed to a flow, not delivered.
-        _ if label("destination") == Some("flow") => return None,
+        _ if label("destination") == Some("timer") => return None,
         "forebay_publish_attempts_total" if label("outcome")? == "published" => Series::Delivered,
         "forebay_publish_attempts_total" => Series::FailedAttempts,
         "forebay_intake_seconds_bucket" => Series::IntakeLatency,
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn increases_are_summed_over_labels_and_survive_resets() {
         let scrape = |a: u64, b: u64| {
-            [("a", a), ("b", b), ("flow", a)]
+            [("a", a), ("b", b), ("timer", a)]
                 .map(|(name, value)| {
                     format!("forebay_publish_attempts_total{{destination=\"{name}\",outcome=\"published\"}} {value}\n")
                 })

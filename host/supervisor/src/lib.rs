@@ -1,4 +1,4 @@
-//! Pack supervision: installs packs, opens their routes, loads their generations and runs one worker pool per pack.
+//! Pack supervision: installs packs, opens their routes, loads their generations and runs one executor pool per pack.
 //!
 //! [`Supervisor`] runs the periodic tick and wires up these components. Each depends only on those listed before it.
 //!
@@ -7,24 +7,24 @@
 //! | `Loader` | the limit on concurrent generation loads |
 //! | `Routes` | the intake route table |
 //! | `ScheduleRunner` | the ticks of manifest schedules |
-//! | `Pools` | the worker pools and their readiness gates |
+//! | `Pools` | the executor pools and their preconditions |
 //! | `Reconciler` | the set of loaded generations |
 //! | [`Rollouts`] | installation, activation and the upload limit |
 //! | [`Previewer`], [`Verifier`] | dry runs of past events |
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
-//! - A pack's pool starts once a generation is loaded and its gate is open. It runs until the host stops or a gap is
-//!   confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
+//! - A pack's pool starts once a generation is loaded and its preconditions hold. It runs until the host stops or a gap
+//!   is confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
-mod gates;
 pub mod history;
 mod loader;
 pub mod operational_events;
 mod pool;
 mod pools;
+mod preconditions;
 mod preview;
 mod readiness;
 mod reconciler;
@@ -94,8 +94,8 @@ pub fn describe() {
     describe_gauge!("forebay_guest_calls_waiting", "Guest calls waiting for an instance");
     describe_gauge!("forebay_stale_rows", "Processing work items with an expired lease, across all hosts");
     describe_gauge!("forebay_readiness_failed_checks", "Failed schema, privilege or coverage checks that block claims");
-    describe_counter!("forebay_pools_stopped_total", "Worker pools stopped by a failed readiness check");
-    describe_gauge!("forebay_stalls", "Failing store operations, failed checks and worker pools without progress");
+    describe_counter!("forebay_pools_stopped_total", "Executor pools stopped by a failed readiness check");
+    describe_gauge!("forebay_stalls", "Failing store operations, failed checks and executor pools without progress");
     retention::describe();
     describe_counter!(pool::REBUILDS, "Claim scheduler rebuilds, by reason");
 }
@@ -144,7 +144,7 @@ pub struct SupervisorDeps {
     pub resources: Option<Arc<ResourceCache>>,
     /// Database handle.
     pub store: Store,
-    /// The service that worker pools use.
+    /// The service that executor pools use.
     pub service: WorkItemService,
     /// The guest engine.
     pub guests: GuestHost,
@@ -183,7 +183,7 @@ pub enum SuperviseError {
     Store(#[from] StoreError),
 }
 
-/// Manages this host's generations and worker pools. Clones share the same state.
+/// Manages this host's generations and executor pools. Clones share the same state.
 #[derive(Clone)]
 pub struct Supervisor {
     shared: Arc<Shared>,
@@ -229,7 +229,7 @@ impl Supervisor {
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
         deps.store.ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
         let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
-        supervisor.check_gates().await;
+        supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", supervisor.clone().run()));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
@@ -374,24 +374,24 @@ impl Supervisor {
         self.record_store_probe(store_error);
         self.shared.pools.maintain(self.shared.probes.measure(probe));
         if probe == ProbeStatus::Succeeded {
-            self.check_gates().await;
+            self.check_preconditions().await;
             self.record_stale_rows().await;
             self.sweep().await;
             self.record_legacy_completions().await;
         }
     }
 
-    /// Runs the gate checks. Schedules another tick at once if the coverage scan is incomplete.
-    async fn check_gates(&self) {
-        self.shared.pools.check_gates().await;
-        if self.shared.pools.gates().has_pending_scan() {
+    /// Checks the preconditions. Schedules another tick at once if the coverage scan is incomplete.
+    async fn check_preconditions(&self) {
+        self.shared.pools.check_preconditions().await;
+        if self.shared.pools.preconditions().has_pending_scan() {
             self.shared.wakeup.notify_one();
         }
     }
 
     async fn record_legacy_completions(&self) {
         let SupervisorDeps { store, env, .. } = &self.shared.deps;
-        for pack in self.shared.pools.gates().legacy_packs() {
+        for pack in self.shared.pools.preconditions().legacy_packs() {
             if let Ok(Err(error)) = timeout(PROBE_TIMEOUT, store.record_legacy_completions(&pack, env)).await {
                 tracing::debug!(%pack, %error, "failed to record the events that legacy workers completed");
             }

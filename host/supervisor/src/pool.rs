@@ -1,4 +1,4 @@
-//! Worker pool for one pack: its claim scheduler, executors and lease renewer.
+//! Executor pool for one pack: its claim scheduler, executors and lease renewer.
 
 #[cfg(test)]
 mod tests;
@@ -63,9 +63,9 @@ impl Pool {
         let (stop_claiming, stop_renewing) = (CancellationToken::new(), CancellationToken::new());
         tracing::info!(
             pack = %executors.pack(),
-            workers = executors.slots(),
+            executors = executors.slots(),
             max_processing_rows = claim.max_processing_rows.map_or(executors.rows_in_flight_max(), |rows| rows.get()),
-            "worker pool started"
+            "executor pool started"
         );
         // Register the counters so that they are exported while still zero.
         for reason in RebuildReason::ALL {

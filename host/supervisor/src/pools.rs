@@ -1,12 +1,12 @@
-//! The host's worker pools, one per pack. Pools start and stop as their readiness gates open and close.
+//! The host's executor pools, one per pack. A pool runs while its preconditions hold.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::gates::{Gate, Gates};
 use super::pool::Pool;
+use super::preconditions::{Preconditions, Verdict};
 use super::{SuperviseOptions, SupervisorDeps, readiness};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 /// Maximum time that [`Pools::run_next`] waits for the scheduler.
 const RUN_NEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Owns the worker pools and the gates that control them.
+/// Owns the executor pools and the preconditions that control them.
 pub(super) struct Pools {
     options: SuperviseOptions,
     deps: SupervisorDeps,
     generations: Generations,
-    gates: Gates,
+    preconditions: Preconditions,
     /// No pool starts once this is cancelled.
     stop: CancellationToken,
     state: Mutex<State>,
@@ -50,7 +50,7 @@ impl Pools {
         generations: Generations,
         stop: CancellationToken,
     ) -> Self {
-        Self { options, deps, generations, gates: Gates::default(), stop, state: Mutex::default() }
+        Self { options, deps, generations, preconditions: Preconditions::default(), stop, state: Mutex::default() }
     }
 
     /// Returns the packs that have a running pool.
@@ -58,22 +58,22 @@ impl Pools {
         self.state().pools.keys().cloned().collect()
     }
 
-    pub(super) fn gates(&self) -> &Gates {
-        &self.gates
+    pub(super) fn preconditions(&self) -> &Preconditions {
+        &self.preconditions
     }
 
     /// Runs the store checks, then starts or stops pools according to the results.
-    pub(super) async fn check_gates(&self) {
-        self.gates.check(&self.deps.store, &self.deps.service).await;
-        self.apply_gates();
+    pub(super) async fn check_preconditions(&self) {
+        self.preconditions.check(&self.deps.store, &self.deps.service).await;
+        self.apply_preconditions();
     }
 
-    /// Wakes the pack's pool, or starts one if the gate is open.
+    /// Wakes the pack's pool, or starts one if its preconditions hold.
     pub(super) fn wake_or_start(&self, pack: &PackName) {
         if let Some(pool) = self.state().pools.get(pack) {
             return pool.wake();
         }
-        self.apply_gates();
+        self.apply_preconditions();
     }
 
     /// Reports resource pressure to every pool and restarts its dead tasks.
@@ -105,10 +105,10 @@ impl Pools {
     pub(super) fn unready_reasons(&self) -> Vec<String> {
         let state = self.state();
         let mut reasons = Vec::new();
-        reasons.extend(self.gates.gaps().into_iter().map(|gap| gap.message));
-        let unconfirmed = |pack: &PackName| self.gates.gate_for(pack) == Gate::Undecided;
-        let has_workers = self.options.execute.slots > 0;
-        let idle = self.generations.packs().into_iter().filter(|pack| has_workers && !state.pools.contains_key(pack));
+        reasons.extend(self.preconditions.gaps().into_iter().map(|gap| gap.message));
+        let unconfirmed = |pack: &PackName| self.preconditions.verdict_for(pack) == Verdict::Undecided;
+        let has_executors = self.options.execute.slots > 0;
+        let idle = self.generations.packs().into_iter().filter(|pack| has_executors && !state.pools.contains_key(pack));
         for pack in idle.filter(unconfirmed) {
             reasons.push(format!("pack `{pack}` is waiting for the schema, privilege and coverage checks"));
         }
@@ -131,21 +131,21 @@ impl Pools {
         join_all(pools.into_values().map(|pool| pool.drain(self.options.drain_timeout))).await;
     }
 
-    /// Stops pools whose gate is closed and starts missing pools whose gate is open.
-    fn apply_gates(&self) {
+    /// Stops pools whose preconditions fail and starts missing pools whose preconditions hold.
+    fn apply_preconditions(&self) {
         let mut state = self.state();
         if self.stop.is_cancelled() {
             return;
         }
         state.stopping.retain(|_, stopping| !stopping.is_finished());
-        gauge!("forebay_readiness_failed_checks").set(self.gates.gaps().len() as f64);
+        gauge!("forebay_readiness_failed_checks").set(self.preconditions.gaps().len() as f64);
         let running: Vec<PackName> = state.pools.keys().cloned().collect();
         for pack in running {
-            match self.gates.gate_for(&pack) {
-                Gate::Open | Gate::Undecided => continue,
-                Gate::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping worker pool"),
-                Gate::Closed(gap) => {
-                    tracing::error!(%pack, reason = gap.message, "readiness check failed; stopping worker pool");
+            match self.preconditions.verdict_for(&pack) {
+                Verdict::Met | Verdict::Undecided => continue,
+                Verdict::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping executor pool"),
+                Verdict::Failed(gap) => {
+                    tracing::error!(%pack, reason = gap.message, "readiness check failed; stopping executor pool");
                     let labels = [("pack", pack.to_string()), ("reason", gap.kind.as_str().to_owned())];
                     counter!("forebay_pools_stopped_total", &labels).increment(1);
                 }
@@ -160,7 +160,7 @@ impl Pools {
         }
         for pack in self.generations.packs() {
             let idle = !state.pools.contains_key(&pack) && !state.stopping.contains_key(&pack);
-            if idle && self.gates.gate_for(&pack) == Gate::Open {
+            if idle && self.preconditions.verdict_for(&pack) == Verdict::Met {
                 let pool = Pool::start(self.options.claim.clone(), self.executor_deps(&pack));
                 pool.set_pressure(state.pressure);
                 state.pools.insert(pack, pool);

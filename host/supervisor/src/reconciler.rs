@@ -104,7 +104,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Registers a loaded generation and wakes the pack's pool, or starts one if the gate is open.
+    /// Registers a loaded generation and wakes the pack's pool, or starts one if its preconditions hold.
     pub(super) fn register_generation(&self, pack: &PackName, number: GenerationNumber, flow: Arc<dyn Flow>) {
         self.generations.insert(pack.clone(), number, flow);
         self.clear_load_error(pack, number);

@@ -1,6 +1,6 @@
 //! Tests for supervisor startup, readiness and failure isolation between packs.
 
-mod gates;
+mod preconditions;
 mod preview;
 mod retention;
 mod rollout;
@@ -207,12 +207,12 @@ async fn intake_only_host_is_ready_and_claims_nothing() {
     assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
 
     options.execute.slots = 1;
-    let worker_host = Supervisor::new(options, deps(&harness));
-    worker_host.shared.reconciler.register_generation(&pack(), harness.generation, native());
-    worker_host.check_gates().await;
+    let running_host = Supervisor::new(options, deps(&harness));
+    running_host.shared.reconciler.register_generation(&pack(), harness.generation, native());
+    running_host.check_preconditions().await;
     while harness.detail(id).await.state != WorkState::Done {
         tokio::task::yield_now().await;
     }
-    worker_host.drain().await;
+    running_host.drain().await;
     supervisor.drain().await;
 }

@@ -256,8 +256,8 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
 // CRD-5
 #[tokio::test]
 async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
-    let (cluster, gate) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
-    let late = SinkResponse::Gated(Arc::clone(&gate), http_response(400, r#"{"error":"invalid_grant"}"#));
+    let (cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
+    let late = SinkResponse::Held(Arc::clone(&latch), http_response(400, r#"{"error":"invalid_grant"}"#));
     let mut endpoint = token_endpoint([late, reply(200, r#"{"access_token":"a1"}"#)]).await;
     cluster.set("acme", oauth(&endpoint)).await;
     assert!(cluster.access(0).is_err());
@@ -268,7 +268,7 @@ async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
         cluster.hosts[1].credentials.drain().await;
         assert_eq!(spent_tokens(&mut endpoint).len(), requests);
     }
-    gate.add_permits(1);
+    latch.add_permits(1);
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
 }
 

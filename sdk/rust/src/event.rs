@@ -17,7 +17,7 @@ pub struct Event {
     pub route_version: u32,
     /// Identifies the object that the event is about, if the route defines a source key.
     pub source_key: Option<String>,
-    /// Deduplication key. Deliveries with the same key are the same event.
+    /// Deduplication key. Webhooks with the same key are the same event.
     pub dedup_key: String,
     /// Time of admission.
     pub received_at: Timestamp,

@@ -24,7 +24,7 @@ pub fn event(headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Event {
         route: "test".to_owned(),
         route_version: 1,
         source_key: None,
-        dedup_key: "delivery-1".to_owned(),
+        dedup_key: "webhook-1".to_owned(),
         received_at: START,
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(|(name, value)| Header::new(*name, *value)).collect(),

@@ -16,7 +16,7 @@ export interface Event extends Payload {
   readonly routeVersion: number;
   /** Identifies the object that the event is about, if the route defines a source key. */
   readonly sourceKey: string | undefined;
-  /** Deliveries with the same key are the same event. */
+  /** Webhooks with the same key are the same event. */
   readonly dedupKey: string;
   /** Time of admission, in milliseconds since the Unix epoch. */
   readonly receivedAt: number;

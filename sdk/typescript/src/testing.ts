@@ -24,7 +24,7 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
     route: "test",
     routeVersion: 1,
     sourceKey: undefined,
-    dedupKey: "delivery-1",
+    dedupKey: "webhook-1",
     receivedAt: START,
     contentType: payload.header("content-type") ?? "",
     attempt: 1,

@@ -30,7 +30,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments for `forebay-bench drain`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Enqueues all work items, then runs them on a worker pool with a native no-op flow. Measures the \
+    after_help = "Enqueues all work items, then runs them on an executor pool with a native no-op flow. Measures the \
                   time until the last outcome is recorded."
 )]
 pub(super) struct Arguments {

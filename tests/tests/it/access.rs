@@ -154,7 +154,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
         (403, "POST messages", json!({"destination": "sink", "body": 1})),
         (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
-        (404, "POST lanes/gate", json!({"destination": "flow:invented", "gate": "closed"})),
+        (404, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
         (403, "POST work-items/replay?generation=1", json!({})),
     ] {
         tenant.expect(status, line, body).await;

@@ -42,7 +42,7 @@ async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
     harness.settle().await?;
     let detail = harness.admin().event(&now).await?;
     let message = &detail["messages"][0];
-    assert_eq!((&message["adapter"], &message["destination"]), (&json!("flow"), &json!("flow:hello")), "{detail}");
+    assert_eq!((&message["adapter"], &message["destination"]), (&json!("timer"), &json!("timer:hello")), "{detail}");
     assert_eq!(message["state"], "handed_off", "{detail}");
     let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
     assert_eq!((&item["state"], &item["note"]), (&json!("done"), &json!("hello again, now")), "{detail}");

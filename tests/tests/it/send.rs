@@ -117,7 +117,7 @@ async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
     for (fields, status, reason) in [
         (json!({"idempotency_key": "key", "body": 2}), 409, "messages[1]"),
         (json!({"destination": "missing"}), 404, "`missing`"),
-        (json!({"destination": "flow:github"}), 404, "`flow:github`"),
+        (json!({"destination": "timer:github"}), 404, "`timer:github`"),
         (json!({"destination": null}), 422, "`destination`"),
         (json!({"type": "a\nb"}), 422, "message type"),
         (json!({"body_text": ""}), 422, "exactly one"),

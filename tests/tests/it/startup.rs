@@ -127,9 +127,9 @@ async fn startup_logs_effective_limits() -> anyhow::Result<()> {
         assert!(line.contains(field), "{field}: {line}");
     }
     assert!(line.contains(&format!("console=http://{}/console/", harness.deployment.host.admin)), "{line}");
-    // Each worker pool logs its limits too.
-    let pool = log.lines().find(|line| line.contains("worker pool started")).expect("no pool log line");
-    assert!(pool.contains("workers=64") && pool.contains("max_processing_rows=192"), "{pool}");
+    // Each executor pool logs its limits too.
+    let pool = log.lines().find(|line| line.contains("executor pool started")).expect("no pool log line");
+    assert!(pool.contains("executors=64") && pool.contains("max_processing_rows=192"), "{pool}");
     Ok(())
 }
 

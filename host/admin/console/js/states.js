@@ -31,7 +31,7 @@ const TONES = {
   lane_closed: "bad",
   lane_paused: "warn",
   ordering_head: "muted",
-  clock_gated: "bad",
+  clock_untrusted: "bad",
   recovering: "warn",
   capability: "bad",
   circuit_open: "bad",

@@ -24,9 +24,9 @@ pub struct MessageSummary {
     pub event_type: Option<String>,
     /// Tenant name.
     pub tenant: String,
-    /// Webhook adapter: `http` for a destination, or `flow` for an action of the emitting pack.
+    /// Delivery adapter: `http` for a destination, or `timer` for an action of the emitting pack.
     pub adapter: String,
-    /// The destination, or `flow:PACK` for an action.
+    /// The destination, or `timer:PACK` for an action.
     pub destination: String,
     /// Current state.
     #[schema(schema_with = message_state)]
@@ -177,7 +177,7 @@ impl From<store::MessageSummary> for MessageSummary {
             work_item_id: entry.work_item_id.map(|id| id.to_string()),
             event_type: summary.event_type,
             tenant: entry.tenant.to_string(),
-            adapter: if entry.destination.is_flow() { "flow" } else { "http" }.to_owned(),
+            adapter: if entry.destination.is_timer() { "timer" } else { "http" }.to_owned(),
             destination: entry.destination.to_string(),
             state: entry.state.as_str().to_owned(),
             generation: entry.generation,

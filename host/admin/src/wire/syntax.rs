@@ -19,7 +19,7 @@ macro_rules! syntax {
 
 syntax! {
     Name = "^[a-z0-9][a-z0-9_-]{0,62}$";
-    DestinationName = "^(flow:|[a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$";
+    DestinationName = "^(timer:|[a-z0-9][a-z0-9_-]{0,62}[.])?[a-z0-9][a-z0-9_-]{0,62}$";
     EventId = "^evt_[0-9a-f]{32}$";
     RateLimit = "^[+]?[0-9]+/([+]?[0-9]+)?[smhd]( burst [+]?[0-9]+)?$";
 }

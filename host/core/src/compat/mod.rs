@@ -25,7 +25,7 @@ pub enum ExecutionMode {
     /// Only the pack. No cutover is in progress.
     #[default]
     Native,
-    /// Only legacy workers. The pack's worker pool is stopped.
+    /// Only legacy workers. The pack's executor pool is stopped.
     Legacy,
     /// Both sides. The first to claim an Event owns it.
     Mixed,

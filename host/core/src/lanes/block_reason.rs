@@ -13,7 +13,7 @@ pub enum BlockReason {
     /// An earlier message in the same ordered lane is not settled.
     OrderingHead,
     /// The clock is not trusted.
-    ClockGated,
+    ClockUntrusted,
     /// The shard has no owner, or its owner is still catching up.
     Recovering,
     /// This host cannot call the destination.
@@ -53,7 +53,7 @@ mod tests {
         let labels = BlockReason::ALL.map(BlockReason::as_str).join(", ");
         assert_eq!(
             labels,
-            "lane_closed, lane_paused, ordering_head, clock_gated, recovering, capability, circuit_open, retry_backoff, \
+            "lane_closed, lane_paused, ordering_head, clock_untrusted, recovering, capability, circuit_open, retry_backoff, \
              throttled, lane_full, capacity, fairness"
         );
     }

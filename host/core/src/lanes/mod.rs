@@ -35,7 +35,7 @@ pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
 pub use endpoint::Endpoint;
 pub use fair_share::FairShare;
 pub use lane::{DestinationLane, Permit};
-pub use permits::{FlowId, FlowSpec, InFlightLimits, PermitAllocator, STALL_TIMEOUT};
+pub use permits::{InFlightLimits, PermitAllocator, STALL_TIMEOUT, StreamId, StreamSpec};
 pub use placement::assign_shards;
 pub use pressure::{
     DESCRIPTORS_FLOOR, DISK_FLOOR, PressureLevel, RESOURCE_COUNT, Resource, ResourcePressure, unrecorded_attempts_level,

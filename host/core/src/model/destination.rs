@@ -237,7 +237,7 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 /// Policy for actions sent to a pack's flow.
 ///
 /// A handoff fails only for host-internal reasons and a failed handoff has no effect, so retries are unlimited.
-pub const FLOW_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
+pub const TIMER_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     retry: RetryPolicy { initial: Duration::from_millis(100), max: Duration::from_secs(10), failures_max: u32::MAX },
     uncertain: UncertainPolicy::Retry,
     ordering: Ordering::None,
@@ -247,8 +247,8 @@ pub const FLOW_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
 
 /// Returns the policy of a configured destination or a pack's flow, or `None` if `name` is unknown or removed.
 pub fn delivery_policy(destinations: &Destinations, name: &DestinationName) -> Option<DeliveryPolicy> {
-    if name.is_flow() {
-        return Some(FLOW_DELIVERY_POLICY);
+    if name.is_timer() {
+        return Some(TIMER_DELIVERY_POLICY);
     }
     destinations.get(name).map(Destination::policy)
 }

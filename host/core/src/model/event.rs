@@ -1,4 +1,4 @@
-//! Events: immutable records of provider deliveries.
+//! Events: immutable records of provider webhooks.
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ pub const KEY_BYTES_MAX: usize = 512;
 /// Maximum length of an event's type, in bytes.
 pub const EVENT_TYPE_BYTES_MAX: usize = 128;
 
-/// A delivered event, as passed to a guest.
+/// A received event, as passed to a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// Unique ID.
@@ -34,7 +34,7 @@ pub struct Event {
     pub route: RouteName,
     /// Key of the object that the event describes, if the route orders by source.
     pub source_key: Option<String>,
-    /// Deduplication key: deliveries with the same key are the same Event.
+    /// Deduplication key: webhooks with the same key are the same Event.
     pub dedup_key: String,
     /// The provider's name for this kind of event.
     pub event_type: Option<String>,

@@ -1,6 +1,6 @@
-//! Provider-specific challenges that verify a webhook URL before deliveries start.
+//! Provider-specific challenges that verify a webhook URL before webhooks start.
 //!
-//! A handshake is not a delivery and is never stored.
+//! A handshake is not a webhook and is never stored.
 
 use super::names::SecretName;
 

@@ -166,7 +166,7 @@ impl LaneSnapshot {
     }
 }
 
-/// Returns how many leading items are superseded: all but the last of the initial run of `coalescible` items.
+/// Returns how many items are superseded: all but the last of the leading `coalescible` items.
 pub fn count_superseded(coalescible: impl Iterator<Item = bool>) -> usize {
     coalescible.take_while(|coalescible| *coalescible).count().saturating_sub(1)
 }

@@ -143,19 +143,19 @@ impl TypePattern {
 /// |---|---|
 /// | `crm` | A destination that all tenants share |
 /// | `acme.hooks` | A destination that tenant `acme` owns |
-/// | `flow:github` | A pack's own flow |
+/// | `timer:github` | A pack's timers |
 /// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DestinationName(Arc<str>);
 
 /// Cannot collide with configured names, which never contain a colon.
-const FLOW_PREFIX: &str = "flow:";
+const TIMER_PREFIX: &str = "timer:";
 const TYPE_PREFIX: &str = "type:";
 
 impl DestinationName {
     /// Returns the destination of `pack`'s actions.
-    pub fn for_flow(pack: &PackName) -> Self {
-        Self(format!("{FLOW_PREFIX}{pack}").into())
+    pub fn for_timers(pack: &PackName) -> Self {
+        Self(format!("{TIMER_PREFIX}{pack}").into())
     }
 
     /// Parses the `type:` form. Returns `None` if `text` has another form.
@@ -211,14 +211,14 @@ impl DestinationName {
         ParseNameError { text: quotable(text), kind: "destination", hint: SYNTAX_HINT }
     }
 
-    /// Returns the pack if this names a pack's flow.
+    /// Returns the pack if this names a pack's timers.
     pub fn pack(&self) -> Option<PackName> {
-        Some(PackName(self.0.strip_prefix(FLOW_PREFIX)?.into()))
+        Some(PackName(self.0.strip_prefix(TIMER_PREFIX)?.into()))
     }
 
-    /// Returns `true` if this names a pack's flow rather than a configured destination.
-    pub fn is_flow(&self) -> bool {
-        self.0.starts_with(FLOW_PREFIX)
+    /// Returns `true` if this names a pack's timers rather than a configured destination.
+    pub fn is_timer(&self) -> bool {
+        self.0.starts_with(TIMER_PREFIX)
     }
 
     /// Returns the name as a string slice.
@@ -232,7 +232,7 @@ impl FromStr for DestinationName {
 
     fn from_str(text: &str) -> Result<Self, ParseNameError> {
         let is_owned = text.split_once('.').is_some_and(|(owner, name)| is_valid_name(owner) && is_valid_name(name));
-        if is_owned || is_valid_name(text.strip_prefix(FLOW_PREFIX).unwrap_or(text)) {
+        if is_owned || is_valid_name(text.strip_prefix(TIMER_PREFIX).unwrap_or(text)) {
             Ok(Self(text.into()))
         } else {
             Err(Self::parse_error(text))
@@ -281,15 +281,15 @@ mod tests {
     }
 
     #[test]
-    fn flow_names_are_distinct_from_configured_names() {
+    fn timer_names_are_distinct_from_configured_names() {
         let pack: PackName = "github".parse().unwrap();
-        let flow = DestinationName::for_flow(&pack);
-        assert_eq!((flow.as_str(), flow.pack(), flow.is_flow()), ("flow:github", Some(pack), true));
-        assert_eq!(flow.as_str().parse::<DestinationName>().unwrap(), flow);
+        let timers = DestinationName::for_timers(&pack);
+        assert_eq!((timers.as_str(), timers.pack(), timers.is_timer()), ("timer:github", Some(pack), true));
+        assert_eq!(timers.as_str().parse::<DestinationName>().unwrap(), timers);
         let plain: DestinationName = "github".parse().unwrap();
-        assert_eq!((plain.pack(), plain.is_flow()), (None, false));
-        assert!(DestinationName::parse_configured("flow:github").is_err(), "flow names cannot be configured");
-        for invalid in ["flow:", "flow:flow:a", "flows:a", "a:b", "flow:A", "flow:a.b", "a.b.c", "a.", "type:a"] {
+        assert_eq!((plain.pack(), plain.is_timer()), (None, false));
+        assert!(DestinationName::parse_configured("timer:github").is_err(), "timer names cannot be configured");
+        for invalid in ["timer:", "timer:timer:a", "timers:a", "a:b", "timer:A", "timer:a.b", "a.b.c", "a.", "type:a"] {
             assert!(invalid.parse::<DestinationName>().is_err(), "{invalid:?}");
         }
     }

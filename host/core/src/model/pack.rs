@@ -235,9 +235,9 @@ pub struct Route {
     pub verification: Verification,
     /// Location of the events, if requests are batched.
     pub event_list: Option<EventList>,
-    /// Location of the deduplication key. Without one, every request is a new delivery.
+    /// Location of the deduplication key. Without one, every request is a new webhook.
     pub dedup_key: Option<KeyRule>,
-    /// Policy for a delivery that has a known key but a different payload.
+    /// Policy for a webhook that has a known key but a different payload.
     pub reused_key: ReusedKey,
     /// Location of the event's type.
     pub event_type: Option<KeyRule>,
@@ -255,13 +255,13 @@ pub struct Route {
     pub queue_class: QueueClassRule,
     /// Request headers that are stored and passed to the guest.
     pub keep_headers: Vec<HeaderName>,
-    /// Response sent once the delivery is durable.
+    /// Response sent once the webhook is durable.
     pub response: AckResponse,
     /// The provider's URL verification protocol, if any.
     pub handshake: Option<Handshake>,
 }
 
-/// Policy for a delivery that has a known key but a different payload.
+/// Policy for a webhook that has a known key but a different payload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReusedKey {
@@ -290,7 +290,7 @@ pub enum KeyRule {
     Pointer(String),
     /// A composite key of several pointers, all of which must resolve.
     Pointers(Vec<String>),
-    /// A hash of the whole body, for providers that send no delivery ID but redeliver identical bytes.
+    /// A hash of the whole body, for providers that send no webhook ID but resend identical bytes.
     Body,
     /// A hash of a JSON object without these top-level members, which change between retries.
     BodyExcept(Vec<String>),
@@ -383,7 +383,7 @@ pub enum HeadPolicy {
     Skip,
 }
 
-/// Response sent to the provider once a delivery is durable.
+/// Response sent to the provider once a webhook is durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AckResponse {
     /// `202` with the receipt as JSON.

@@ -12,7 +12,7 @@ use super::work_item::WorkState;
 /// One day.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Minimum Event retention in days. Stored Events are needed to detect redeliveries.
+/// Minimum Event retention in days. Stored Events are needed to detect duplicates.
 pub const EVENTS_DAYS_MIN: u32 = 7;
 
 /// Retention periods for terminal rows.

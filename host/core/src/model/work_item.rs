@@ -32,7 +32,7 @@ use super::time::Timestamp;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum WorkType {
-    /// Calls `prepare` and `run` for a delivered Event.
+    /// Calls `prepare` and `run` for a received Event.
     ConnectorEvent,
     /// Calls `apply` for a due action.
     WorkflowActionApply,

@@ -174,9 +174,9 @@ impl Adapter for NativeAdapter {
 ///
 /// It performs no I/O. The store creates the WorkItem in the transaction that records the handoff, so the outcome is
 /// never uncertain.
-pub(super) struct FlowAdapter;
+pub(super) struct TimerAdapter;
 
-impl Adapter for FlowAdapter {
+impl Adapter for TimerAdapter {
     fn needs_payload(&self) -> bool {
         false
     }
@@ -188,7 +188,7 @@ impl Adapter for FlowAdapter {
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
-        let is_action = message.destination.is_flow();
+        let is_action = message.destination.is_timer();
         let result =
             if is_action { AttemptResult::HandedOff } else { AttemptResult::aborted("message is not an action") };
         async move { result.into() }.boxed()

@@ -12,8 +12,8 @@ use super::attempt_result::AttemptResult;
 const ATTEMPTS: &str = "forebay_publish_attempts_total";
 const SECONDS: &str = "forebay_publish_seconds";
 const DENIED: &str = "forebay_publish_denied_total";
-/// Destination label shared by all flows, since packs can be installed at any time.
-pub(super) const FLOW: &str = "flow";
+/// Destination label shared by all timers, since packs can be installed at any time.
+pub(super) const TIMER: &str = "timer";
 const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
 const IN_FLIGHT: &str = "forebay_publish_in_flight";
 

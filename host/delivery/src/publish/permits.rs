@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::lanes::{FlowId, FlowSpec, InFlightLimits, PermitAllocator};
+use forebay_core::lanes::{InFlightLimits, PermitAllocator, StreamId, StreamSpec};
 use forebay_platform::env::Clock;
 use forebay_store::ShardId;
 use metrics::Gauge;
@@ -64,19 +64,19 @@ pub struct ShardPermits {
 }
 
 impl ShardPermits {
-    /// Registers a flow of this shard, or updates its weights.
-    pub fn register(&self, spec: &FlowSpec) -> FlowId {
+    /// Registers a stream of this shard, or updates its weights.
+    pub fn register(&self, spec: &StreamSpec) -> StreamId {
         self.shared.state.lock().allocator.register(self.shard, self.weight, spec)
     }
 
-    /// Frees a flow of this shard, whose id must not be used again.
-    pub fn unregister(&self, spec: &FlowSpec) {
+    /// Frees a stream of this shard, whose id must not be used again.
+    pub fn unregister(&self, spec: &StreamSpec) {
         self.shared.state.lock().allocator.unregister(self.shard, spec);
     }
 
     #[cfg(test)]
-    pub(crate) fn flow_count(&self) -> usize {
-        self.shared.state.lock().allocator.flow_count()
+    pub(crate) fn stream_count(&self) -> usize {
+        self.shared.state.lock().allocator.stream_count()
     }
 
     /// Limits the number of permits that this shard may hold.
@@ -85,20 +85,20 @@ impl ShardPermits {
     }
 
     /// Acquires a permit or queues for one. See [`PermitAllocator::try_acquire`].
-    pub fn try_acquire(&self, flow: FlowId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
-        let is_acquired = self.shared.state.lock().allocator.try_acquire(flow, bytes, backlog);
+    pub fn try_acquire(&self, stream: StreamId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
+        let is_acquired = self.shared.state.lock().allocator.try_acquire(stream, bytes, backlog);
         is_acquired.then(|| {
             self.shared.in_flight.increment(1);
-            InFlightPermit { shared: Arc::clone(&self.shared), flow, bytes }
+            InFlightPermit { shared: Arc::clone(&self.shared), stream, bytes }
         })
     }
 
-    /// Drops the requests of the `cancelled` flows, hands out free permits, and returns the flows that should retry.
-    pub fn poll(&self, cancelled: &[FlowId]) -> Vec<FlowId> {
+    /// Drops the requests of the `cancelled` streams, hands out free permits, and returns those that should retry.
+    pub fn poll(&self, cancelled: &[StreamId]) -> Vec<StreamId> {
         let now = self.shared.clock.monotonic();
         let mut state = self.shared.state.lock();
         state.is_poll_requested = false;
-        cancelled.iter().for_each(|flow| state.allocator.cancel(*flow));
+        cancelled.iter().for_each(|stream| state.allocator.cancel(*stream));
         let ready = state.allocator.poll(self.shard, now);
         state.allocator.ready_shards().for_each(|shard| state.wakers[&shard].notify_one());
         ready
@@ -133,7 +133,7 @@ impl Drop for ShardPermits {
 /// Capacity for one message from claim to outcome. Released on drop.
 pub struct InFlightPermit {
     shared: Arc<Shared>,
-    flow: FlowId,
+    stream: StreamId,
     bytes: u32,
 }
 
@@ -147,7 +147,7 @@ impl Drop for InFlightPermit {
     fn drop(&mut self) {
         self.shared.in_flight.decrement(1);
         let mut state = self.shared.state.lock();
-        if state.allocator.release(self.flow, self.bytes) {
+        if state.allocator.release(self.stream, self.bytes) {
             state.request_poll();
         }
     }

@@ -5,11 +5,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use forebay_core::model::destination::{Destination, Destinations, FLOW_DELIVERY_POLICY};
+use forebay_core::model::destination::{Destination, Destinations, TIMER_DELIVERY_POLICY};
 use forebay_core::model::names::DestinationName;
 use parking_lot::{Mutex, RwLock};
 
-use super::adapter::{Adapter, FlowAdapter};
+use super::adapter::{Adapter, TimerAdapter};
 use super::claim::Route;
 use super::metrics::{self, DestinationMetrics};
 
@@ -24,19 +24,20 @@ pub(super) struct Routes {
     table: RwLock<HashMap<DestinationName, Arc<Route>>>,
     /// The settings that `table` was built from.
     applied: Mutex<Destinations>,
-    /// Route shared by the flows of all packs.
-    flow: Arc<Route>,
+    /// Route shared by the timers of all packs.
+    timers: Arc<Route>,
     make_adapter: MakeAdapter,
 }
 
 impl Routes {
     pub(super) fn new(destinations: &Destinations, make_adapter: MakeAdapter) -> Self {
-        let flow = Route {
-            adapter: Box::new(FlowAdapter),
-            policy: FLOW_DELIVERY_POLICY,
-            metrics: DestinationMetrics::new(metrics::FLOW),
+        let timers = Route {
+            adapter: Box::new(TimerAdapter),
+            policy: TIMER_DELIVERY_POLICY,
+            metrics: DestinationMetrics::new(metrics::TIMER),
         };
-        let routes = Self { table: RwLock::default(), applied: Mutex::default(), flow: Arc::new(flow), make_adapter };
+        let routes =
+            Self { table: RwLock::default(), applied: Mutex::default(), timers: Arc::new(timers), make_adapter };
         routes.set_destinations(destinations);
         routes
     }
@@ -60,8 +61,8 @@ impl Routes {
 
     /// Returns the current route to `destination`, if any.
     pub(super) fn get(&self, destination: &DestinationName) -> Option<Arc<Route>> {
-        if destination.is_flow() {
-            return Some(Arc::clone(&self.flow));
+        if destination.is_timer() {
+            return Some(Arc::clone(&self.timers));
         }
         self.table.read().get(destination).cloned()
     }

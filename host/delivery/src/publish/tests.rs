@@ -46,9 +46,9 @@ fn destination(sink: &Sink) -> Destination {
 }
 
 /// Starts a sink that delays each response until the returned semaphore grants a permit.
-async fn gated_sink(response: &str) -> (Sink, Arc<Semaphore>) {
+async fn held_sink(response: &str) -> (Sink, Arc<Semaphore>) {
     let permits = Arc::new(Semaphore::new(0));
-    let reply = SinkResponse::Gated(Arc::clone(&permits), format!("HTTP/1.1 {response}\r\ncontent-length: 0\r\n\r\n"));
+    let reply = SinkResponse::Held(Arc::clone(&permits), format!("HTTP/1.1 {response}\r\ncontent-length: 0\r\n\r\n"));
     (Sink::start(move |_| reply.clone()).await, permits)
 }
 
@@ -125,14 +125,14 @@ impl Fixture {
     fn with_permits(&self, batch: Vec<ClaimedMessage>) -> Vec<(ClaimedMessage, InFlightPermit)> {
         let permits = self.publisher.shard_permits(self.lease.shard, 1);
         let acquire = |message: ClaimedMessage| {
-            let flow = permits.register(&forebay_core::lanes::FlowSpec {
+            let stream = permits.register(&forebay_core::lanes::StreamSpec {
                 tenant: message.tenant.clone(),
                 tenant_weight: 1,
                 destination: message.destination.clone(),
                 destination_weight: 1,
                 destination_max: usize::MAX,
             });
-            let permit = permits.try_acquire(flow, message.bytes, 1).expect("a permit should be available");
+            let permit = permits.try_acquire(stream, message.bytes, 1).expect("a permit should be available");
             (message, permit)
         };
         batch.into_iter().map(acquire).collect()
@@ -190,7 +190,7 @@ fn after(result: ClaimResult) -> AfterAttempt {
 // TL-4, TL-5
 #[tokio::test]
 async fn admission_is_durable_before_send_and_blocks_cancel() {
-    let (mut sink, permits) = gated_sink("200 OK").await;
+    let (mut sink, permits) = held_sink("200 OK").await;
     let fixture = Fixture::new(&sink).await;
     let message = fixture.emit(1).await.remove(0);
     let mut settlements = fixture.start_publish(vec![message.clone()]);
@@ -225,7 +225,7 @@ async fn cancelled_or_rescheduled_message_is_not_sent() {
 // TL-4, TL-7
 #[tokio::test]
 async fn fenced_owner_cannot_send_or_record() {
-    let (mut sink, permits) = gated_sink("200 OK").await;
+    let (mut sink, permits) = held_sink("200 OK").await;
     let fixture = Fixture::new(&sink).await;
     let batch = fixture.emit(2).await;
     let mut in_flight = fixture.start_publish(vec![batch[0].clone()]);
@@ -255,7 +255,7 @@ async fn nothing_is_sent_without_store() {
 
 #[tokio::test]
 async fn failed_outcome_write_settles_as_unrecorded() {
-    let (mut sink, permits) = gated_sink("200 OK").await;
+    let (mut sink, permits) = held_sink("200 OK").await;
     let fixture = Fixture::new(&sink).await;
     let mut settlements = fixture.start_publish(fixture.emit(1).await);
     sink.next().await;
@@ -322,7 +322,7 @@ async fn recall_frees_permit_and_leaves_message_unchanged() {
 // LAN-2
 #[tokio::test]
 async fn hanging_destination_does_not_block_others() {
-    let (mut tarpit, permits) = gated_sink("200 OK").await;
+    let (mut tarpit, permits) = held_sink("200 OK").await;
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let stuck = Destination { name: "tarpit".parse().unwrap(), ..destination(&tarpit) };
     let fixture = Fixture::with_destinations(vec![stuck, destination(&sink)], options(128)).await;

@@ -50,7 +50,7 @@ pub(super) struct Interval {
 
 /// Reason why the clock is not trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClockGated {
+pub(super) enum ClockUntrusted {
     /// The interval is too wide, or there is no recent sample.
     Uncertain,
     /// The clock started or jumped recently. `until` is the earliest monotonic time at which it can be trusted.
@@ -117,13 +117,13 @@ pub(super) async fn watch_database(
 }
 
 impl TrustedClock {
-    /// Creates a clock that is gated while its interval is wider than `width_max`.
+    /// Creates a clock that is untrusted while its interval is wider than `width_max`.
     pub(super) fn new(source: TimeSource, width_max: Duration) -> Self {
         Self { source, width_max, anchor: None, last_trusted: None }
     }
 
     /// Returns bounds on the current time, taking a new sample if one is due or available.
-    pub(super) fn read(&mut self, clock: &dyn Clock) -> Result<Interval, ClockGated> {
+    pub(super) fn read(&mut self, clock: &dyn Clock) -> Result<Interval, ClockUntrusted> {
         let sample = match &mut self.source {
             TimeSource::System => self.is_sample_due(clock).then(|| self.sample(clock)),
             TimeSource::Database(samples) if samples.has_changed().unwrap_or(false) => *samples.borrow_and_update(),
@@ -139,10 +139,10 @@ impl TrustedClock {
         interval
     }
 
-    /// Returns an estimate of the earliest current time, even while the clock is gated.
+    /// Returns an estimate of the earliest current time, even while the clock is untrusted.
     ///
-    /// While gated, extrapolates from the last trusted sample, or from the anchor if none was trusted yet. Never falls
-    /// back to a different time source.
+    /// While untrusted, extrapolates from the last trusted sample, or from the anchor if none was trusted yet. Never
+    /// falls back to a different time source.
     pub(super) fn estimate(&mut self, clock: &dyn Clock) -> Timestamp {
         match self.read(clock) {
             Ok(interval) => interval.earliest,
@@ -208,19 +208,19 @@ impl TrustedClock {
         self.anchor = Some(anchor);
     }
 
-    fn interval(&self, now: Duration) -> Result<Interval, ClockGated> {
-        let Some(anchor) = self.anchor else { return Err(ClockGated::Uncertain) };
+    fn interval(&self, now: Duration) -> Result<Interval, ClockUntrusted> {
+        let Some(anchor) = self.anchor else { return Err(ClockUntrusted::Uncertain) };
         if now < anchor.stable_from {
-            return Err(ClockGated::Stabilizing { until: anchor.stable_from });
+            return Err(ClockUntrusted::Stabilizing { until: anchor.stable_from });
         }
         let interval = anchor.sample.extrapolate(now);
         let is_stale = now.saturating_sub(anchor.sample.0.at) > SAMPLE_AGE_MAX;
         if is_stale || interval.latest.since(interval.earliest) > self.width_max {
-            return Err(ClockGated::Uncertain);
+            return Err(ClockUntrusted::Uncertain);
         }
         // Stability must be confirmed by a sample taken after the stabilization period.
         if anchor.sample.0.at < anchor.stable_from {
-            return Err(ClockGated::Stabilizing { until: now + SAMPLE_INTERVAL });
+            return Err(ClockUntrusted::Stabilizing { until: now + SAMPLE_INTERVAL });
         }
         Ok(interval)
     }

@@ -29,7 +29,7 @@ const SERVICE_GAP: &str = "forebay_timeline_service_gap_seconds";
 const CIRCUITS: &str = "forebay_timeline_circuits";
 const OLDEST_RETRY: &str = "forebay_timeline_oldest_retry_seconds";
 const OLDEST_UNRESOLVED: &str = "forebay_timeline_oldest_unresolved_seconds";
-const CLOCK_GATED: &str = "forebay_timeline_clock_gated";
+const CLOCK_UNTRUSTED: &str = "forebay_timeline_clock_untrusted";
 const AT_CAPACITY: &str = "forebay_timeline_at_capacity";
 const PENDING: &str = "forebay_timeline_lane_pending";
 const IN_FLIGHT: &str = "forebay_timeline_lane_in_flight";
@@ -70,7 +70,7 @@ pub fn describe() {
     describe_gauge!(CIRCUITS, "Lanes by circuit state");
     describe_gauge!(OLDEST_UNRESOLVED, Unit::Seconds, "Age of the oldest admitted attempt without a recorded outcome");
     describe_gauge!(OLDEST_RETRY, Unit::Seconds, "Longest time that any lane has been failing without a success");
-    describe_gauge!(CLOCK_GATED, "1 while publishing is suspended because the clock is not trusted");
+    describe_gauge!(CLOCK_UNTRUSTED, "1 while publishing is suspended because the clock is not trusted");
     describe_gauge!(AT_CAPACITY, "1 while the shard is at its claim limit or admissions are failing");
     describe_gauge!(PENDING, "Messages queued in a lane, due or not");
     describe_gauge!(IN_FLIGHT, "Claimed messages in a lane that have no outcome yet");
@@ -107,7 +107,7 @@ pub(super) struct ShardMetrics {
     service_gap: Histogram,
     oldest_retry: Gauge,
     oldest_unresolved: Gauge,
-    clock_gated: Gauge,
+    clock_untrusted: Gauge,
     checkpoint_age: Gauge,
     checkpoint_bytes: Gauge,
     at_capacity: Gauge,
@@ -134,7 +134,7 @@ impl ShardMetrics {
             service_gap: histogram!(SERVICE_GAP),
             oldest_retry: gauge!(OLDEST_RETRY, "shard" => name()),
             oldest_unresolved: gauge!(OLDEST_UNRESOLVED, "shard" => name()),
-            clock_gated: gauge!(CLOCK_GATED, "shard" => name()),
+            clock_untrusted: gauge!(CLOCK_UNTRUSTED, "shard" => name()),
             checkpoint_age: gauge!(CHECKPOINT_AGE, "shard" => name()),
             checkpoint_bytes: gauge!(CHECKPOINT_BYTES, "shard" => name()),
             at_capacity: gauge!(AT_CAPACITY, "shard" => name()),
@@ -176,8 +176,8 @@ impl ShardMetrics {
         counter!(OVERRUNS, "shard" => self.shard.clone(), "class" => class.as_str()).increment(1);
     }
 
-    pub(super) fn set_clock_gated(&self, gated: bool) {
-        self.clock_gated.set(f64::from(u8::from(gated)));
+    pub(super) fn set_clock_untrusted(&self, untrusted: bool) {
+        self.clock_untrusted.set(f64::from(u8::from(untrusted)));
     }
 
     /// Counts a rebuild. If the index is missing because it was discarded, reports the original failure instead.
@@ -250,7 +250,7 @@ impl ShardMetrics {
     /// Resets all gauges when this host stops owning the shard.
     pub(super) fn reset(&self) {
         self.applied_lag.set(0.0);
-        self.set_clock_gated(false);
+        self.set_clock_untrusted(false);
         self.set_capacity(false, 0, Duration::ZERO);
         self.set_newest_checkpoint(None);
         self.set_pressure(&ResourcePressure::default(), &IndexStats::default());

@@ -58,7 +58,7 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         None => (NO_RETRY, UncertainPolicy::Hold),
     };
     let policy = if row.step.is_some_and(|step| step.report_uncertain) { UncertainPolicy::End } else { policy };
-    let uncertain = !row.destination.is_flow();
+    let uncertain = !row.destination.is_timer();
     let outcome = if uncertain { Outcome::Unknown } else { Outcome::Retriable { retry_after: None } };
     let attempt = row.attempt.max(1);
     let transition = after_attempt(row.id, attempt, row.expire_at, &outcome, &retry, policy, now);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, FlowSpec, MESSAGE_COST_MAX, Offer, Permit,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, MESSAGE_COST_MAX, Offer, Permit, StreamSpec,
     Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
@@ -399,8 +399,8 @@ impl Schedule {
             || is_deleted
             || (is_healthy && self.is_transient(&lane.name));
         if is_disposable {
-            if let Some(flow) = self.endpoints.remove_lane(state.endpoint, number) {
-                permits.unregister(&flow);
+            if let Some(stream) = self.endpoints.remove_lane(state.endpoint, number) {
+                permits.unregister(&stream);
             }
             self.reconciliation.mark_complete(number);
             batch.release(number);
@@ -423,7 +423,7 @@ impl Schedule {
         let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
         lane.set_gate(effective_gate(&self.gates, &self.tenants, name));
         let tenant_weight = self.tenants.weight(&name.tenant);
-        let spec = FlowSpec {
+        let spec = StreamSpec {
             tenant: name.tenant.clone(),
             tenant_weight,
             destination: name.destination.clone(),

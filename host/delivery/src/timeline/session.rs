@@ -8,7 +8,7 @@
 //! session, which lends them the [`Queues`] for one turn at a time.
 //!
 //! Invariants:
-//! - Nothing is claimed while the clock is gated or the lease deadline has passed. Commands are still applied.
+//! - Nothing is claimed while the clock is untrusted or the lease deadline has passed. Commands are still applied.
 //! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
 //!   the index.
 
@@ -56,7 +56,7 @@ use self::sweep::Sweep;
 use self::time::SessionClock;
 use self::view::{Inspection, QUERY_BATCH_MAX, TotalsScan};
 use self::work::record_bytes;
-use super::clock::{ClockGated, Interval, TrustedClock};
+use super::clock::{ClockUntrusted, Interval, TrustedClock};
 use super::context::ShardContext;
 use super::database::IndexError;
 use super::index::Index;
@@ -257,12 +257,12 @@ impl<'s> Session<'s> {
                 self.run_turn(class, held.lease, now).await?;
                 NextAction::Tick
             }
-            (None, Err(ClockGated::Stabilizing { until })) => NextAction::Wait(until.saturating_sub(monotonic)),
+            (None, Err(ClockUntrusted::Stabilizing { until })) => NextAction::Wait(until.saturating_sub(monotonic)),
             (None, Ok(time)) if now.is_some() => NextAction::Wait(self.idle_timeout(time.earliest)),
-            (None, Ok(_) | Err(ClockGated::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
+            (None, Ok(_) | Err(ClockUntrusted::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
         };
         self.blocked = match time {
-            Err(_) => Some(BlockReason::ClockGated),
+            Err(_) => Some(BlockReason::ClockUntrusted),
             Ok(_) if !(is_lease_valid && self.is_up_to_date()) => Some(BlockReason::Recovering),
             Ok(_) if self.claimer.is_at_capacity(self.queues.claims(), self.backpressure.pressure(), monotonic) => {
                 Some(BlockReason::Capacity)
@@ -458,7 +458,7 @@ impl<'s> Session<'s> {
     fn update_shard_gauges(&self, now: Timestamp) {
         let oldest = self.queues.claims().oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
         let metrics = self.metrics;
-        metrics.set_clock_gated(self.blocked == Some(BlockReason::ClockGated));
+        metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
         metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
         metrics.set_pressure(self.backpressure.pressure(), self.backpressure.stats());
         let newest = self.checkpointer.newest();

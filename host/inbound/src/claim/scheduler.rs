@@ -38,7 +38,7 @@ use super::metrics::ClaimMetrics;
 use super::pressure::{PressureLevel, ProbeStatus};
 use super::unconfirmed::UnconfirmedClaims;
 use super::watcher::QueueWatcher;
-use crate::execute::{ClaimTimes, Executors, RUN_ITEMS_MAX, SERVED_WORK_TYPES};
+use crate::execute::{ClaimTimes, Executors, SERVED_WORK_TYPES, STREAK_ITEMS_MAX};
 
 /// Time to wait for more free slots before claiming a partial batch.
 ///
@@ -138,14 +138,14 @@ impl CentralClaimScheduler {
         scheduler
     }
 
-    /// Records the store's health, and gives the executors a limiter for their runs and handoffs that reflects it.
+    /// Records the store's health, and gives the executors a limiter for their streaks and handoffs that reflects it.
     fn set_health(&mut self, store: StoreHealth) {
         self.health = store;
         let (handle, calls_waiting) = (self.handle.clone(), self.options.calls_waiting.clone());
         self.executors.set_limiter(move || {
             // The rows reuse a slot and its place in the budget, so only the other inputs restrict them.
             let pressure = Pressure {
-                free_slots: RUN_ITEMS_MAX,
+                free_slots: STREAK_ITEMS_MAX,
                 local_rows: 0,
                 processing_rows: 0,
                 stale_rows: None,

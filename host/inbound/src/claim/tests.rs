@@ -5,8 +5,8 @@ mod classes;
 mod fairness;
 mod manual;
 mod pressure;
-mod runs;
 mod shared;
+mod streaks;
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -86,16 +86,16 @@ async fn more_executors_make_fewer_larger_claims() {
 #[tokio::test]
 async fn no_claim_without_free_slot() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     harness.enqueue(["a", "b", "c"]).await;
     let executors = harness.executors(2);
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 2 });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::NoSlot));
     assert_eq!(executors.progress().claims(), 1);
-    gate.add_permits(2);
+    latch.add_permits(2);
     executors.idle().await;
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
 }
@@ -104,16 +104,16 @@ async fn no_claim_without_free_slot() {
 #[tokio::test]
 async fn drain_budget_applies_despite_free_slots() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     harness.enqueue(["event"; 10]).await;
     let executors = harness.executors(8);
     let budget = ClaimOptions { max_processing_rows: NonZeroU32::new(3), ..no_poll_options() };
     let mut scheduler = scheduler(&harness, &executors, budget);
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 3 });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::BudgetExhausted));
-    gate.add_permits(3);
+    latch.add_permits(3);
     executors.idle().await;
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 3 });
 }
@@ -358,9 +358,9 @@ async fn waiting_for_abandoned_rows_does_not_count_as_progress() {
 #[tokio::test]
 async fn empty_queue_counts_as_progress_only_when_idle() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     harness.enqueue(["a"]).await;
     let executors = harness.executors(2);
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
@@ -371,7 +371,7 @@ async fn empty_queue_counts_as_progress_only_when_idle() {
     };
     assert_eq!(progress_after(Tick::Drained { rows: 1 }).await, 0);
     assert_eq!(progress_after(Tick::Drained { rows: 0 }).await, 0, "a row is still in flight");
-    gate.add_permits(1);
+    latch.add_permits(1);
     executors.idle().await;
     assert_eq!(executors.progress().last_progress_at().as_secs(), 2);
     assert_eq!(progress_after(Tick::Drained { rows: 0 }).await, 3);

@@ -36,9 +36,9 @@ use super::leases::LeaseTable;
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
 use super::reads::{BatchReader, BatchTicket, ReadBatcher, ReadTransport};
 use super::row::{ClaimTimes, ClaimedRow};
-use super::run::{FOLLOWER_TIME_MAX, RunLoader};
 use super::runner::FlowRunner;
 use super::slots::{Reservation, Slots};
+use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
 use crate::service::WorkItemService;
 
@@ -81,14 +81,14 @@ struct Shared {
     body_budget: BodyBudget,
     leases: LeaseTable,
     inputs: InputLoader,
-    runs: RunLoader,
+    streaks: StreakLoader,
     runner: FlowRunner,
     recorder: Recorder,
     /// See [`Executors::set_limiter`].
     limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     metrics: ExecutorMetrics,
     batch_reader: Arc<BatchReader>,
-    /// Cancelled when a drain starts. Disables handoffs and runs.
+    /// Cancelled when a drain starts. Disables handoffs and streaks.
     draining: CancellationToken,
     /// Cancelled when a drain times out. Aborts executions and releases their rows.
     release: CancellationToken,
@@ -113,7 +113,7 @@ impl Executors {
                 pack = %deps.pack,
                 slots,
                 safe_max = SLOTS_SAFE_MAX,
-                "unsafe configuration: workers per pack exceeds the known safe maximum; using it anyway"
+                "unsafe configuration: inbound.workers_per_pack exceeds the known safe maximum; using it anyway"
             );
         }
         let metrics = ExecutorMetrics::new(&deps.pack);
@@ -141,7 +141,7 @@ impl Executors {
                 body_budget,
                 leases,
                 inputs,
-                runs: RunLoader::new(),
+                streaks: StreakLoader::new(),
                 runner,
                 recorder,
                 limiter: RwLock::new(Box::new(|| 1)),
@@ -227,7 +227,8 @@ impl Executors {
     }
 
     /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
-    /// the length of runs, and a result of 0 also prevents handoffs. Until it is set, a slot takes one row at a time.
+    /// the length of streaks, and a result of 0 also prevents handoffs. Until it is set, a slot takes one row at a
+    /// time.
     pub fn set_limiter(&self, limiter: impl Fn() -> u32 + Send + Sync + 'static) {
         *self.shared.limiter.write() = Box::new(limiter);
     }
@@ -390,10 +391,10 @@ impl Shared {
         }
         let items_max = self.fresh_rows_max();
         let (heads, alone): (Vec<_>, Vec<_>) =
-            ready.into_iter().partition(|(row, _)| items_max > 1 && self.may_lead_run(&row.item));
+            ready.into_iter().partition(|(row, _)| items_max > 1 && self.may_lead_streak(&row.item));
         self.spawn_executions(alone);
         if !heads.is_empty() {
-            drop(env::spawn_on(runtime, "executor runs", Arc::clone(self).start_runs(heads, items_max)));
+            drop(env::spawn_on(runtime, "executor streaks", Arc::clone(self).start_streaks(heads, items_max)));
         }
         for (row, reason) in missing {
             drop(env::spawn_on(runtime, "executor", Arc::clone(self).fail_without_input(row, reason)));
@@ -413,17 +414,17 @@ impl Shared {
         if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
     }
 
-    /// Flows with readers have no runs, because only claimed rows may cause requests (SCH-4).
-    fn may_lead_run(&self, item: &ClaimedWorkItem) -> bool {
+    /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4).
+    fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
         let flow = item.backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
         flow.is_some_and(|flow| flow.manifest().readers.is_empty())
     }
 
     /// Loads the followers of `heads`, and spawns their executions.
-    async fn start_runs(self: Arc<Self>, mut heads: Vec<(ClaimedRow, Input)>, items_max: u32) {
+    async fn start_streaks(self: Arc<Self>, mut heads: Vec<(ClaimedRow, Input)>, items_max: u32) {
         let items: Vec<_> = heads.iter().map(|(row, _)| &row.item).collect();
-        let runs = self.runs.load(&items, items_max, &self.inputs, &self.body_budget).await;
-        heads.iter_mut().zip(runs).for_each(|((row, _), run)| row.run = run);
+        let streaks = self.streaks.load(&items, items_max, &self.inputs, &self.body_budget).await;
+        heads.iter_mut().zip(streaks).for_each(|((row, _), streak)| row.streak = streak);
         self.spawn_executions(heads);
     }
 
@@ -453,16 +454,16 @@ impl Shared {
         self.inputs.suspended.insert(&row.item, input, &disposition);
         self.metrics.record_outcome(&disposition);
         let mut stages = vec![(row.item.event_id, times, span)];
-        while let Some((item, input)) = row.run.next(&disposition, self.monotonic().saturating_sub(started))
+        while let Some((item, input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
             && self.fresh_rows_max() > 0
         {
             let ticket = ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0);
             let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &input, ticket)).await;
             let Ok(Some((result, _, times, span))) = execution else { break };
-            row.run.results.push((item.id, result));
+            row.streak.results.push((item.id, result));
             stages.push((item.event_id, times, span));
         }
-        self.runs.end(&mut row.run);
+        self.streaks.end(&mut row.streak);
         let finish_start = self.monotonic();
         if let Some(shape) = row.slot.shape() {
             self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
@@ -486,7 +487,7 @@ impl Shared {
 
     /// Frees the row's execution slot, then records its outcome while the lease is still being renewed.
     ///
-    /// Returns the number of items of its run that were recorded.
+    /// Returns the number of items of its streak that were recorded.
     async fn record(&self, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) -> usize {
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);

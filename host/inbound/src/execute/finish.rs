@@ -59,9 +59,9 @@ impl Recorder {
         successor: Option<SuccessorLease>,
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
-        if !row.run.results.is_empty() {
-            match self.send(row, disposition.clone(), row.run.results.clone(), None).await {
-                // Any item of the run may be the cause, so record the head alone.
+        if !row.streak.results.is_empty() {
+            match self.send(row, disposition.clone(), row.streak.results.clone(), None).await {
+                // Any item of the streak may be the cause, so record the head alone.
                 RecordResult::Unstorable(_) => {}
                 result => return result,
             }
@@ -138,7 +138,7 @@ impl Recorder {
                 return 0;
             }
         };
-        row.run.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
+        row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
         (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.env.clock.monotonic()));
         1 + followers
     }

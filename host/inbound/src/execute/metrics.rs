@@ -19,7 +19,7 @@ pub(super) fn describe() {
         "forebay_finishes_abandoned_total",
         "Outcomes that could not be recorded; the work item is rerun"
     );
-    describe_counter!("forebay_slot_restarts_total", "Workers restarted after a panic");
+    describe_counter!("forebay_executor_restarts_total", "Executors restarted after a panic");
     describe_counter!("forebay_body_budget_waits_total", "Executions that waited for the body memory budget");
     describe_counter!("forebay_journal_cache_hits_total", "Flows resumed without reloading their event and journal");
     describe_counter!("forebay_messages_emitted_total", "Messages and actions emitted by flows");
@@ -90,7 +90,7 @@ impl ExecutorMetrics {
             leases_lost_at_finish: leases_lost("finish"),
             finish_retries: counter!("forebay_finish_retries_total", "pack" => name()),
             finishes_abandoned: counter!("forebay_finishes_abandoned_total", "pack" => name()),
-            slot_restarts: counter!("forebay_slot_restarts_total", "pack" => name()),
+            slot_restarts: counter!("forebay_executor_restarts_total", "pack" => name()),
             body_budget_waits: counter!("forebay_body_budget_waits_total", "pack" => name()),
             done: executions("done"),
             ignored: executions("ignored"),

@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - This module never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
-//!   the same lane, in a `run` or a handoff, but only as far as the scheduler's limiter allows.
+//!   the same lane, in a `streak` or a handoff, but only as far as the scheduler's limiter allows.
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.
 //! - Rerunning an event on the same generation produces the same message ids.
@@ -31,11 +31,11 @@ mod metrics;
 mod outcome;
 mod reads;
 mod row;
-mod run;
 mod runner;
 pub mod simulation;
 mod slots;
 mod span;
+mod streak;
 mod suspended;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
@@ -59,8 +59,8 @@ pub use reads::{
     SuspectedCause, read_all,
 };
 pub use row::ClaimTimes;
-pub use run::RUN_ITEMS_MAX;
 pub use slots::{Reservation, rows_in_flight_max};
+pub use streak::STREAK_ITEMS_MAX;
 
 /// Registers this module's metric descriptions.
 pub fn describe() {

@@ -181,7 +181,7 @@ impl Emitter<'_> {
         let TimerChange::Set { name, body, due } = timer else { return (key, None) };
         let action = NewMessage {
             id: self.id(u32::try_from(position).expect("a flow emits a bounded number of messages")),
-            destination: DestinationName::for_flow(pack),
+            destination: DestinationName::for_timers(pack),
             body,
             content_type: String::new(),
             headers: Vec::new(),
@@ -290,7 +290,7 @@ mod tests {
     fn action_targets_emitting_pack_and_generation() {
         let event = event(1);
         let action = emitter(&event, None).timer(timer(), 0, RECEIVED).1.unwrap();
-        assert_eq!(action.destination.as_str(), "flow:github");
+        assert_eq!(action.destination.as_str(), "timer:github");
         let NewAction { name, pack, generation } = action.action.clone().unwrap();
         assert_eq!((name.as_str(), pack.as_str(), generation), ("remind", "github", GenerationNumber(5)));
     }

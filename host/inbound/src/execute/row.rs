@@ -7,8 +7,8 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 
 use super::body_budget::BodyPermit;
 use super::leases::LeaseGuard;
-use super::run::Run;
 use super::slots::Slot;
+use super::streak::Streak;
 
 /// Timing of a claim request.
 #[derive(Debug, Clone, Copy)]
@@ -31,11 +31,11 @@ pub(super) struct ClaimedRow {
     pub(super) slot: Slot,
     /// Number of handoffs since the slot was reserved.
     pub(super) handoffs: u32,
-    pub(super) run: Run,
+    pub(super) streak: Streak,
 }
 
 impl ClaimedRow {
     pub(super) fn new(item: ClaimedWorkItem, claim: ClaimTimes, lease: LeaseGuard, slot: Slot) -> Self {
-        Self { item, claim, lease, body_permit: None, slot, handoffs: 0, run: Run::default() }
+        Self { item, claim, lease, body_permit: None, slot, handoffs: 0, streak: Streak::default() }
     }
 }

@@ -313,8 +313,8 @@ impl Flow for ScriptedFlow {
                 Step::Fail(class) => Err(Failure::new(class, "scripted failure")),
                 Step::Panic => panic!("scripted panic"),
                 Step::Hang => std::future::pending().await,
-                Step::Wait(gate) => {
-                    gate.acquire().await.unwrap().forget();
+                Step::Wait(latch) => {
+                    latch.acquire().await.unwrap().forget();
                     Ok(RunOutcome::Completed(FlowOutput::EMPTY))
                 }
             }

@@ -125,19 +125,19 @@ async fn panic_fails_only_its_own_attempt() {
 #[tokio::test]
 async fn slot_hands_off_to_latest_row_of_source() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
     let mut coalescing = manifest(FailedHeadPolicy::DEFAULT);
     coalescing.routes[0].coalescing = Coalescing::LatestBySource;
     let mut starts = harness.load_with_manifest(coalescing, move |event, _| {
-        if event.body == "first" { Step::Wait(Arc::clone(&flow_gate)) } else { succeed() }
+        if event.body == "first" { Step::Wait(Arc::clone(&flow_latch)) } else { succeed() }
     });
     let [first] = harness.enqueue_coalescing("repo", ["first"]).await;
     let executors = harness.executors(1);
     harness.claim_into(&executors, 1).await;
     starts.recv().await.unwrap();
     let successors = harness.enqueue_coalescing("repo", ["second", "third", "latest"]).await;
-    gate.add_permits(1);
+    latch.add_permits(1);
     executors.idle().await;
     assert_eq!(executors.free_slots(), 1);
     let latest = harness.detail(successors[2]).await;
@@ -235,9 +235,9 @@ async fn lease_expiry_cancels_execution_during_renewal() {
 #[tokio::test]
 async fn renewal_extends_leases() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    let mut starts = harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    let mut starts = harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     let ids = harness.enqueue(["a", "b"]).await;
     let executors = harness.executors(2);
     harness.claim_into(&executors, 2).await;
@@ -253,7 +253,7 @@ async fn renewal_extends_leases() {
             "one request renews both"
         );
     }
-    gate.add_permits(2);
+    latch.add_permits(2);
     executors.idle().await;
     for id in ids {
         let row = harness.detail(id).await;
@@ -284,10 +284,10 @@ async fn reclaimed_row_is_cancelled_at_next_renewal() {
 #[tokio::test]
 async fn stale_lease_cannot_finalize() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
     let mut starts =
-        harness.load(move |_, attempt| if attempt == 1 { Step::Wait(Arc::clone(&flow_gate)) } else { emit_one() });
+        harness.load(move |_, attempt| if attempt == 1 { Step::Wait(Arc::clone(&flow_latch)) } else { emit_one() });
     let [id] = harness.enqueue(["a"]).await;
     let loser = harness.suspended_executors(1);
     harness.claim_into(&loser, 1).await;
@@ -295,7 +295,7 @@ async fn stale_lease_cannot_finalize() {
     harness.clock.advance(LEASE + Duration::from_secs(1));
     run_all(&harness, &harness.executors(1)).await;
 
-    gate.add_permits(1);
+    latch.add_permits(1);
     loser.idle().await;
     let row = harness.detail(id).await;
     assert_eq!((row.state, row.attempt, row.note.as_deref()), (WorkState::Done, 2, Some("sent")));

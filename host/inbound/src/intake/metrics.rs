@@ -38,7 +38,7 @@ pub fn describe() {
     describe_histogram!(DURATION, Unit::Seconds, "Time from receiving the request headers to the response");
     describe_counter!(HANDSHAKES, "Successful provider URL verification handshakes");
     describe_counter!(ANOMALIES, "Events stored with an anomaly");
-    describe_counter!(DUPLICATES, "Redelivered events, identical to the first or kept as a variant");
+    describe_counter!(DUPLICATES, "Duplicate events, identical to the first or kept as a variant");
     describe_counter!(MALFORMED, "Connections closed because of invalid HTTP or oversized headers");
 }
 

@@ -79,7 +79,7 @@ rejections! {
         /// No route matches the path.
         NoRoute "no_route"
     }
-    METHOD_NOT_ALLOWED "method_not_allowed" "Deliveries must use POST." {
+    METHOD_NOT_ALLOWED "method_not_allowed" "Webhooks must use POST." {
         /// The method is not POST.
         Method "method_not_allowed"
     }

@@ -17,7 +17,7 @@ pub enum SinkResponse {
     /// Writes the bytes and keeps the connection open.
     Raw(String),
     /// Waits for a permit, then writes the bytes.
-    Gated(Arc<Semaphore>, String),
+    Held(Arc<Semaphore>, String),
     /// Keeps the connection open without responding.
     Hang,
     /// Closes the connection without responding.
@@ -124,7 +124,7 @@ impl<F: Fn(&SinkRequest) -> SinkResponse> Script<F> {
                         return;
                     }
                 }
-                SinkResponse::Gated(permits, bytes) => {
+                SinkResponse::Held(permits, bytes) => {
                     permits.acquire().await.expect("semaphore is never closed").forget();
                     if stream.write_all(bytes.as_bytes()).await.is_err() {
                         return;

@@ -132,7 +132,7 @@ impl Store {
         Ok(CutoverStatus::read(&mut connection, pack, (EVENTS, values![pack]), now).await?)
     }
 
-    /// Returns the packs in `legacy` mode, whose worker pools must not run.
+    /// Returns the packs in `legacy` mode, whose executor pools must not run.
     pub async fn legacy_packs(&self) -> Result<Vec<PackName>, StoreError> {
         let sql = "SELECT pack FROM cutover WHERE mode = 'legacy'";
         Ok(self.reader().await?.connection().read_all(sql, values![]).await?)

@@ -344,7 +344,7 @@ impl Fixture {
     /// Builds an action for the pack's first generation.
     pub fn action(&self, name: &str, due_at: Timestamp) -> NewMessage {
         NewMessage {
-            destination: DestinationName::for_flow(&pack()),
+            destination: DestinationName::for_timers(&pack()),
             action: Some(NewAction { name: name.to_owned(), pack: pack(), generation: GENERATION }),
             ..self.message("sink", due_at)
         }

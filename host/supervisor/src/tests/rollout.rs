@@ -98,13 +98,13 @@ impl TestHost {
     }
 
     pub(super) async fn deliver(&self, generation: u32, event: NewEvent) {
-        let delivery = Webhook {
+        let webhook = Webhook {
             pack: hostile(),
             generation: GenerationNumber(generation),
             route: "hostile".parse().unwrap(),
             ..self.fixture.webhook(vec![event])
         };
-        let result = self.fixture.store.enqueue(delivery).await;
+        let result = self.fixture.store.enqueue(webhook).await;
         assert!(matches!(result, Ok(EnqueueOutcome::Stored { .. })), "{result:?}");
     }
 

@@ -7,7 +7,7 @@ use forebay_wasm::testing::{example, next_version_component};
 use super::rollout::{TestHost, hostile, version, with_manifest};
 use super::*;
 
-/// Number of events per generation. Deliveries alternate between the generations.
+/// Number of events per generation. Webhooks alternate between the generations.
 const EVENTS: u32 = 16;
 
 /// Returns version `0.1.{number}` of the example pack with its component replaced.
@@ -26,13 +26,13 @@ async fn rollout_and_rollback_across_contract_versions() {
     assert_eq!(switch.active, Some(GenerationNumber(2)));
 
     // Both generations process their own events concurrently.
-    let mut deliveries = Vec::new();
+    let mut webhooks = Vec::new();
     for number in 0..EVENTS {
         for generation in [1, 2] {
             let text = format!("{number} of {generation}");
             let body = format!(r#"{{"do":"note","text":"{text}"}}"#);
             let event = host.fixture.event(&text, None, &body);
-            deliveries.push((
+            webhooks.push((
                 event.id,
                 event.work_item_id,
                 generation,
@@ -41,7 +41,7 @@ async fn rollout_and_rollback_across_contract_versions() {
             host.deliver(generation, event).await;
         }
     }
-    for (event, id, generation, note) in deliveries {
+    for (event, id, generation, note) in webhooks {
         while host.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {
             tokio::task::yield_now().await;
         }

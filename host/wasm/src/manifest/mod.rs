@@ -305,7 +305,7 @@ impl RawManifest {
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(|name| &name.0))?;
-        if let Some(name) = destinations.iter().find(|name| name.is_flow()) {
+        if let Some(name) = destinations.iter().find(|name| name.is_timer()) {
             return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
         let read = self.readers.iter().filter_map(|reader| reader.destination.as_ref());

@@ -35,7 +35,7 @@ pub(super) struct RawRoute {
     handshake: Option<RawHandshake>,
     /// Splits a request into several events.
     event_list: Option<RawEventList>,
-    /// Identifies duplicate deliveries. `body` hashes the body.
+    /// Identifies duplicate webhooks. `body` hashes the body.
     dedup_key: Option<NameOr<BodyKey, RawKey>>,
     /// Policy for a known dedup key with a different payload. Defaults to `new_event`.
     reused_key: Option<ReusedKey>,
@@ -179,7 +179,7 @@ impl RawRoute {
                 invalid("coalescing", "defines its own ordering: remove `ordering` or set it to \"none\"")
             }
             (Ordering::None, Coalescing::LatestBySource) => {
-                invalid("coalescing", "requires `ordering = \"source\"` or `\"delivery\"`")
+                invalid("coalescing", "requires `ordering = \"source\"` or `\"route\"`")
             }
             (Ordering::None, Coalescing::None) if self.source_key.is_some() => invalid("source_key", UNORDERED),
             (Ordering::None, Coalescing::None) if self.failed_head.is_some() => invalid("failed_head", UNORDERED),

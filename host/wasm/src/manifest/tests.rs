@@ -121,7 +121,7 @@ fn parses_all_keys() {
 
 // ADM-6, CLM-3
 #[test]
-fn parses_delivery_ordering_and_event_list() {
+fn parses_route_ordering_and_event_list() {
     let route = valid_route(
         r#"verify = "plain"
         ordering = "route"

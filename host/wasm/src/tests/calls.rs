@@ -255,7 +255,7 @@ async fn timers_run_under_call_limits() {
     assert_eq!(apply(json!({ "do": "random" })).await.unwrap(), first, "randomness should be deterministic");
     let failure = apply(json!({ "do": "loop" })).await.unwrap_err();
     assert_eq!(failure.class, FailureClass::OutOfFuel);
-    let failure = apply(json!({ "do": "emit", "count": 1, "destination": "flow:hostile" })).await.unwrap_err();
+    let failure = apply(json!({ "do": "emit", "count": 1, "destination": "timer:hostile" })).await.unwrap_err();
     assert_eq!(failure.class, FailureClass::BadOutput, "messages must not target a flow destination");
 }
 

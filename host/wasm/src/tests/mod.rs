@@ -82,7 +82,7 @@ fn event(pack: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Event 
         generation: GenerationNumber(1),
         route: pack.parse().unwrap(),
         source_key: None,
-        dedup_key: "delivery-1".to_owned(),
+        dedup_key: "webhook-1".to_owned(),
         event_type: None,
         payload_digest: [0; 32],
         content_type: "application/json".to_owned(),

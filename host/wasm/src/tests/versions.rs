@@ -26,7 +26,7 @@ async fn v0_2_bindings_convert_all_calls() {
     assert_eq!((message.destination.as_str(), &message.body[..]), ("sink", "grüße".as_bytes()));
     assert_eq!(
         (message.content_type.as_str(), message.ordering_key.as_deref()),
-        ("application/json", Some("delivery-1"))
+        ("application/json", Some("webhook-1"))
     );
     // The guest adds `now - received_at` to the delay, so this also checks its clock.
     assert_eq!(message.due, Due::After(Duration::from_millis(1_500)));

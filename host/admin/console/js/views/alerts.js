@@ -72,11 +72,11 @@ function shardAlerts(shard) {
         "Check the disk of each affected host.",
       ),
     );
-  if (shard.local?.blocked_by === "clock_gated") {
+  if (shard.local?.blocked_by === "clock_untrusted") {
     alerts.push(
       item(
         "bad",
-        "clock gated",
+        "clock untrusted",
         "publishing is suspended because the clock is not trusted.",
         "Check time synchronization on this machine and on the database server.",
       ),

@@ -27,7 +27,7 @@ export async function event({ id, get }) {
   const detail = await get(`/api/v1/events/${encodeURIComponent(id)}`);
   const last = detail.work_items.at(-1);
   const isFinished = last && ["done", "dead"].includes(last.state);
-  const actions = detail.messages.filter(({ adapter }) => adapter === "flow").slice(-TIMERS_MAX);
+  const actions = detail.messages.filter(({ adapter }) => adapter === "timer").slice(-TIMERS_MAX);
   const timers = await Promise.all(actions.map((action) => get(`/api/v1/messages/${action.id}`)));
   const steps = new Set(detail.work_items.flatMap((item) => item.steps.map((step) => step.message_id)));
   const messages = detail.messages.filter((message) => !steps.has(message.id) && !actions.includes(message));

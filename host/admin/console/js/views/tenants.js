@@ -108,7 +108,7 @@ function packTable(tenant, packs) {
     ["State", (pack) => link("Sources", "/sources", { tenant, pack }), "fit"],
     [
       "Timers",
-      (pack) => link("Pending timers", "/messages", { tenant, destination: `flow:${pack}`, state: "scheduled" }),
+      (pack) => link("Pending timers", "/messages", { tenant, destination: `timer:${pack}`, state: "scheduled" }),
       "fit",
     ],
     rowActions((pack) => [editPackSettings(tenant, pack)]),

@@ -178,7 +178,7 @@ impl Ledger {
         self.received.iter().map(|received| received[until] - received[from]).collect()
     }
 
-    /// Returns the longest run of services without `key`.
+    /// Returns the longest sequence of services without `key`.
     pub(in crate::lanes) fn longest_gap(&self, key: usize) -> usize {
         let mut gap = 0;
         let mut longest = 0;

@@ -16,8 +16,8 @@ impl Host {
         Self { allocator: PermitAllocator::new(InFlightLimits { messages, bytes }), now: Duration::ZERO }
     }
 
-    fn weighted(&mut self, shard: (usize, u32), tenant: (&str, u32), destination: &str) -> FlowId {
-        let spec = FlowSpec {
+    fn weighted(&mut self, shard: (usize, u32), tenant: (&str, u32), destination: &str) -> StreamId {
+        let spec = StreamSpec {
             tenant: tenant.0.parse().unwrap(),
             tenant_weight: tenant.1,
             destination: destination.parse().unwrap(),
@@ -27,30 +27,30 @@ impl Host {
         self.allocator.register(shard.0, shard.1, &spec)
     }
 
-    fn flow(&mut self, shard: usize, destination: &str) -> FlowId {
+    fn stream(&mut self, shard: usize, destination: &str) -> StreamId {
         self.weighted((shard, 1), ("acme", 1), destination)
     }
 
     /// Acquires a permit as a shard does: tries, polls and tries again.
-    fn acquire(&mut self, id: FlowId, bytes: u32, backlog: usize) -> bool {
+    fn acquire(&mut self, id: StreamId, bytes: u32, backlog: usize) -> bool {
         self.allocator.try_acquire(id, bytes, backlog) || {
-            self.allocator.poll(self.allocator.flows[id.0].shard, self.now);
+            self.allocator.poll(self.allocator.streams[id.0].shard, self.now);
             self.allocator.try_acquire(id, bytes, backlog)
         }
     }
 
-    fn fill(&mut self, id: FlowId, bytes: u32) -> usize {
+    fn fill(&mut self, id: StreamId, bytes: u32) -> usize {
         std::iter::from_fn(|| self.acquire(id, bytes, usize::MAX).then_some(())).count()
     }
 
-    /// Keeps the flows backlogged while permits are released in random batches. Returns the bytes sent by each after
-    /// all have started waiting. `size` maps a flow's position and its message count to the size of its next message.
-    fn run(&mut self, flows: &[FlowId], rounds: usize, size: impl Fn(usize, usize) -> u32) -> Vec<u64> {
+    /// Keeps the streams backlogged while permits are released in random batches. Returns the bytes sent by each after
+    /// all have started waiting. `size` maps a stream's position and its message count to the size of its next message.
+    fn run(&mut self, streams: &[StreamId], rounds: usize, size: impl Fn(usize, usize) -> u32) -> Vec<u64> {
         const WARMUP: usize = 2;
         let mut rng = StdRng::seed_from_u64(7);
-        let (mut sent, mut counts, mut in_flight) = (vec![0; flows.len()], vec![0; flows.len()], Vec::new());
+        let (mut sent, mut counts, mut in_flight) = (vec![0; streams.len()], vec![0; streams.len()], Vec::new());
         for round in 0..rounds {
-            for (index, id) in flows.iter().enumerate() {
+            for (index, id) in streams.iter().enumerate() {
                 while self.acquire(*id, size(index, counts[index]), usize::MAX) {
                     let bytes = size(index, counts[index]);
                     counts[index] += 1;
@@ -77,9 +77,9 @@ fn assert_ratio(heavy: u64, light: u64, ratio: u64) {
 fn shards_share_by_weight() {
     for destinations in [1, 8] {
         let mut host = Host::new(64, 1 << 40);
-        let flow = |n: usize| host.weighted((n, [3, 1][n / 4]), ("acme", 1), &format!("sink-{}", n % destinations));
-        let flows: Vec<_> = (0..8).map(flow).collect();
-        let sent = host.run(&flows, 1_000, |_, _| 1_024);
+        let stream = |n: usize| host.weighted((n, [3, 1][n / 4]), ("acme", 1), &format!("sink-{}", n % destinations));
+        let streams: Vec<_> = (0..8).map(stream).collect();
+        let sent = host.run(&streams, 1_000, |_, _| 1_024);
         assert_ratio(sent[..4].iter().sum(), sent[4..].iter().sum(), 3);
     }
 }
@@ -90,9 +90,9 @@ fn tenant_weights_hold_across_shards() {
     for destinations in [1, 4] {
         let mut host = Host::new(64, 1 << 40);
         let name = |n: usize| format!("sink-{}", if destinations == 1 { 0 } else { n });
-        let mut flows: Vec<_> = (0..4).map(|n| host.weighted((n, 1), ("light", 1), &name(n))).collect();
-        flows.extend((0..destinations).map(|n| host.weighted((0, 1), ("heavy", 3), &name(4 + n))));
-        let sent = host.run(&flows, 1_000, |_, _| 1_024);
+        let mut streams: Vec<_> = (0..4).map(|n| host.weighted((n, 1), ("light", 1), &name(n))).collect();
+        streams.extend((0..destinations).map(|n| host.weighted((0, 1), ("heavy", 3), &name(4 + n))));
+        let sent = host.run(&streams, 1_000, |_, _| 1_024);
         assert_ratio(sent[4..].iter().sum(), sent[..4].iter().sum(), 3);
     }
 }
@@ -101,8 +101,9 @@ fn tenant_weights_hold_across_shards() {
 #[test]
 fn mixed_sizes_are_charged_at_their_real_cost() {
     let mut host = Host::new(64, 1 << 40);
-    let flows = [host.flow(0, "sink"), host.flow(1, "sink")];
-    let sent = host.run(&flows, 4_000, |flow, count| if flow == 0 { 1_024 } else { [256, 256, 16 << 10][count % 3] });
+    let streams = [host.stream(0, "sink"), host.stream(1, "sink")];
+    let sent =
+        host.run(&streams, 4_000, |stream, count| if stream == 0 { 1_024 } else { [256, 256, 16 << 10][count % 3] });
     assert_ratio(sent[0], sent[1], 1);
 }
 
@@ -112,8 +113,8 @@ fn shard_service_stays_within_drr_bound() {
     for_random_configurations(|rng| {
         let mut host = Host::new(rng.random_range(16..=64), 1 << 40);
         let shards: [(u32, u32); 3] = [(); 3].map(|()| (rng.random_range(1..=8), rng.random_range(256..=4_096)));
-        let flows = [0, 1, 2].map(|n| host.weighted((n, shards[n].0), ("acme", 1), "sink"));
-        let sent = host.run(&flows, 30, |flow, _| shards[flow].1);
+        let streams = [0, 1, 2].map(|n| host.weighted((n, shards[n].0), ("acme", 1), "sink"));
+        let sent = host.run(&streams, 30, |stream, _| shards[stream].1);
         let quanta =
             |n: usize, bytes: u64| bytes as f64 / (u64::from(shards[n].0) * MESSAGE_DRR_OPTIONS.quantum) as f64;
         for (a, b) in [(0, 1), (1, 2), (0, 2)] {
@@ -128,7 +129,7 @@ fn shard_service_stays_within_drr_bound() {
 fn destination_is_limited_to_half() {
     for (bytes, expected) in [(100, 32), (2 * MIB, 8), (20 * MIB, 1), (40 * MIB, 1)] {
         let mut host = Host::new(64, 32 << 20);
-        let [first, second] = [0, 1].map(|shard| host.flow(shard, "tarpit"));
+        let [first, second] = [0, 1].map(|shard| host.stream(shard, "tarpit"));
         assert_eq!((host.fill(first, bytes), host.fill(second, 1)), (expected, 0));
     }
 }
@@ -138,10 +139,10 @@ fn destination_is_limited_to_half() {
 fn reserve_serves_idle_destinations() {
     for (tarpits, bytes) in [2, 8].into_iter().flat_map(|tarpits| [100, MIB, 20 * MIB].map(|bytes| (tarpits, bytes))) {
         let mut host = Host::new(512, 256 << 20);
-        let tarpits: Vec<_> = (0..tarpits).map(|n| host.flow(0, &format!("tarpit-{n}"))).collect();
+        let tarpits: Vec<_> = (0..tarpits).map(|n| host.stream(0, &format!("tarpit-{n}"))).collect();
         while tarpits.iter().filter(|id| host.acquire(**id, bytes, 1)).count() > 0 {}
         host.now += STALL_TIMEOUT;
-        let sink = host.flow(1, "sink");
+        let sink = host.stream(1, "sink");
         for _ in 0..100 {
             assert_eq!(host.fill(sink, bytes), 1, "{bytes}");
             host.allocator.release(sink, bytes);
@@ -153,15 +154,15 @@ fn reserve_serves_idle_destinations() {
 #[test]
 fn small_messages_do_not_starve_a_large_one() {
     let mut host = Host::new(64, 64 << 20);
-    let [a, b, large, small] = ["a", "b", "large", "small"].map(|name| host.flow(0, name));
+    let [a, b, large, small] = ["a", "b", "large", "small"].map(|name| host.stream(0, name));
     assert!(host.acquire(a, 30 * MIB, 1) && host.acquire(b, 25 * MIB, 1) && host.acquire(large, 100, 1));
     assert!(!host.acquire(large, 8 * MIB, 1));
     host.now += STALL_TIMEOUT;
-    let same_destination = host.flow(1, "large");
+    let same_destination = host.stream(1, "large");
     assert!(!host.acquire(same_destination, 100, 1), "the stalled destination must drain");
     assert!(host.acquire(small, 2 * MIB, 1), "other destinations may overtake");
     host.allocator.release(large, 100);
-    let other = host.flow(1, "other");
+    let other = host.stream(1, "other");
     assert!(!host.acquire(other, 2 * MIB, 1), "the reserve is now earmarked");
     host.allocator.release(small, 2 * MIB);
     assert!(host.acquire(large, 8 * MIB, 1));
@@ -171,9 +172,9 @@ fn small_messages_do_not_starve_a_large_one() {
 #[test]
 fn slow_queue_does_not_withhold_the_reserve() {
     let mut host = Host::new(64, 1 << 40);
-    let tarpits = ["a", "b", "c"].map(|name| host.flow(0, name));
+    let tarpits = ["a", "b", "c"].map(|name| host.stream(0, name));
     let mut in_flight = VecDeque::new();
-    let sink = host.flow(1, "sink");
+    let sink = host.stream(1, "sink");
     let releases = (0..1_000).position(|_| {
         while let Some(id) = tarpits.into_iter().find(|id| host.acquire(*id, 100, usize::MAX)) {
             in_flight.push_back(id);
@@ -190,7 +191,7 @@ fn slow_queue_does_not_withhold_the_reserve() {
 #[test]
 fn message_larger_than_the_reserve_is_not_starved() {
     let mut host = Host::new(512, 64 << 20);
-    let [a, b, large] = ["a", "b", "large"].map(|name| host.flow(0, name));
+    let [a, b, large] = ["a", "b", "large"].map(|name| host.stream(0, name));
     assert!((0..28).all(|_| host.acquire(a, MIB, 1) && host.acquire(b, MIB, 1)));
     assert!(!host.acquire(large, 16 * MIB, 1));
     host.now += STALL_TIMEOUT;
@@ -206,7 +207,7 @@ fn message_larger_than_the_reserve_is_not_starved() {
 fn stopped_shard_does_not_block_others() {
     for is_cancelled in [false, true] {
         let mut host = Host::new(2, 1 << 20);
-        let [running, stopped] = [0, 1].map(|shard| host.flow(shard, "sink"));
+        let [running, stopped] = [0, 1].map(|shard| host.stream(shard, "sink"));
         assert!(host.acquire(running, 100, 1) && !host.acquire(stopped, 100, 10));
         assert!(host.allocator.release(running, 100), "a request is waiting");
         assert!(!host.acquire(running, 100, 1));
@@ -227,10 +228,10 @@ fn random_operations_neither_exceed_limits_nor_leak() {
     for_random_configurations(|rng| {
         let mut host = Host::new(8, 8_000);
         host.allocator.set_shard_limit(0, 5);
-        let flows: Vec<_> = (0..6).map(|n| host.flow(n % 2, &format!("sink-{}", n % 3))).collect();
+        let streams: Vec<_> = (0..6).map(|n| host.stream(n % 2, &format!("sink-{}", n % 3))).collect();
         let mut in_flight = VecDeque::new();
         for _ in 0..100 {
-            let (id, bytes) = (flows[rng.random_range(0..flows.len())], rng.random_range(1..=2_500));
+            let (id, bytes) = (streams[rng.random_range(0..streams.len())], rng.random_range(1..=2_500));
             match rng.random_range(0..10) {
                 0 => host.allocator.cancel(id),
                 1 => host.now += 2 * STALL_TIMEOUT,
@@ -251,12 +252,12 @@ fn random_operations_neither_exceed_limits_nor_leak() {
 
 // TEN-7
 #[test]
-fn unregistered_flows_free_their_pools() {
+fn unregistered_streams_free_their_pools() {
     let mut allocator = PermitAllocator::new(InFlightLimits { messages: 2, bytes: 1 << 20 });
     for number in 0..100 {
         let tenant = format!("t{number}").parse().unwrap();
         let destination = format!("{tenant}.hooks").parse().unwrap();
-        let spec = FlowSpec { tenant, tenant_weight: 1, destination, destination_weight: 1, destination_max: 1 };
+        let spec = StreamSpec { tenant, tenant_weight: 1, destination, destination_weight: 1, destination_max: 1 };
         let [holder, waiter] = [0, 1].map(|shard| allocator.register(shard, 1, &spec));
         assert!(allocator.try_acquire(holder, 1, 1) && !allocator.try_acquire(waiter, 1, 1));
         allocator.unregister(0, &spec);
@@ -265,7 +266,7 @@ fn unregistered_flows_free_their_pools() {
         assert_eq!(allocator.poll(1, Duration::ZERO), [waiter]);
         allocator.unregister_shard(1);
     }
-    assert!(allocator.flows.is_empty() && allocator.flow_ids.is_empty() && allocator.tenants.is_empty());
+    assert!(allocator.streams.is_empty() && allocator.stream_ids.is_empty() && allocator.tenants.is_empty());
     assert_eq!((allocator.pools.len(), allocator.pool_ids.len(), allocator.in_flight()), (3, 3, 0));
     assert!(allocator.pools.iter().all(|(_, pool)| pool.drr.is_empty() && pool.messages_by_destination.is_empty()));
 }

@@ -1,6 +1,6 @@
 //! Exhaustive model check of lane transactions.
 //!
-//! Two nodes enqueue, claim, finish, skip and reclaim items in two lanes. Transactions advance one lock or read at a
+//! Two hosts enqueue, claim, finish, skip and reclaim items in two lanes. Transactions advance one lock or read at a
 //! time, as in the store, and use the production decision functions.
 //!
 //! To validate the checker, each safeguard is disabled in turn and must produce a violation.
@@ -9,7 +9,7 @@ use std::collections::HashSet;
 
 use super::*;
 
-const NODES: usize = 2;
+const HOSTS: usize = 2;
 const LANES: usize = 2;
 
 /// Maximum claims per item. The last one always succeeds.
@@ -117,7 +117,7 @@ struct Transaction {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-struct Node {
+struct Host {
     /// The claimed item and its epoch. The claim may be stale.
     claim: Option<(usize, u8)>,
     transaction: Option<Transaction>,
@@ -127,7 +127,7 @@ struct Node {
 struct Model {
     lanes: [LaneRow; LANES],
     items: Vec<Option<ItemRow>>,
-    nodes: [Node; NODES],
+    hosts: [Host; HOSTS],
     /// Whether a finish was applied under a stale claim.
     stale_finish_applied: bool,
 }
@@ -146,7 +146,7 @@ impl Model {
         Self {
             lanes: Default::default(),
             items: vec![None; scenario.items.len()],
-            nodes: Default::default(),
+            hosts: Default::default(),
             stale_finish_applied: false,
         }
     }
@@ -154,12 +154,12 @@ impl Model {
     /// Returns all enabled steps.
     fn steps(&self, scenario: Scenario<'_>) -> Vec<Step> {
         let mut steps = Vec::new();
-        for node in 0..NODES {
-            match &self.nodes[node].transaction {
+        for host in 0..HOSTS {
+            match &self.hosts[host].transaction {
                 Some(transaction) => {
-                    steps.extend(self.can_continue(node, transaction, scenario).then_some(Step::Continue(node)))
+                    steps.extend(self.can_continue(host, transaction, scenario).then_some(Step::Continue(host)))
                 }
-                None => steps.extend(self.idle_steps(node, scenario)),
+                None => steps.extend(self.idle_steps(host, scenario)),
             }
         }
         let delayed =
@@ -168,37 +168,37 @@ impl Model {
         steps
     }
 
-    fn idle_steps(&self, node: usize, scenario: Scenario<'_>) -> Vec<Step> {
+    fn idle_steps(&self, host: usize, scenario: Scenario<'_>) -> Vec<Step> {
         let mut steps = Vec::new();
         let is_enqueuing = |item: usize| {
             let operations =
-                self.nodes.iter().flat_map(|other| &other.transaction).map(|transaction| transaction.operation);
+                self.hosts.iter().flat_map(|other| &other.transaction).map(|transaction| transaction.operation);
             operations.into_iter().any(|operation| operation == Operation::Enqueue(item))
         };
         let next = (0..self.items.len()).find(|item| self.items[*item].is_none() && !is_enqueuing(*item));
-        steps.extend(next.map(|item| Step::Begin(node, Operation::Enqueue(item))));
-        if let Some((item, epoch)) = self.nodes[node].claim {
+        steps.extend(next.map(|item| Step::Begin(host, Operation::Enqueue(item))));
+        if let Some((item, epoch)) = self.hosts[host].claim {
             let failures = if epoch < CLAIMS_MAX { scenario.failures } else { &[] };
             for outcome in [Outcome::Done].iter().chain(failures) {
-                steps.push(Step::Begin(node, Operation::Finish { item, epoch, outcome: *outcome }));
+                steps.push(Step::Begin(host, Operation::Finish { item, epoch, outcome: *outcome }));
             }
         }
         for (item, row) in self.items.iter().enumerate() {
             let Some(row) = row else { continue };
             // A lease can expire at any time, so a processing item can always be reclaimed.
             let claimable = matches!(row.state, WorkState::Ready | WorkState::Processing) && row.epoch < CLAIMS_MAX;
-            if claimable && row.holder.is_none() && self.nodes[node].claim.is_none() {
-                steps.push(Step::Claim(node, item));
+            if claimable && row.holder.is_none() && self.hosts[host].claim.is_none() {
+                steps.push(Step::Claim(host, item));
             }
             if row.state == WorkState::Dead && row.lanes.contains(&true) {
-                steps.push(Step::Begin(node, Operation::Skip(item)));
+                steps.push(Step::Begin(host, Operation::Skip(item)));
             }
         }
         steps
     }
 
-    fn can_continue(&self, node: usize, transaction: &Transaction, scenario: Scenario<'_>) -> bool {
-        let free = |holder: Option<usize>| holder.is_none_or(|holder| holder == node);
+    fn can_continue(&self, host: usize, transaction: &Transaction, scenario: Scenario<'_>) -> bool {
+        let free = |holder: Option<usize>| holder.is_none_or(|holder| holder == host);
         match transaction.pending_locks.last() {
             None => true,
             Some(Lock::Item(item)) => free(self.items[*item].and_then(|row| row.holder)),
@@ -219,18 +219,18 @@ impl Model {
     fn apply(&self, step: Step, scenario: Scenario<'_>) -> Self {
         let mut model = self.clone();
         match step {
-            Step::Claim(node, item) => {
+            Step::Claim(host, item) => {
                 let row = model.item(item);
                 row.state = WorkState::Processing;
                 row.epoch += 1;
-                model.nodes[node].claim = Some((item, row.epoch));
+                model.hosts[host].claim = Some((item, row.epoch));
             }
             Step::BecomeDue(item) => model.item(item).state = WorkState::Ready,
-            Step::Begin(node, operation) => {
+            Step::Begin(host, operation) => {
                 let transaction = self.begin(operation, scenario);
-                model.nodes[node].transaction = Some(transaction);
+                model.hosts[host].transaction = Some(transaction);
             }
-            Step::Continue(node) => model.continue_transaction(node, scenario),
+            Step::Continue(host) => model.continue_transaction(host, scenario),
         }
         model
     }
@@ -249,16 +249,16 @@ impl Model {
         Transaction { operation, pending_locks, before, successors: Vec::new() }
     }
 
-    fn continue_transaction(&mut self, node: usize, scenario: Scenario<'_>) {
-        let mut transaction = self.nodes[node].transaction.take().expect("transaction should be open");
+    fn continue_transaction(&mut self, host: usize, scenario: Scenario<'_>) {
+        let mut transaction = self.hosts[host].transaction.take().expect("transaction should be open");
         match transaction.pending_locks.pop() {
-            None => return self.commit(node, &transaction, scenario),
-            Some(Lock::Lane(lane)) => self.lanes[lane].holder = Some(node),
+            None => return self.commit(host, &transaction, scenario),
+            Some(Lock::Lane(lane)) => self.lanes[lane].holder = Some(host),
             Some(Lock::Successor(lane)) => {
                 if let Some(item) = self.first_waiting(lane) {
                     let row = self.item(item);
                     if scenario.bug != Some(Bug::SuccessorsNotLocked) {
-                        row.holder = Some(node);
+                        row.holder = Some(host);
                     }
                     let successor = Successor { item: item_id(item), blockers: row.blockers };
                     transaction.successors.push((lane, successor));
@@ -276,17 +276,17 @@ impl Model {
                     Operation::Enqueue(_) => None,
                 };
                 // The predicate no longer matches: the transaction ends without changes.
-                let Some(unblocks) = decision else { return self.end(node, transaction.operation) };
-                self.item(item).holder = Some(node);
+                let Some(unblocks) = decision else { return self.end(host, transaction.operation) };
+                self.item(item).holder = Some(host);
                 if unblocks {
                     transaction.pending_locks = lane_locks(row.lanes, Some(scenario.bug));
                 }
             }
         }
-        self.nodes[node].transaction = Some(transaction);
+        self.hosts[host].transaction = Some(transaction);
     }
 
-    fn commit(&mut self, node: usize, transaction: &Transaction, scenario: Scenario<'_>) {
+    fn commit(&mut self, host: usize, transaction: &Transaction, scenario: Scenario<'_>) {
         match transaction.operation {
             Operation::Enqueue(item) => self.enqueue(item, transaction, scenario),
             Operation::Finish { item, epoch, outcome } => {
@@ -304,7 +304,7 @@ impl Model {
                 self.advance(released, transaction);
             }
         }
-        self.end(node, transaction.operation);
+        self.end(host, transaction.operation);
     }
 
     fn enqueue(&mut self, item: usize, transaction: &Transaction, scenario: Scenario<'_>) {
@@ -335,13 +335,13 @@ impl Model {
         }
     }
 
-    fn end(&mut self, node: usize, operation: Operation) {
+    fn end(&mut self, host: usize, operation: Operation) {
         if let Operation::Finish { .. } = operation {
-            self.nodes[node].claim = None;
+            self.hosts[host].claim = None;
         }
         let holders = self.lanes.iter_mut().map(|row| &mut row.holder);
         for holder in holders.chain(self.items.iter_mut().flatten().map(|row| &mut row.holder)) {
-            holder.take_if(|holder| *holder == node);
+            holder.take_if(|holder| *holder == host);
         }
     }
 
@@ -425,14 +425,14 @@ fn explore(scenario: Scenario<'_>) -> Result<usize, String> {
     Ok(seen.len())
 }
 
-const DELIVERY: [bool; LANES] = [true, false];
+const ROUTE: [bool; LANES] = [true, false];
 const SOURCE: [bool; LANES] = [false, true];
 const BOTH: [bool; LANES] = [true, true];
 
 // CLM-3, CLM-5, CLM-8: two items, with every execution outcome.
 #[test]
 fn two_items_keep_order_in_all_interleavings() {
-    for items in [[BOTH, BOTH], [BOTH, SOURCE], [DELIVERY, BOTH], [SOURCE, SOURCE]] {
+    for items in [[BOTH, BOTH], [BOTH, SOURCE], [ROUTE, BOTH], [SOURCE, SOURCE]] {
         let scenario = Scenario { items: &items, failures: &FAILURES, bug: None };
         let states = explore(scenario).unwrap_or_else(|violation| panic!("{items:?}: {violation}"));
         assert!(states > 1_000, "{items:?}: only {states} states");
@@ -443,7 +443,7 @@ fn two_items_keep_order_in_all_interleavings() {
 #[test]
 fn three_items_keep_order_in_all_interleavings() {
     let failures = [Outcome::Dead { leaves: false }];
-    for items in [[DELIVERY, SOURCE, BOTH], [BOTH, DELIVERY, SOURCE], [SOURCE, BOTH, BOTH], [BOTH, BOTH, BOTH]] {
+    for items in [[ROUTE, SOURCE, BOTH], [BOTH, ROUTE, SOURCE], [SOURCE, BOTH, BOTH], [BOTH, BOTH, BOTH]] {
         let scenario = Scenario { items: &items, failures: &failures, bug: None };
         let states = explore(scenario).unwrap_or_else(|violation| panic!("{items:?}: {violation}"));
         assert!(states > 10_000, "{items:?}: only {states} states");
@@ -452,7 +452,7 @@ fn three_items_keep_order_in_all_interleavings() {
 
 #[test]
 fn model_check_detects_injected_bugs() {
-    let items = [DELIVERY, SOURCE, BOTH];
+    let items = [ROUTE, SOURCE, BOTH];
     for bug in [Bug::LanesReadUnlocked, Bug::SuccessorsNotLocked, Bug::LockOrderReversed, Bug::EpochNotCompared] {
         let items = if bug == Bug::LockOrderReversed { vec![BOTH, BOTH] } else { items.to_vec() };
         let result = explore(Scenario { items: &items, failures: &[], bug: Some(bug) });

@@ -22,7 +22,7 @@ async fn unconfirmed_admission_sends_once() {
 #[tokio::test]
 async fn unconfirmed_outcome_is_recorded_once() {
     for (loss, status) in CommitFault::ALL.into_iter().flat_map(|loss| [200, 500, 404].map(|status| (loss, status))) {
-        let (mut sink, permits) = gated_sink(&format!("{status} Test")).await;
+        let (mut sink, permits) = held_sink(&format!("{status} Test")).await;
         let fixture = Fixture::new(&sink).await;
         let message = fixture.emit(1).await.remove(0);
         let mut settlements = fixture.start_publish(vec![message.clone()]);
@@ -146,7 +146,7 @@ async fn missing_secret_consumes_no_attempts() {
 #[tokio::test]
 async fn unconfirmed_refund_is_recorded_once() {
     for loss in CommitFault::ALL {
-        let (mut sink, permits) = gated_sink("410 Gone").await;
+        let (mut sink, permits) = held_sink("410 Gone").await;
         let fixture = Fixture::new(&sink).await;
         let message = fixture.emit(1).await.remove(0);
         let mut settlements = fixture.start_publish(vec![message.clone()]);

@@ -10,7 +10,7 @@ const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 fn stable() -> (ManualClock, TrustedClock) {
     let clock = ManualClock::at(START);
     let mut trusted = TrustedClock::new(TimeSource::System, WIDTH_MAX);
-    assert!(matches!(trusted.read(&clock), Err(ClockGated::Stabilizing { .. })));
+    assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })));
     clock.advance(STABILIZATION);
     assert!(trusted.read(&clock).is_ok());
     (clock, trusted)
@@ -35,7 +35,7 @@ fn jump_gates_clock_until_stable() {
         let (clock, mut trusted) = stable();
         clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + offset_ms));
         clock.advance(SAMPLE_INTERVAL);
-        assert!(matches!(trusted.read(&clock), Err(ClockGated::Stabilizing { .. })), "{offset_ms}");
+        assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })), "{offset_ms}");
         clock.advance(STABILIZATION - Duration::from_millis(1));
         assert!(trusted.read(&clock).is_err(), "{offset_ms}");
         clock.advance(Duration::from_millis(1));
@@ -49,22 +49,22 @@ fn jump_gates_clock_until_stable() {
 fn accumulated_small_steps_gate_clock() {
     for offset_ms in [-4, 4] {
         let (clock, mut trusted) = stable();
-        let (mut true_time, mut gated) = (clock.now(), false);
+        let (mut true_time, mut untrusted) = (clock.now(), false);
         // A drift of 2%, in steps that are each below `STEP_MAX`.
         for _ in 0..600 {
             true_time = true_time + SAMPLE_INTERVAL;
             clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + offset_ms));
             clock.advance(SAMPLE_INTERVAL);
             match trusted.read(&clock) {
-                Ok(Interval { earliest, .. }) if !gated => {
+                Ok(Interval { earliest, .. }) if !untrusted => {
                     let error_ms = earliest.as_millis().abs_diff(true_time.as_millis());
                     assert!(error_ms <= 50, "clock is trusted while {error_ms} ms off");
                 }
                 Ok(_) => {}
-                Err(_) => gated = true,
+                Err(_) => untrusted = true,
             }
         }
-        assert!(gated);
+        assert!(untrusted);
     }
 }
 
@@ -76,7 +76,7 @@ fn normal_slew_is_tolerated() {
         // 400 ppm.
         clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + i64::from(round % 25 == 0) * 2));
         clock.advance(SAMPLE_INTERVAL);
-        let interval = trusted.read(&clock).unwrap_or_else(|gated| panic!("{gated:?} at {round}"));
+        let interval = trusted.read(&clock).unwrap_or_else(|untrusted| panic!("{untrusted:?} at {round}"));
         assert!(interval.earliest <= clock.now() && clock.now() < interval.latest);
     }
 }
@@ -86,7 +86,7 @@ fn normal_slew_is_tolerated() {
 fn backward_jump_between_samples_gates_clock() {
     let (clock, mut trusted) = stable();
     clock.jump_to(clock.now() - Duration::from_secs(1));
-    assert!(matches!(trusted.read(&clock), Err(ClockGated::Stabilizing { .. })));
+    assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })));
 }
 
 // TL-3
@@ -138,7 +138,7 @@ fn wide_interval_gates_clock() {
     let mut trusted = TrustedClock::new(TimeSource::System, Duration::from_micros(500));
     let _ = trusted.read(&clock);
     clock.advance(STABILIZATION);
-    assert_eq!(trusted.read(&clock), Err(ClockGated::Uncertain), "the limit is below the 1 ms resolution");
+    assert_eq!(trusted.read(&clock), Err(ClockUntrusted::Uncertain), "the limit is below the 1 ms resolution");
 }
 
 // TL-3
@@ -146,7 +146,7 @@ fn wide_interval_gates_clock() {
 fn stale_sample_gates_clock() {
     let (clock, trusted) = stable();
     clock.advance(SAMPLE_AGE_MAX + Duration::from_millis(1));
-    assert_eq!(trusted.interval(clock.monotonic()), Err(ClockGated::Uncertain));
+    assert_eq!(trusted.interval(clock.monotonic()), Err(ClockUntrusted::Uncertain));
 }
 
 /// A simulated database clock that the test samples manually.
@@ -166,7 +166,7 @@ impl DatabaseClock {
     /// Returns a clock that has already stabilized.
     fn stable() -> Self {
         let mut database = Self::new();
-        assert_eq!(database.trusted.read(&database.clock), Err(ClockGated::Uncertain), "no sample has been taken");
+        assert_eq!(database.trusted.read(&database.clock), Err(ClockUntrusted::Uncertain), "no sample has been taken");
         for _ in 0..10 {
             database.sample(Duration::from_millis(4));
         }
@@ -174,7 +174,7 @@ impl DatabaseClock {
         database
     }
 
-    fn read(&mut self) -> Result<Interval, ClockGated> {
+    fn read(&mut self) -> Result<Interval, ClockUntrusted> {
         self.trusted.read(&self.clock)
     }
 
@@ -215,10 +215,10 @@ fn database_clock_jump_gates_clock() {
         let mut database = DatabaseClock::stable();
         database.jump(offset_ms);
         database.sample(Duration::from_millis(4));
-        assert!(matches!(database.read(), Err(ClockGated::Stabilizing { .. })), "{offset_ms}");
+        assert!(matches!(database.read(), Err(ClockUntrusted::Stabilizing { .. })), "{offset_ms}");
         database.clock.advance(STABILIZATION);
         assert!(
-            matches!(database.read(), Err(ClockGated::Stabilizing { .. })),
+            matches!(database.read(), Err(ClockUntrusted::Stabilizing { .. })),
             "{offset_ms}: stability needs a confirming sample"
         );
         database.sample(Duration::from_millis(4));
@@ -239,7 +239,7 @@ fn slow_database_sample_is_ignored() {
     for _ in 0..50 {
         database.sample(WIDTH_MAX * 3);
     }
-    assert_eq!(database.read(), Err(ClockGated::Uncertain));
+    assert_eq!(database.read(), Err(ClockUntrusted::Uncertain));
     database.sample(Duration::from_millis(4));
     assert!(database.read().is_ok(), "no stabilization is needed without a jump");
 }
@@ -261,7 +261,7 @@ fn unreachable_database_gates_clock() {
     database.clock.advance(SAMPLE_AGE_MAX - SAMPLE_INTERVAL);
     assert!(database.read().is_ok());
     database.clock.advance(2 * SAMPLE_INTERVAL);
-    assert_eq!(database.read(), Err(ClockGated::Uncertain));
+    assert_eq!(database.read(), Err(ClockUntrusted::Uncertain));
 }
 
 // TL-3

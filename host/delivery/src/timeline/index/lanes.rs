@@ -21,7 +21,7 @@ pub(super) const OVERFLOW_DOMAINS: u16 = 64;
 /// because actions have no ordering key.
 pub(in crate::timeline) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
     tenant: "released".parse().expect("a valid name"),
-    destination: "flow:released".parse().expect("a valid name"),
+    destination: "timer:released".parse().expect("a valid name"),
     ordering: OrderingDomain::Key(String::new()),
 });
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, FlowId, FlowSpec, MESSAGE_DRR_OPTIONS};
+use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
@@ -14,8 +14,8 @@ use slab::Slab;
 use crate::publish::{InFlightPermit, ShardPermits};
 use crate::timeline::keys::LaneNumber;
 
-/// Number of idle endpoints that may keep their flows. A flow takes several kilobytes in the permit allocator.
-const IDLE_FLOWS_MAX: usize = 128;
+/// Number of idle endpoints that may keep their streams. A stream takes several kilobytes in the permit allocator.
+const IDLE_STREAMS_MAX: usize = 128;
 
 /// Shard-local endpoint identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,11 +32,11 @@ pub(super) enum Key {
 /// State shared by the lanes of one tenant and destination.
 struct ScheduledEndpoint {
     endpoint: Endpoint,
-    spec: FlowSpec,
+    spec: StreamSpec,
     /// `None` until the current `spec` is registered with the permit allocator.
-    flow: Option<FlowId>,
-    /// The flow, while it may have requests or grants in the allocator.
-    requested: Option<FlowId>,
+    stream: Option<StreamId>,
+    /// The stream, while it may have requests or grants in the allocator.
+    requested: Option<StreamId>,
     is_waiting_for_permit: bool,
     /// Whether the circuit or a requested backoff prevents further claims.
     is_suspended: bool,
@@ -56,14 +56,14 @@ pub(super) struct Endpoints {
     numbers: HashMap<(usize, DestinationName), EndpointNumber>,
     by_tenant: BTreeSet<(usize, EndpointNumber)>,
     by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
-    /// Endpoints that have a flow, but neither requests nor active lanes.
+    /// Endpoints that have a stream, but neither requests nor active lanes.
     idle: BTreeSet<EndpointNumber>,
     /// Destinations for which claiming has stopped for the rest of the session.
     closed: HashSet<DestinationName>,
     /// Endpoints that may have requests or grants in the allocator.
-    requesters: HashMap<FlowId, EndpointNumber>,
+    requesters: HashMap<StreamId, EndpointNumber>,
     /// Requesters that have nothing to send any more. The next poll cancels their requests.
-    withdrawn: BTreeSet<FlowId>,
+    withdrawn: BTreeSet<StreamId>,
     /// Suspended endpoints, ordered by resume time.
     resume_times: BTreeSet<(Timestamp, EndpointNumber)>,
     /// Endpoints that became blocked since the last `take_pending_recalls`.
@@ -90,7 +90,7 @@ impl Endpoints {
     }
 
     /// Adds a lane to its endpoint, creating the endpoint if necessary.
-    pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: FlowSpec, policy: CircuitPolicy) -> EndpointNumber {
+    pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: StreamSpec, policy: CircuitPolicy) -> EndpointNumber {
         let next = EndpointNumber(self.endpoints.vacant_key());
         self.next_tenant += 1;
         let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
@@ -106,7 +106,7 @@ impl Endpoints {
             self.endpoints.insert(ScheduledEndpoint {
                 endpoint: Endpoint::new(policy),
                 spec,
-                flow: None,
+                stream: None,
                 requested: None,
                 is_waiting_for_permit: false,
                 is_suspended: false,
@@ -119,8 +119,8 @@ impl Endpoints {
         number
     }
 
-    /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the flow to unregister.
-    pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<FlowSpec> {
+    /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the stream to unregister.
+    pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<StreamSpec> {
         self.drr.remove(Key::Lane(lane));
         let lanes = &mut self.endpoints[number.0].lanes;
         lanes.swap_remove(lanes.iter().rposition(|other| *other == lane).expect("the lane belongs to the endpoint"));
@@ -128,9 +128,9 @@ impl Endpoints {
             return None;
         }
         let ScheduledEndpoint { spec, requested, .. } = self.endpoints.remove(number.0);
-        if let Some(flow) = requested {
-            self.requesters.remove(&flow);
-            self.withdrawn.remove(&flow);
+        if let Some(stream) = requested {
+            self.requesters.remove(&stream);
+            self.withdrawn.remove(&stream);
         }
         self.resume_times.retain(|(_, other)| *other != number);
         self.pending_recalls.retain(|other| *other != number);
@@ -146,9 +146,9 @@ impl Endpoints {
     }
 
     pub(super) fn set_weights(&mut self, number: EndpointNumber, tenants: &TenantDirectory, destination_weight: u32) {
-        let ScheduledEndpoint { spec, flow, .. } = &mut self.endpoints[number.0];
+        let ScheduledEndpoint { spec, stream, .. } = &mut self.endpoints[number.0];
         (spec.tenant_weight, spec.destination_weight) = (tenants.weight(&spec.tenant), destination_weight);
-        *flow = None;
+        *stream = None;
         self.drr.set_weight(Key::Tenant(self.tenants[&spec.tenant]), spec.tenant_weight);
         self.drr.set_weight(Key::Endpoint(number), destination_weight);
     }
@@ -207,22 +207,22 @@ impl Endpoints {
         lane_backlog: usize,
     ) -> Option<InFlightPermit> {
         let state = &mut self.endpoints[number.0];
-        let flow = *state.flow.get_or_insert_with(|| permits.register(&state.spec));
+        let stream = *state.stream.get_or_insert_with(|| permits.register(&state.spec));
         let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
-        let permit = permits.try_acquire(flow, bytes, backlog);
+        let permit = permits.try_acquire(stream, bytes, backlog);
         if permit.is_none() {
-            (state.requested, state.is_waiting_for_permit) = (Some(flow), true);
-            self.requesters.insert(flow, number);
+            (state.requested, state.is_waiting_for_permit) = (Some(stream), true);
+            self.requesters.insert(stream, number);
             self.sync_parking(number);
         }
         permit
     }
 
-    /// Frees requests and flows that are no longer needed, and unparks endpoints that were granted permits.
+    /// Frees requests and streams that are no longer needed, and unparks endpoints that were granted permits.
     pub(super) fn poll_permits(&mut self, permits: &ShardPermits) {
-        if self.idle.len() > IDLE_FLOWS_MAX {
+        if self.idle.len() > IDLE_STREAMS_MAX {
             for number in std::mem::take(&mut self.idle) {
-                self.endpoints[number.0].flow = None;
+                self.endpoints[number.0].stream = None;
                 permits.unregister(&self.endpoints[number.0].spec);
             }
         }
@@ -230,14 +230,14 @@ impl Endpoints {
             return;
         }
         let withdrawn = Vec::from_iter(std::mem::take(&mut self.withdrawn));
-        for flow in &withdrawn {
-            let number = self.requesters.remove(flow).expect("only requesters withdraw");
+        for stream in &withdrawn {
+            let number = self.requesters.remove(stream).expect("only requesters withdraw");
             let state = &mut self.endpoints[number.0];
             (state.requested, state.is_waiting_for_permit) = (None, false);
             self.sync_parking(number);
         }
-        for flow in permits.poll(&withdrawn) {
-            if let Some(&number) = self.requesters.get(&flow) {
+        for stream in permits.poll(&withdrawn) {
+            if let Some(&number) = self.requesters.get(&stream) {
                 self.endpoints[number.0].is_waiting_for_permit = false;
                 self.sync_parking(number);
             }
@@ -279,7 +279,7 @@ impl Endpoints {
         }
     }
 
-    /// Marks the endpoint's claims for recall, after it was gated or its destination was removed.
+    /// Marks the endpoint's claims for recall, after its gate was shut or its destination was removed.
     pub(super) fn request_recall(&mut self, number: EndpointNumber) {
         self.pending_recalls.push(number);
     }
@@ -320,7 +320,7 @@ impl Endpoints {
         pending_recalls.sort_unstable();
         pending_recalls.dedup();
         let name = |number: EndpointNumber| {
-            let FlowSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
+            let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
             (tenant.clone(), destination.clone())
         };
         pending_recalls.into_iter().map(name).collect()
@@ -337,14 +337,14 @@ impl Endpoints {
         self.drr.set_parked(key, self.is_parked(number));
         if state.requested.is_some() || self.drr.active_children(key) > 0 {
             self.idle.remove(&number);
-        } else if state.flow.is_some() {
+        } else if state.stream.is_some() {
             self.idle.insert(number);
         }
-        let Some(flow) = state.requested else { return };
+        let Some(stream) = state.requested else { return };
         if state.is_suspended || self.is_closed(number) || self.drr.active_children(key) == 0 {
-            self.withdrawn.insert(flow);
+            self.withdrawn.insert(stream);
         } else {
-            self.withdrawn.remove(&flow);
+            self.withdrawn.remove(&stream);
         }
     }
 }

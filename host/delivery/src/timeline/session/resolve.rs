@@ -33,7 +33,7 @@ impl<'s> Resolver<'s> {
         claims.unresolved() > 0 && clock.monotonic() >= self.retry_at && clock.is_trusted()
     }
 
-    /// Resolves one batch unless the clock is gated, and returns its size.
+    /// Resolves one batch unless the clock is untrusted, and returns its size.
     pub(super) async fn turn(
         &mut self,
         queues: &mut Queues,

@@ -8,7 +8,7 @@ use forebay_platform::env::{self, Clock};
 use forebay_store::StoreError;
 use tokio::time::timeout_at;
 
-use crate::timeline::clock::{ClockGated, Interval, TrustedClock};
+use crate::timeline::clock::{ClockUntrusted, Interval, TrustedClock};
 
 /// Timeout for store requests within a turn.
 pub(super) const STORE_TURN_TIME: Duration = Duration::from_secs(2);
@@ -94,8 +94,8 @@ impl SessionClock {
         self.source.monotonic()
     }
 
-    /// Returns bounds on the current time, unless the clock is gated.
-    pub(super) fn read(&mut self) -> Result<Interval, ClockGated> {
+    /// Returns bounds on the current time, unless the clock is untrusted.
+    pub(super) fn read(&mut self) -> Result<Interval, ClockUntrusted> {
         self.trusted.read(&*self.source)
     }
 
@@ -103,7 +103,8 @@ impl SessionClock {
         self.trusted.is_trusted(self.monotonic())
     }
 
-    /// Returns an estimated time for lane bookkeeping. Available while the clock is gated, so never use it to publish.
+    /// Returns an estimated time for lane bookkeeping. Available while the clock is untrusted, so never use it to
+    /// publish.
     pub(super) fn now(&mut self) -> Timestamp {
         self.trusted.estimate(&*self.source)
     }

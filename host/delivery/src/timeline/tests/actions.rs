@@ -35,7 +35,7 @@ async fn action_is_handed_off_when_due_unless_paused() {
     harness.emit(vec![immediate, delayed]).await;
     harness.wait_for_handoff(&host, immediate_id).await;
     assert_eq!((harness.work_items(immediate_id).await, harness.work_items(delayed_id).await), (1, 0));
-    harness.set_gate("flow:github", None, Gate::Paused).await;
+    harness.set_gate("timer:github", None, Gate::Paused).await;
     host.advance(61 * SECOND);
     host.wait_until_active().await;
     harness.barrier().await;
@@ -44,7 +44,7 @@ async fn action_is_handed_off_when_due_unless_paused() {
         (0, 0),
         "lane is paused"
     );
-    harness.set_gate("flow:github", None, Gate::Open).await;
+    harness.set_gate("timer:github", None, Gate::Open).await;
     harness.wait_for_handoff(&host, delayed_id).await;
     assert_eq!(harness.work_items(delayed_id).await, 1);
     let cancelled = harness.store.cancel(delayed_id, harness.now()).await.unwrap();

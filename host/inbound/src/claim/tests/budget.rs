@@ -11,18 +11,18 @@ struct Host {
     executors: Executors,
     scheduler: CentralClaimScheduler,
     /// Each permit lets one row finish.
-    gate: Arc<Semaphore>,
+    latch: Arc<Semaphore>,
 }
 
 impl Host {
     fn new(harness: Harness) -> Self {
-        let gate = Arc::new(Semaphore::new(0));
-        let flow_gate = Arc::clone(&gate);
-        harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+        let latch = Arc::new(Semaphore::new(0));
+        let flow_latch = Arc::clone(&latch);
+        harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
         let executors = harness.executors(SLOTS);
         let budget = ClaimOptions { max_processing_rows: NonZeroU32::new(BUDGET), ..no_poll_options() };
         let scheduler = scheduler(&harness, &executors, budget);
-        Self { harness, executors, scheduler, gate }
+        Self { harness, executors, scheduler, latch }
     }
 
     async fn pair() -> [Self; 2] {
@@ -40,7 +40,7 @@ impl Host {
     }
 
     async fn finish_all(&self) {
-        self.gate.add_permits(self.rows() as usize);
+        self.latch.add_permits(self.rows() as usize);
         self.executors.idle().await;
     }
 }

@@ -21,9 +21,9 @@ async fn claim_manually(
 #[tokio::test]
 async fn manual_claim_skips_queue_but_keeps_lane_order() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     let ids = harness.enqueue(["event"; 10]).await;
     let [head, successor] = harness.enqueue_in_lane("repo", ["head", "behind"]).await;
     let executors = harness.executors(1);
@@ -35,11 +35,11 @@ async fn manual_claim_skips_queue_but_keeps_lane_order() {
     // The request stays pending while no slot is free.
     let reply = handle.request_claim(head, QueueClass::Default).unwrap();
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::NoSlot));
-    gate.add_permits(1);
+    latch.add_permits(1);
     executors.idle().await;
     scheduler.tick(harness.now()).await;
     assert_eq!(reply.await.unwrap(), ManualClaimResult::Claimed);
-    gate.add_permits(1);
+    latch.add_permits(1);
     executors.idle().await;
     assert_eq!(harness.detail(head).await.state, WorkState::Done);
     assert_eq!(
@@ -47,7 +47,7 @@ async fn manual_claim_skips_queue_but_keeps_lane_order() {
         ManualClaimResult::NotClaimable,
         "already done"
     );
-    gate.add_permits(20);
+    latch.add_permits(20);
     executors.idle().await;
     assert_eq!(harness.detail(successor).await.state, WorkState::Ready);
 }

@@ -13,9 +13,9 @@ fn pressure_with(adjust: impl FnOnce(&mut HostPressure)) -> HostPressure {
 #[tokio::test]
 async fn host_pressure_shrinks_or_denies_claims() {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
     harness.enqueue(["event"; 40]).await;
     let executors = harness.executors(16);
     let handle = SchedulerHandle::default();
@@ -35,7 +35,7 @@ async fn host_pressure_shrinks_or_denies_claims() {
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 4 });
     handle.set_host_pressure(HostPressure::default());
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 12 });
-    gate.add_permits(16);
+    latch.add_permits(16);
     executors.idle().await;
 }
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::network::HttpReadTransport;
 use super::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall};
 
-/// Longest wait for a token or a rate limit. After that, the events release their workers and are retried.
+/// Longest wait for a token or a rate limit. After that, the events release their executors and are retried.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Adds destinations to an [`HttpReadTransport`].

@@ -17,13 +17,13 @@ fn body(bytes: usize) -> String {
     "x".repeat(bytes)
 }
 
-/// Returns a harness whose flow finishes one event per permit added to the gate.
-async fn gated_harness() -> (Harness, Arc<Semaphore>, mpsc::UnboundedReceiver<EventId>) {
+/// Returns a harness whose flow finishes one event per permit added to the latch.
+async fn held_harness() -> (Harness, Arc<Semaphore>, mpsc::UnboundedReceiver<EventId>) {
     let harness = Harness::new().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let flow_gate = Arc::clone(&gate);
-    let starts = harness.load(move |_, _| Step::Wait(Arc::clone(&flow_gate)));
-    (harness, gate, starts)
+    let latch = Arc::new(Semaphore::new(0));
+    let flow_latch = Arc::clone(&latch);
+    let starts = harness.load(move |_, _| Step::Wait(Arc::clone(&flow_latch)));
+    (harness, latch, starts)
 }
 
 /// Asserts that `expected` is the next work item to start.
@@ -36,7 +36,7 @@ async fn assert_starts_next(harness: &Harness, starts: &mut mpsc::UnboundedRecei
 // CLM-3, CLM-6
 #[tokio::test]
 async fn rows_wait_in_claim_order_and_keep_leases() {
-    let (harness, gate, mut starts) = gated_harness().await;
+    let (harness, latch, mut starts) = held_harness().await;
     let half = body(BODIES_BYTES_MAX / 2);
     let ids = harness.enqueue([half.as_str(); 4]).await;
     let executors = executors(&harness, 4);
@@ -51,10 +51,10 @@ async fn rows_wait_in_claim_order_and_keep_leases() {
     }
     assert!(starts.try_recv().is_err(), "the budget fits only two bodies");
     for id in &ids[2..] {
-        gate.add_permits(1);
+        latch.add_permits(1);
         assert_starts_next(&harness, &mut starts, *id).await;
     }
-    gate.add_permits(2);
+    latch.add_permits(2);
     executors.idle().await;
     for id in ids {
         let row = harness.detail(id).await;
@@ -65,7 +65,7 @@ async fn rows_wait_in_claim_order_and_keep_leases() {
 // CLM-3
 #[tokio::test]
 async fn oversized_body_runs_alone_and_in_order() {
-    let (harness, gate, mut starts) = gated_harness().await;
+    let (harness, latch, mut starts) = held_harness().await;
     let (small, full_size, oversized) = (body(1), body(BODIES_BYTES_MAX), body(3 * BODIES_BYTES_MAX));
     let ids = harness.enqueue([small.as_str(), &oversized, &small, &full_size]).await;
     let executors = executors(&harness, 4);
@@ -74,10 +74,10 @@ async fn oversized_body_runs_alone_and_in_order() {
     for next in &ids[1..] {
         executors.lease_renewer().tick(harness.now()).await;
         assert!(starts.try_recv().is_err(), "the next row started too early");
-        gate.add_permits(1);
+        latch.add_permits(1);
         assert_starts_next(&harness, &mut starts, *next).await;
     }
-    gate.add_permits(1);
+    latch.add_permits(1);
     executors.idle().await;
     assert_eq!(executors.progress().finishes(), 4);
 }
@@ -85,7 +85,7 @@ async fn oversized_body_runs_alone_and_in_order() {
 // CLM-6
 #[tokio::test]
 async fn waiting_row_is_dropped_on_lease_loss() {
-    let (harness, _gate, mut starts) = gated_harness().await;
+    let (harness, _latch, mut starts) = held_harness().await;
     let full_size = body(BODIES_BYTES_MAX);
     let ids = harness.enqueue([full_size.as_str(); 2]).await;
     let executors = executors(&harness, 2);
@@ -103,7 +103,7 @@ async fn waiting_row_is_dropped_on_lease_loss() {
 
 #[tokio::test]
 async fn drain_releases_rows_waiting_for_memory() {
-    let (harness, _gate, mut starts) = gated_harness().await;
+    let (harness, _latch, mut starts) = held_harness().await;
     let full_size = body(BODIES_BYTES_MAX);
     let ids = harness.enqueue([full_size.as_str(); 3]).await;
     let executors = executors(&harness, 3);

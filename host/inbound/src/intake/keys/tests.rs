@@ -3,7 +3,7 @@ use http::HeaderValue;
 use super::*;
 use crate::intake::tests::fixture::plain_route;
 
-const DELIVERY: HeaderName = HeaderName::from_static("x-delivery");
+const DEDUP: HeaderName = HeaderName::from_static("x-dedup");
 const SOURCE: HeaderName = HeaderName::from_static("x-source");
 
 fn header(name: HeaderName) -> Option<KeyRule> {
@@ -47,17 +47,14 @@ fn headers(pairs: &[(HeaderName, &[u8])]) -> HeaderMap {
 
 #[test]
 fn extracts_keys_from_headers_and_body() {
-    let request = headers(&[(DELIVERY, b"d-1"), (SOURCE, "café".as_bytes())]);
+    let request = headers(&[(DEDUP, b"d-1"), (SOURCE, "café".as_bytes())]);
     let body = br#"{"id": "evt_1", "object": {"id": 9007199254740993}}"#;
-    assert_eq!(
-        extract(&route(header(DELIVERY), header(SOURCE)), &request, b"not json"),
-        keys(Some("d-1"), Some("café"))
-    );
+    assert_eq!(extract(&route(header(DEDUP), header(SOURCE)), &request, b"not json"), keys(Some("d-1"), Some("café")));
     assert_eq!(
         extract(&route(pointer("/id"), pointer("/object/id")), &request, body),
         keys(Some("evt_1"), Some("9007199254740993"))
     );
-    assert_eq!(extract(&route(header(DELIVERY), pointer("/id")), &request, body), keys(Some("d-1"), Some("evt_1")));
+    assert_eq!(extract(&route(header(DEDUP), pointer("/id")), &request, body), keys(Some("d-1"), Some("evt_1")));
     assert_eq!(extract(&route(pointer("/id"), header(SOURCE)), &request, body), keys(Some("evt_1"), Some("café")));
 }
 
@@ -70,9 +67,9 @@ fn route_without_rules_requires_no_keys() {
 #[test]
 fn missing_dedup_key_is_flagged() {
     let missing = flagged(&[Anomaly::DedupKeyMissing]);
-    let by_header = route(header(DELIVERY), None);
-    let repeated = headers(&[(DELIVERY, b"1"), (DELIVERY, b"1")]);
-    for request in [headers(&[]), headers(&[(DELIVERY, b"")]), headers(&[(DELIVERY, b"\xff")]), repeated] {
+    let by_header = route(header(DEDUP), None);
+    let repeated = headers(&[(DEDUP, b"1"), (DEDUP, b"1")]);
+    for request in [headers(&[]), headers(&[(DEDUP, b"")]), headers(&[(DEDUP, b"\xff")]), repeated] {
         assert_eq!(extract(&by_header, &request, b""), missing, "{request:?}");
     }
     let by_pointer = route(pointer("/id"), None);
@@ -90,9 +87,9 @@ fn missing_dedup_key_is_flagged() {
 
 #[test]
 fn missing_source_key_is_tolerated() {
-    let request = headers(&[(DELIVERY, b"d-1")]);
+    let request = headers(&[(DEDUP, b"d-1")]);
     for body in [r#"{}"#, r#"{"object": {"id": true}}"#, "payload=%7B%7D", ""] {
-        let result = extract(&route(header(DELIVERY), pointer("/object/id")), &request, body.as_bytes());
+        let result = extract(&route(header(DEDUP), pointer("/object/id")), &request, body.as_bytes());
         assert_eq!((result.source, result.anomalies.iter().next()), (None, Some(Anomaly::SourceKeyMissing)), "{body}");
     }
     assert_eq!(extract(&route(None, header(SOURCE)), &request, b""), flagged(&[Anomaly::SourceKeyMissing]));
@@ -100,15 +97,15 @@ fn missing_source_key_is_tolerated() {
 
 #[test]
 fn unordered_route_has_no_source_key() {
-    let unordered = Route { ordering: Ordering::None, ..route(header(DELIVERY), pointer("/id")) };
-    let request = headers(&[(DELIVERY, b"d-1")]);
+    let unordered = Route { ordering: Ordering::None, ..route(header(DEDUP), pointer("/id")) };
+    let request = headers(&[(DEDUP, b"d-1")]);
     assert_eq!(extract(&unordered, &request, br#"{"id": 1}"#), keys(Some("d-1"), None));
 }
 
 #[test]
 fn long_keys_are_hashed_and_stay_distinct() {
-    let rule = route(header(DELIVERY), None);
-    let key_for = |key: &str| extract(&rule, &headers(&[(DELIVERY, key.as_bytes())]), b"").webhook.unwrap();
+    let rule = route(header(DEDUP), None);
+    let key_for = |key: &str| extract(&rule, &headers(&[(DEDUP, key.as_bytes())]), b"").webhook.unwrap();
     let longest = "k".repeat(KEY_BYTES_MAX);
     assert_eq!(key_for(&longest), longest);
     let (first, second) = (key_for(&format!("{longest}1")), key_for(&format!("{longest}2")));

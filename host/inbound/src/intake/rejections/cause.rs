@@ -97,7 +97,7 @@ fn general_advice(rejection: Rejection) -> &'static str {
             "Newer uploads displaced this slow one. If the sender is genuine, raise `intake.bytes_max_mib`."
         }
         Rejection::RequestsFull | Rejection::BytesFull | Rejection::TenantFull | Rejection::StoreBusy => {
-            "Deliveries arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max`, \
+            "Webhooks arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max`, \
              `intake.bytes_max_mib` and the `store.queue_*` limits."
         }
         Rejection::Stopping => "The host was shutting down.",

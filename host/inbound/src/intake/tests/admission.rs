@@ -133,7 +133,7 @@ async fn webhook_without_source_key_is_stored_and_counted() {
 
 // ADM-5
 #[tokio::test]
-async fn redelivery_is_deduplicated() {
+async fn resent_webhook_is_deduplicated() {
     let harness = Harness::start(Setup::default()).await;
     let raw_request = webhook("d-1", br#"{"repository": {"id": 1}}"#);
     let first = harness.send(&raw_request).await;

@@ -53,7 +53,7 @@ async fn elements_become_events_in_payload_order() {
     assert!(events.iter().all(|event| event.receipt_id == events[0].receipt_id));
     assert_eq!(harness.anomaly_count("source_key_missing"), 1);
 
-    // A redelivered event keeps its id, even in a different batch.
+    // A resent event keeps its id, even in a different batch.
     let (status, response) = send(&harness, r#"{"events":[{"id":"d"},{"id":"b"}]}"#).await;
     assert_eq!((status, &response["events"][1]), (202, &json!(ids[1])));
     let (status, response) = send(&harness, body).await;

@@ -138,11 +138,11 @@ impl Workload {
                 AfterAttempt::Expired,
             ];
             // Plain messages take turns, so that reaching every state does not depend on the seed.
-            self.plain_outcomes += usize::from(!entry.destination.is_flow() && entry.step.is_none());
+            self.plain_outcomes += usize::from(!entry.destination.is_timer() && entry.step.is_none());
             let after = match transitions[self.plain_outcomes % transitions.len()] {
                 // An action's handoff is transactional, so it is never uncertain.
                 AfterAttempt::Published | AfterAttempt::Uncertain | AfterAttempt::Dead
-                    if entry.destination.is_flow() =>
+                    if entry.destination.is_timer() =>
                 {
                     AfterAttempt::HandedOff
                 }

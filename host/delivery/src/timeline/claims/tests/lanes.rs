@@ -204,12 +204,12 @@ fn suspension_visits_only_the_lanes_of_its_tenant() {
 
 // TEN-9
 #[test]
-fn idle_tenants_give_up_their_flows_and_can_send_again() {
+fn idle_tenants_give_up_their_streams_and_can_send_again() {
     let mut harness = Harness::new();
     for number in (1..=250).chain(1..=250) {
         harness.apply(&[tenant_row(number)]);
         assert_eq!(harness.claim().len(), 1);
         harness.settle(number, 1, PUBLISHED);
-        assert!(harness.limiter.flow_count() <= 130);
+        assert!(harness.limiter.stream_count() <= 130);
     }
 }

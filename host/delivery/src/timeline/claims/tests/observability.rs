@@ -118,15 +118,16 @@ fn reports_block_reasons_and_circuit_states() {
         format!("forebay_timeline_blocked_messages{{shard=\"7\",reason=\"{reason}\"}} {count}")
     };
     assert_has_lines(&output, &[messages("circuit_open", 10), messages("lane_closed", 1), messages("recovering", 0)]);
-    let absent_reasons = ["clock_gated", "recovering", "capacity", "retry_backoff"];
+    let absent_reasons = ["clock_untrusted", "recovering", "capacity", "retry_backoff"];
     assert_has_lines(&output, &blocked_lines(&absent_reasons.map(|reason| (reason, 0))));
     let circuits = [("closed", 7), ("open", 1), ("half_open", 0), ("ramping", 0)];
     let circuits =
         circuits.map(|(state, count)| format!("forebay_timeline_circuits{{shard=\"7\",state=\"{state}\"}} {count}"));
     assert_has_lines(&output, &circuits);
     // Shard-wide reasons are ranked together with lane-level ones.
-    let output = render(|metrics| harness.report(metrics, Some(BlockReason::ClockGated), NOW));
-    let counts = [("lane_closed", 1), ("lane_paused", 1), ("ordering_head", 1), ("clock_gated", 5), ("capability", 0)];
+    let output = render(|metrics| harness.report(metrics, Some(BlockReason::ClockUntrusted), NOW));
+    let counts =
+        [("lane_closed", 1), ("lane_paused", 1), ("ordering_head", 1), ("clock_untrusted", 5), ("capability", 0)];
     assert_has_lines(&output, &blocked_lines(&counts));
     let output = render(|metrics| harness.report(metrics, Some(BlockReason::Capacity), NOW));
     assert_has_lines(&output, &blocked_lines(&[("capability", 1), ("lane_full", 1), ("capacity", 1), ("fairness", 0)]));

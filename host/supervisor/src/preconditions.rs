@@ -1,4 +1,4 @@
-//! Readiness gates that control whether a pack's worker pool may run.
+//! The preconditions that decide whether a pack's executor pool may run.
 //!
 //! A pool starts only after the schema, this host's database privileges, its claim service and the coverage of the
 //! pack's Events have been confirmed. A gap that is confirmed later stops the pool.
@@ -23,7 +23,7 @@ const COVERAGE_SCANS_MAX: usize = 5;
 
 /// Latest conclusive results of the store checks.
 #[derive(Debug, Default)]
-pub(super) struct Gates {
+pub(super) struct Preconditions {
     state: Mutex<State>,
 }
 
@@ -49,18 +49,18 @@ enum ClaimCheck {
 
 /// Whether a pack's pool may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Gate {
+pub(super) enum Verdict {
     /// The pool may start.
-    Open,
+    Met,
     /// The pool must stop and may not start.
-    Closed(ClaimBlocker),
-    /// Like `Closed`, but the host stays ready, because an operator gave the pack's Events to legacy workers.
+    Failed(ClaimBlocker),
+    /// Like `Failed`, but the host stays ready, because an operator gave the pack's Events to legacy workers.
     Legacy,
     /// A running pool keeps running, but no pool may start.
     Undecided,
 }
 
-impl Gates {
+impl Preconditions {
     /// Runs the store checks and records their conclusive results.
     pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
         if !service.honors_work_types() {
@@ -101,18 +101,18 @@ impl Gates {
         }
     }
 
-    /// Returns the state of the gate for `pack`.
-    pub(super) fn gate_for(&self, pack: &PackName) -> Gate {
+    /// Returns the verdict for `pack`.
+    pub(super) fn verdict_for(&self, pack: &PackName) -> Verdict {
         let state = self.state();
         if let ClaimCheck::Failed(gap) = &state.claims {
-            return Gate::Closed(gap.clone());
+            return Verdict::Failed(gap.clone());
         }
         let is_legacy = state.legacy_packs.as_ref().map(|packs| packs.contains(pack));
         match (state.coverage.gap(pack), &state.claims) {
-            (Some(gap), _) => Gate::Closed(gap),
-            (None, _) if is_legacy == Some(true) => Gate::Legacy,
-            (None, ClaimCheck::Passed) if state.coverage.is_complete() && is_legacy.is_some() => Gate::Open,
-            (None, _) => Gate::Undecided,
+            (Some(gap), _) => Verdict::Failed(gap),
+            (None, _) if is_legacy == Some(true) => Verdict::Legacy,
+            (None, ClaimCheck::Passed) if state.coverage.is_complete() && is_legacy.is_some() => Verdict::Met,
+            (None, _) => Verdict::Undecided,
         }
     }
 
@@ -154,28 +154,28 @@ mod tests {
         let fixture = Fixture::new().await;
         fixture.deliver("d-1", None).await;
         RawConnection::open(&fixture).await.execute("DROP TABLE coverage_mark").await;
-        let gates = Gates::default();
-        gates.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
-        assert_eq!((gates.gate_for(&pack()), gates.has_pending_scan()), (Gate::Undecided, false));
+        let preconditions = Preconditions::default();
+        preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
+        assert_eq!((preconditions.verdict_for(&pack()), preconditions.has_pending_scan()), (Verdict::Undecided, false));
     }
 
-    // RDY-1, RDY-2: an inconclusive check neither opens nor closes a gate.
+    // RDY-1, RDY-2: an inconclusive check neither starts nor stops a pool.
     #[tokio::test]
-    async fn gate_opens_and_closes_only_on_confirmed_results() {
+    async fn verdict_changes_only_on_confirmed_results() {
         let fixture = Fixture::new().await;
-        let gates = Gates::default();
-        assert_eq!(gates.gate_for(&pack()), Gate::Undecided);
-        gates.state().claims = ClaimCheck::Passed;
-        assert_eq!(gates.gate_for(&pack()), Gate::Undecided, "coverage has not been scanned yet");
-        assert!(gates.has_pending_scan());
-        gates.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
-        assert_eq!(gates.gate_for(&pack()), Gate::Open);
-        assert_eq!((gates.has_pending_scan(), gates.gaps()), (false, vec![]));
-        gates.state().claims = ClaimCheck::Unknown;
-        assert_eq!(gates.gate_for(&pack()), Gate::Undecided);
+        let preconditions = Preconditions::default();
+        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided);
+        preconditions.state().claims = ClaimCheck::Passed;
+        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided, "coverage has not been scanned yet");
+        assert!(preconditions.has_pending_scan());
+        preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
+        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Met);
+        assert_eq!((preconditions.has_pending_scan(), preconditions.gaps()), (false, vec![]));
+        preconditions.state().claims = ClaimCheck::Unknown;
+        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided);
         let gap = ClaimBlocker { kind: ClaimBlockerKind::Schema, message: "missing column".to_owned() };
-        gates.state().claims = ClaimCheck::Failed(gap.clone());
-        assert_eq!(gates.gate_for(&pack()), Gate::Closed(gap.clone()));
-        assert_eq!(gates.gaps(), [gap]);
+        preconditions.state().claims = ClaimCheck::Failed(gap.clone());
+        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Failed(gap.clone()));
+        assert_eq!(preconditions.gaps(), [gap]);
     }
 }

@@ -1,11 +1,11 @@
-//! Runs: several consecutive items of an ordered lane, executed in one slot and recorded in one commit (CLM-11).
+//! Streaks: several consecutive items of an ordered lane, executed in one slot and recorded in one commit (CLM-11).
 //!
 //! Without them, every item of a lane waits for two commits: its predecessor's finish and its own claim. The executor
-//! of a lane's head therefore goes on to the head's *followers*. They stay blocked in the store, so an unrecorded run
-//! leaves no trace, and guests have no side effects, so a discarded execution is harmless.
+//! of a lane's head therefore goes on to the head's *followers*. They stay blocked in the store, so an unrecorded
+//! streak leaves no trace, and guests have no side effects, so a discarded execution is harmless.
 //!
-//! A run ends at the first item that is not done or changes a timer, or when
-//! it has delayed the head's commit for long enough.
+//! A streak ends at the first item that is not done or changes a timer, or when it has delayed the head's commit for
+//! long enough.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,25 +19,25 @@ use forebay_store::Disposition;
 use super::body_budget::{BodyBudget, BodyPermit};
 use super::inputs::{Input, InputLoader};
 
-/// Maximum number of items in a run, including the head.
-pub const RUN_ITEMS_MAX: u32 = 64;
+/// Maximum number of items in a streak, including the head.
+pub const STREAK_ITEMS_MAX: u32 = 64;
 /// Maximum number of followers loaded for one claim.
 const CLAIM_FOLLOWERS_MAX: u32 = 512;
-/// Followers loaded per head before any run has been observed.
+/// Followers loaded per head before any streak has been observed.
 const FOLLOWERS_INITIAL: u32 = 8;
-/// A larger Event ends the run, and is claimed like any other.
+/// A larger Event ends the streak, and is claimed like any other.
 const FOLLOWER_BYTES_MAX: u64 = 256 * 1_024;
-/// No follower is started once the run has taken this long.
-const RUN_TIME_MAX: Duration = Duration::from_millis(25);
+/// No follower is started once the streak has taken this long.
+const STREAK_TIME_MAX: Duration = Duration::from_millis(25);
 /// A follower that takes longer is abandoned, and later runs as a head with its full deadline.
 pub(super) const FOLLOWER_TIME_MAX: Duration = Duration::from_millis(250);
-/// No follower is started once the run has emitted this many messages, or this many bytes.
-const RUN_MESSAGES_MAX: usize = 256;
-const RUN_OUTPUT_BYTES_MAX: usize = 1_024 * 1_024;
+/// No follower is started once the streak has emitted this many messages, or this many bytes.
+const STREAK_MESSAGES_MAX: usize = 256;
+const STREAK_OUTPUT_BYTES_MAX: usize = 1_024 * 1_024;
 
 /// The followers of one head.
 #[derive(Default)]
-pub(super) struct Run {
+pub(super) struct Streak {
     pending: VecDeque<(ClaimedWorkItem, Input)>,
     /// Results to record along with the head's.
     pub(super) results: Vec<(WorkItemId, Disposition)>,
@@ -47,7 +47,7 @@ pub(super) struct Run {
     output_bytes: usize,
 }
 
-impl Run {
+impl Streak {
     /// Returns the next follower to execute, given the head's result and the time since it started.
     pub(super) fn next(&mut self, head: &Disposition, elapsed: Duration) -> Option<(ClaimedWorkItem, Input)> {
         let previous = self.results.last().map_or(head, |(_, disposition)| disposition);
@@ -67,63 +67,65 @@ impl Run {
                 }
             }
         }
-        let has_room =
-            elapsed < RUN_TIME_MAX && self.messages < RUN_MESSAGES_MAX && self.output_bytes < RUN_OUTPUT_BYTES_MAX;
+        let has_room = elapsed < STREAK_TIME_MAX
+            && self.messages < STREAK_MESSAGES_MAX
+            && self.output_bytes < STREAK_OUTPUT_BYTES_MAX;
         if has_room && matches!(previous, Disposition::Done { .. }) { self.pending.pop_front() } else { None }
     }
 }
 
-/// Loads runs, and adapts their length to how many followers a pack's flow gets through.
-pub(super) struct RunLoader {
+/// Loads streaks, and adapts their length to how many followers a pack's flow gets through.
+pub(super) struct StreakLoader {
     /// Followers to load per head.
     window: AtomicU32,
 }
 
-impl RunLoader {
+impl StreakLoader {
     pub(super) fn new() -> Self {
         Self { window: AtomicU32::new(FOLLOWERS_INITIAL) }
     }
 
-    /// Returns a run of at most `items_max` items for each head. Followers never wait for memory or for the store: what
-    /// cannot be loaded right away is left to later claims.
+    /// Returns a streak of at most `items_max` items for each head. Followers never wait for memory or for the store:
+    /// what cannot be loaded right away is left to later claims.
     pub(super) async fn load(
         &self,
         heads: &[&ClaimedWorkItem],
         items_max: u32,
         loader: &InputLoader,
         budget: &BodyBudget,
-    ) -> Vec<Run> {
+    ) -> Vec<Streak> {
         let share = CLAIM_FOLLOWERS_MAX / u32::try_from(heads.len().max(1)).unwrap_or(u32::MAX);
         let limit = self.window.load(Ordering::Relaxed).min(share).min(items_max.saturating_sub(1));
-        let mut runs: Vec<Run> = heads.iter().map(|_| Run::default()).collect();
+        let mut streaks: Vec<Streak> = heads.iter().map(|_| Streak::default()).collect();
         let mut queues = loader.followers(heads, limit).await;
-        for (run, queue) in runs.iter_mut().zip(&mut queues) {
+        for (streak, queue) in streaks.iter_mut().zip(&mut queues) {
             let sizes =
                 queue.iter().map(|follower| follower.body_bytes).take_while(|bytes| *bytes <= FOLLOWER_BYTES_MAX);
-            run.permits = sizes.map_while(|bytes| budget.try_acquire(bytes)).collect();
-            queue.truncate(run.permits.len());
+            streak.permits = sizes.map_while(|bytes| budget.try_acquire(bytes)).collect();
+            queue.truncate(streak.permits.len());
         }
         let items: Vec<_> = queues.iter().flatten().map(|follower| &follower.item).collect();
         if items.is_empty() {
-            return runs;
+            return streaks;
         }
         let mut inputs = loader.load_small(&items, u32::MAX).await;
-        for (run, queue) in runs.iter_mut().zip(queues) {
+        for (streak, queue) in streaks.iter_mut().zip(queues) {
             let items = queue.into_iter().map(|follower| follower.item);
-            run.pending = items.map_while(|item| inputs.take(&item).ok().map(|input| (item, input))).collect();
+            streak.pending = items.map_while(|item| inputs.take(&item).ok().map(|input| (item, input))).collect();
         }
-        runs
+        streaks
     }
 
-    /// Frees the unused followers of a run that has ended. Later runs get longer if there were none, and else shorter.
-    pub(super) fn end(&self, run: &mut Run) {
-        let executed = u32::try_from(run.results.len()).unwrap_or(RUN_ITEMS_MAX);
-        if run.results.len() < run.permits.len() {
+    /// Frees the unused followers of a streak that has ended. Later streaks get longer if there were none, and
+    /// shorter otherwise.
+    pub(super) fn end(&self, streak: &mut Streak) {
+        let executed = u32::try_from(streak.results.len()).unwrap_or(STREAK_ITEMS_MAX);
+        if streak.results.len() < streak.permits.len() {
             self.window.store((self.window.load(Ordering::Relaxed) / 2).max(executed).max(1), Ordering::Relaxed);
         } else {
             self.window.fetch_max(2 * executed, Ordering::Relaxed);
         }
-        run.pending.clear();
-        run.permits.truncate(run.results.len());
+        streak.pending.clear();
+        streak.permits.truncate(streak.results.len());
     }
 }

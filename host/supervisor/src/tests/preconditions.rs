@@ -1,4 +1,4 @@
-//! Tests for stopping and restarting pools through the readiness gates.
+//! Tests for stopping and restarting pools as their preconditions change.
 
 use std::sync::atomic::{self, AtomicBool};
 use std::time::Duration;
@@ -110,12 +110,12 @@ async fn unavailable_store_does_not_stop_pools() {
     process_event(&harness, "before").await;
     let readers = harness.store.hold_readers().await;
     // Simulates a tick in which the probe succeeds but every later query times out.
-    supervisor.check_gates().await;
+    supervisor.check_preconditions().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
     drop(readers);
     supervisor.tick().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
-    assert!(supervisor.shared.pools.gates().gaps().is_empty());
+    assert!(supervisor.shared.pools.preconditions().gaps().is_empty());
     harness.store.close().await;
     supervisor.tick().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1, "a store outage is not a confirmed gap");
@@ -134,7 +134,7 @@ async fn nothing_is_claimed_before_checks_pass() {
     let reason = "pack `github` is waiting for the schema, privilege and coverage checks";
     assert_eq!(supervisor.readiness().reasons, [reason]);
     assert_eq!(supervisor.run_next(&pack(), id, QueueClass::Default).await, None);
-    supervisor.check_gates().await;
+    supervisor.check_preconditions().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
     while harness.detail(id).await.state != WorkState::Done {
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Tests of runs and handoffs, which continue a lane without another claim.
+//! Tests of streaks and handoffs, which continue a lane without another claim.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy};
@@ -32,7 +32,7 @@ async fn deep_lane_runs_in_order_with_few_commits() {
     let executors = harness.executors(4);
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
     let before = harness.store.attempts_and_conflicts().0;
-    // Runs of 9, 17, 33, 64, 64 and 13 items.
+    // Streaks of 9, 17, 33, 64, 64 and 13 items.
     for _ in 0..6 {
         assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
         executors.idle().await;
@@ -56,7 +56,7 @@ async fn failing_or_slow_follower_does_not_affect_earlier_items() {
 
 // SCH-1, PRS-1
 #[tokio::test]
-async fn pressure_that_arises_during_an_execution_stops_runs_and_handoffs() {
+async fn pressure_that_arises_during_an_execution_stops_streaks_and_handoffs() {
     let normal = HostPressure::default();
     let stale_only = HostPressure { pool: PressureLevel::Exhausted, ..normal };
     let denied = HostPressure { disk: PressureLevel::Exhausted, ..normal };
