@@ -152,7 +152,11 @@ fn event_routes() -> Vec<Operation> {
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It contains the complete event, state, settings, records and step responses.")
             .path_param("id", "Event ID.", event_id())
-            .query_param("work_item", "The run to export. Defaults to the latest that is not a timer.", id_schema("wi"))
+            .query_param(
+                "work_item",
+                "The run to export. Defaults to the latest that is not a timer.",
+                id_schema("run"),
+            )
             .raw_response("application/json", "The contents of `NAME.request.json`.")
             .errors(&[codes::NOT_FOUND, codes::NOT_SERVING])
             .errors(codes::STORE_ERRORS),
@@ -192,14 +196,14 @@ fn work_item_routes() -> Vec<Operation> {
         get("/api/v1/work-items/{id}", "show_work_item", work_items::show)
             .requires(Role::Read, Scope::WorkItem)
             .summary("Returns a work item")
-            .path_param("id", "Work item ID.", id_schema("wi"))
+            .path_param("id", "Work item ID.", id_schema("run"))
             .response::<wire::WorkItem>("The work item.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
         get("/api/v1/work-items/{id}/journal", "show_journal", work_items::journal)
             .requires(Role::Read, Scope::WorkItem)
             .summary("Returns the state that a work item saw, and the requests and responses of its steps")
-            .path_param("id", "Work item ID.", id_schema("wi"))
+            .path_param("id", "Work item ID.", id_schema("run"))
             .response::<wire::Journal>("The journal.")
             .errors(&[codes::NOT_FOUND])
             .errors(codes::STORE_ERRORS),
@@ -209,7 +213,7 @@ fn work_item_routes() -> Vec<Operation> {
         )
         .requires(Role::Operate, Scope::WorkItem)
         .summary("Skips a dead work item to unblock its lane")
-        .path_param("id", "Work item ID.", id_schema("wi"))
+        .path_param("id", "Work item ID.", id_schema("run"))
         .errors(&[codes::NOT_SKIPPABLE]),
         mutation::<wire::Replay>(
             with_replay_options(post("/api/v1/work-items/{id}/replay", "replay_work_item", work_items::replay)),
@@ -218,10 +222,10 @@ fn work_item_routes() -> Vec<Operation> {
         .requires(Role::Operate, Scope::WorkItem)
         .audit_values(&["generation", "from_start"])
         .summary("Replays a finished work item as a new work item, at most once")
-        .path_param("id", "Work item ID.", id_schema("wi"))
+        .path_param("id", "Work item ID.", id_schema("run"))
         .errors(&[codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
         with_replay_options(batch(post("/api/v1/work-items/replay", "replay_work_items", work_items::replay_batch)))
-            .json_body_with_schema(|| batch_schema("wi"))
+            .json_body_with_schema(|| batch_schema("run"))
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids", "generation", "from_start"])
             .summary("Replays a batch of work items in the given order, each at most once")

@@ -115,7 +115,7 @@ fn missing_argument_error_lists_alternatives() {
 #[test]
 fn parses_valid_commands() {
     let event = "evt_0192f00000007000800000000000000a";
-    let work_item = "wi_0192f00000007000800000000000000a";
+    let work_item = "run_0192f00000007000800000000000000a";
     let id = "msg_0192f00000007000800000000000000a";
     for line in [
         "forebay serve",
@@ -228,9 +228,9 @@ async fn api_status_determines_exit_code() {
     let admin = format!("http://{}", running.admin_addr());
     for args in [
         "event show evt_00000000000000000000000000000000",
-        "work-item show wi_00000000000000000000000000000000",
-        "work-item skip wi_00000000000000000000000000000000",
-        "work-item replay wi_00000000000000000000000000000000",
+        "work-item show run_00000000000000000000000000000000",
+        "work-item skip run_00000000000000000000000000000000",
+        "work-item replay run_00000000000000000000000000000000",
         "event replay evt_00000000000000000000000000000000",
         "message show msg_00000000000000000000000000000000",
         "message cancel msg_00000000000000000000000000000000",

@@ -10,18 +10,18 @@ use super::output::{format_fields, format_generation, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay work-item show wi_019a…
-  forebay work-item replay wi_019a…";
+  forebay work-item show run_019a…
+  forebay work-item replay run_019a…";
 
 /// Subcommands of `forebay work-item`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Show one work item
-    #[command(after_help = "Example:\n  forebay work-item show wi_019a…")]
+    #[command(after_help = "Example:\n  forebay work-item show run_019a…")]
     Show(Arguments),
     /// Skip a dead work item to unblock its lane (for routes where `failed_head.dead` is `block`)
     #[command(
-        after_help = "Example:\n  forebay work-item skip wi_019a…\n\nExit code 4: the work item is not a dead lane head."
+        after_help = "Example:\n  forebay work-item skip run_019a…\n\nExit code 4: the work item is not a dead lane head."
     )]
     Skip(Arguments),
     /// Replay a work item that is done or dead, as a new work item on the same event
@@ -39,7 +39,7 @@ The replay runs on the active generation, at the end of its source's lane. It em
 be replayed once: repeating the command shows the same replay, which can be replayed in turn.
 
 Example:
-  forebay work-item replay wi_019a…
+  forebay work-item replay run_019a…
 
 Exit code 4: the work item has not finished or has no generation to run on, or a legacy host replayed its event.";
 

@@ -3,3 +3,4 @@
 pub mod compat;
 pub mod lanes;
 pub mod model;
+mod text;

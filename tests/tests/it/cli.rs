@@ -128,7 +128,7 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     let emitted = before["messages"].as_array().map_or(0, Vec::len);
     assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
     assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
-    let output = forebay(&harness, &["work-item", "replay", &format!("wi_{}", "0".repeat(32))]);
+    let output = forebay(&harness, &["work-item", "replay", &format!("run_{}", "0".repeat(32))]);
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     Ok(())
 }

@@ -82,7 +82,7 @@ async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> 
     deliver(&harness, 4, json!({"do": "note", "text": ""})).await?;
     let (report, notes) = forebay(&harness, "event replay --state done").await?;
     assert_eq!(report["applied"], 4);
-    let token = notes.split_whitespace().find(|word| word.starts_with("wi_")).context("no resume token")?;
+    let token = notes.split_whitespace().find(|word| word.starts_with("run_")).context("no resume token")?;
     harness.settle().await?;
     assert_eq!(forebay(&harness, &format!("event replay --state done --resume {token}")).await?.0["matched"], 0);
 

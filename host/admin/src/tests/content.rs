@@ -195,7 +195,7 @@ async fn only_dead_head_can_be_skipped() {
     assert_eq!(response.status, 200, "{}", format_response(&response));
     assert_eq!(response.json().unwrap()["failure"], json!({"class": "rejected", "message": "not today"}));
     assert_eq!(get_json(&server, "/api/v1/stats").await["work_items"]["ready"], 1);
-    let unknown = server.post("/api/v1/work-items/wi_00000000000000000000000000000000/skip", "").await;
+    let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);
 }
 
@@ -221,7 +221,7 @@ async fn replay_is_idempotent() {
     let detail = get_json(&server, &format!("/api/v1/events/{event}")).await;
     assert_eq!(detail["work_items"][0]["replayed_at"], "2030-01-01T00:00:00.000Z");
     assert_eq!(detail["work_items"][1], first["work_item"]);
-    let unknown = server.post("/api/v1/work-items/wi_00000000000000000000000000000000/replay", "").await;
+    let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/replay", "").await;
     assert_eq!(unknown.status, 404);
 }
 

@@ -8,7 +8,7 @@ use super::{Reads, Step, rfc3339, work_state};
 /// A work item.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct WorkItem {
-    /// Work item ID (`wi_…`).
+    /// Work item ID (`run_…`).
     pub id: String,
     /// Event ID.
     pub event_id: String,

@@ -8,10 +8,11 @@ mod model_check;
 
 use std::time::Duration;
 
-use strum::{Display, EnumString, IntoStaticStr};
+use macro_rules_attribute::apply;
 
 use crate::model::time::Timestamp;
 use crate::model::work_item::WorkState;
+use crate::text::named_enum;
 
 /// The stage of a pack's cutover, which determines the side that receives new Events.
 ///
@@ -19,8 +20,8 @@ use crate::model::work_item::WorkState;
 ///  native ──start──> legacy ──backfill──> mixed ──drain──> draining ──finish──> native
 ///                      ^────── rollback ────┴─────────────────┘
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Display, EnumString, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(Default)]
 pub enum ExecutionMode {
     /// Only the pack. No cutover is in progress.
     #[default]
@@ -61,8 +62,7 @@ impl ExecutionMode {
 }
 
 /// An operator's change of [`ExecutionMode`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum CutoverStep {
     /// Gives new Events to legacy workers.
     Start,
@@ -89,8 +89,8 @@ impl CutoverStep {
 }
 
 /// The side that may execute an Event. It changes at most once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, EnumString, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(Default)]
 pub enum ExecutionOwner {
     /// Legacy workers.
     #[default]
@@ -100,8 +100,8 @@ pub enum ExecutionOwner {
 }
 
 /// State of an Event as legacy workers see it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Display, EnumString, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(Default)]
 pub enum LegacyStatus {
     /// Waiting for a worker.
     #[default]

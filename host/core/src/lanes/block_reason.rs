@@ -1,10 +1,11 @@
 //! Reasons why a due message is not admitted.
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
+
+use crate::text::named_enum;
 
 /// Reason why a due message is not admitted. If several apply, the first variant takes precedence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum BlockReason {
     /// The lane's gate is closed.
     LaneClosed,
@@ -30,16 +31,6 @@ pub enum BlockReason {
     Capacity,
     /// The scheduler is serving other lanes first.
     Fairness,
-}
-
-impl BlockReason {
-    /// All variants, in order of precedence.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 #[cfg(test)]

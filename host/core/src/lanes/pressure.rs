@@ -6,9 +6,10 @@
 //!
 //! A resource that cannot be measured counts as [`PressureLevel::Normal`], so a failed probe never stops delivery.
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use crate::model::headroom::Headroom;
+use crate::text::named_enum;
 
 /// The claim limit is divided by this while a resource is tight.
 const TIGHT_CLAIMS_DIVISOR: usize = 4;
@@ -23,8 +24,8 @@ pub const DISK_FLOOR: u64 = 256 << 20;
 pub const DESCRIPTORS_FLOOR: u64 = 64;
 
 /// Pressure on one resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(Default)]
 pub enum PressureLevel {
     /// No pressure, or not measurable.
     #[default]
@@ -43,11 +44,6 @@ impl PressureLevel {
             PressureLevel::Tight => 1,
             PressureLevel::Exhausted => 2,
         }
-    }
-
-    /// Returns the label used in the API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
     }
 
     /// Like [`Self::from_free`], but caps `floor` at a quarter of the total so that a small resource is not permanently
@@ -76,8 +72,7 @@ impl PressureLevel {
 }
 
 /// A resource that attempts need in addition to permits and queue capacity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum Resource {
     /// Space on the disk that holds the indexes, where outcomes are written.
     Disk,
@@ -95,16 +90,6 @@ pub enum Resource {
 
 /// Number of [`Resource`] variants.
 pub const RESOURCE_COUNT: usize = Resource::ALL.len();
-
-impl Resource {
-    /// All variants, in reporting order.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
 
 /// Pressure level of each resource, for one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -18,9 +18,10 @@
 
 use std::time::Duration;
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use super::drr::{Drr, DrrOptions, DrrStart};
+use crate::text::named_enum;
 
 /// Credit per visit for a class of weight 1, in records.
 const QUANTUM: u64 = 64;
@@ -28,8 +29,7 @@ const QUANTUM: u64 = 64;
 pub const WORK_CLASS_COUNT: usize = WorkClass::ALL.len();
 
 /// A category of work done by a shard's writer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum WorkClass {
     /// Handling lease changes.
     LeaseFence,
@@ -50,14 +50,6 @@ pub enum WorkClass {
 }
 
 impl WorkClass {
-    /// All variants, in round-robin order.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
     /// Returns `true` if the shard cannot make progress without this class.
     const fn needs_reserve(self) -> bool {
         match self {

@@ -2,11 +2,12 @@
 //!
 //! An anomaly is recorded on the Event. It is never a reason to reject the request (ADM-7).
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
+
+use crate::text::named_enum;
 
 /// Something unexpected about an Event. The discriminant is its stored bit position, so only append variants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum Anomaly {
     /// The route's dedup key is absent, so the event is not deduplicated.
     DedupKeyMissing,
@@ -28,16 +29,6 @@ pub enum Anomaly {
     ContentEncoded,
     /// The JSON around the event list is too large to keep as companion context.
     CompanionTooLarge,
-}
-
-impl Anomaly {
-    /// All anomalies, in discriminant order.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the name used in the API and in metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// A bit set of anomalies.

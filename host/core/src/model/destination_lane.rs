@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use super::hash::fnv1a;
 use super::names::{DestinationName, TenantName};
+use crate::text::named_enum;
 
 /// Ordering guarantee of a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,8 +84,7 @@ impl fmt::Display for LaneName {
 }
 
 /// Controls whether a lane is scheduled. Variants are ordered from least to most restrictive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum Gate {
     /// The lane is scheduled normally.
     Open,
@@ -92,16 +92,6 @@ pub enum Gate {
     Paused,
     /// Closed by an operator.
     Closed,
-}
-
-impl Gate {
-    /// All variants.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 #[cfg(test)]

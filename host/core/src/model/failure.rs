@@ -3,18 +3,21 @@
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantNames};
+use utoipa::ToSchema;
+
+use crate::text::{string_schema, text_form};
 
 /// Maximum length of a stored failure message, in bytes. The MySQL schema has columns of this length.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2_048;
 
 /// A failed execution.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Failure {
     /// Classification, which determines whether the execution is retried.
     pub class: FailureClass,
-    /// Description from the guest or the host, at most [`FAILURE_MESSAGE_BYTES_MAX`] bytes. Never contains a payload or
-    /// a secret.
+    /// Description from the guest or the host, at most 2 KiB. Never contains a payload or a secret.
     pub message: String,
 }
 
@@ -98,6 +101,14 @@ impl FailureClass {
         }
     }
 }
+
+impl fmt::Display for FailureClass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+text_form!(FailureClass, string_schema().enum_values(Some(Self::stored().into_iter().map(Self::as_str))));
 
 impl Failure {
     /// Creates a failure, truncating `message` to [`FAILURE_MESSAGE_BYTES_MAX`] bytes.

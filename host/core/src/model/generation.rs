@@ -9,11 +9,12 @@
 //! The stage is derived, not stored, so it cannot become inconsistent. It depends on whether the generation is active,
 //! whether it ever was, and whether unfinished work references it.
 
-use strum::IntoStaticStr;
+use macro_rules_attribute::apply;
+
+use crate::text::named_enum;
 
 /// Lifecycle stage of a generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum GenerationStage {
     /// Installed but never activated.
     Staged,
@@ -34,11 +35,6 @@ impl GenerationStage {
             (false, 0, true) => GenerationStage::Retired,
             (false, 0, false) => GenerationStage::Staged,
         }
-    }
-
-    /// Returns the label used in the API and the CLI.
-    pub fn as_str(self) -> &'static str {
-        self.into()
     }
 }
 

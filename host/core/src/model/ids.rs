@@ -9,6 +9,7 @@ use std::str::FromStr;
 use uuid::Uuid;
 
 use super::time::Timestamp;
+use crate::text::{string_schema, text_form};
 
 /// Error returned when parsing a malformed identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +66,8 @@ macro_rules! identifier {
                 })
             }
         }
+
+        text_form!($name, string_schema().pattern(Some(concat!("^", $prefix, "_[0-9a-f]{32}$"))));
     };
 }
 
@@ -77,8 +80,8 @@ identifier!(
     EventId, "evt", "an event"
 );
 identifier!(
-    /// Identifies a WorkItem.
-    WorkItemId, "wi", "a work item"
+    /// Identifies a WorkItem, which users know as a run.
+    WorkItemId, "run", "a run"
 );
 identifier!(
     /// Identifies an outbound message. Sent as the `webhook-id` header on every attempt.

@@ -3,8 +3,8 @@
 //! This module contains only values and pure transitions of the form `transition(state, input, now) -> next state`.
 //! Other crates perform the I/O.
 //!
-//! It must not depend on tokio, sqlx, rocksdb, wasmtime, axum or serde. Storage and wire formats are defined at their
-//! own boundaries and converted to these types.
+//! It must not depend on tokio, sqlx, rocksdb, wasmtime or axum. Values that appear in the API define their JSON form
+//! here. Storage formats are defined at their own boundaries.
 
 pub mod anomaly;
 pub mod change_log;

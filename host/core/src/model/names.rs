@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::redact::{may_be_credential, quotable};
+use crate::text::{string_schema, text_form};
 
 /// Maximum name length in bytes.
 pub const NAME_BYTES_MAX: usize = 63;
@@ -20,6 +21,8 @@ pub struct ParseNameError {
     hint: &'static str,
 }
 
+/// The names that [`is_valid_name`] accepts, as a regular expression.
+const NAME_PATTERN: &str = "[a-z0-9][a-z0-9_-]{0,62}";
 const SYNTAX_HINT: &str = "use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit";
 
 fn check_name(text: &str) -> Result<(), &'static str> {
@@ -58,6 +61,9 @@ macro_rules! name {
         name!($(#[$doc])* $name, $kind, check_name);
     };
     ($(#[$doc:meta])* $name:ident, $kind:literal, $check:ident) => {
+        name!($(#[$doc])* $name, $kind, $check, NAME_PATTERN);
+    };
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $check:ident, $pattern:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Arc<str>);
@@ -89,6 +95,8 @@ macro_rules! name {
                 fmt::Debug::fmt(&*self.0, f)
             }
         }
+
+        text_form!($name, string_schema().pattern(Some(format!("^{}$", $pattern))));
     };
 }
 
@@ -123,11 +131,11 @@ name!(
 
 name!(
     /// Type of a message, such as `invoice.paid`, to which destinations can subscribe.
-    MessageType, "message type", check_message_type
+    MessageType, "message type", check_message_type, "[!-)+-~]{1,128}"
 );
 name!(
     /// A type, or a prefix followed by `*`.
-    TypePattern, "type pattern", check_type_pattern
+    TypePattern, "type pattern", check_type_pattern, "([*]|[!-)+-~]{1,128}[*]?)"
 );
 
 impl TypePattern {
@@ -251,6 +259,11 @@ impl fmt::Debug for DestinationName {
         fmt::Debug::fmt(&*self.0, f)
     }
 }
+
+text_form!(
+    DestinationName,
+    string_schema().pattern(Some(format!("^({FLOW_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}$")))
+);
 
 fn is_valid_name(text: &str) -> bool {
     let bytes = text.as_bytes();

@@ -14,7 +14,9 @@ use super::queue::{QueueClass, QueueClasses};
 use super::verification::Verification;
 
 /// Number of an installed, immutable version of a pack, starting at 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize, utoipa::ToSchema,
+)]
 pub struct GenerationNumber(pub u32);
 
 impl fmt::Display for GenerationNumber {

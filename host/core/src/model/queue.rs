@@ -1,11 +1,12 @@
 //! Queue classes, which determine the executors that may claim a WorkItem. A class is assigned at admission and never
 //! changes.
 
+use macro_rules_attribute::apply;
+
+use crate::text::named_enum;
 /// Priority class of a WorkItem.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(schemars::JsonSchema)]
 pub enum QueueClass {
     /// Latency-sensitive work.
     Interactive,
@@ -13,20 +14,6 @@ pub enum QueueClass {
     Default,
     /// Lowest priority, but never starved.
     Bulk,
-}
-
-impl QueueClass {
-    /// All variants.
-    pub const ALL: [QueueClass; 3] = [QueueClass::Interactive, QueueClass::Default, QueueClass::Bulk];
-
-    /// Returns the name used in manifests.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            QueueClass::Interactive => "interactive",
-            QueueClass::Default => "default",
-            QueueClass::Bulk => "bulk",
-        }
-    }
 }
 
 /// A set of queue classes.

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::time::Timestamp;
+use crate::text::{string_schema, text_form};
 
 const REQUESTS_MAX: u32 = 100_000_000;
 const DAY_SECONDS: u32 = 86_400;
@@ -69,6 +70,8 @@ impl fmt::Display for RateLimit {
         if burst == Self::default_burst(requests, seconds) { Ok(()) } else { write!(f, " burst {burst}") }
     }
 }
+
+text_form!(RateLimit, string_schema().pattern(Some("^[+]?[0-9]+/([+]?[0-9]+)?[smhd]( burst [+]?[0-9]+)?$")));
 
 /// A leaky bucket that may be overdrawn, so that callers are served in the order of their reservations.
 ///

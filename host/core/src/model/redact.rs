@@ -15,7 +15,7 @@ pub fn may_be_credential(text: &str) -> bool {
         word.len() >= RANDOM_WORD_BYTES_MIN
             && classes.iter().filter(|class| word.chars().any(|character| class(&character))).count() > 1
     };
-    let is_id = ["evt_", "wi_", "msg_"].iter().any(|prefix| text.starts_with(prefix));
+    let is_id = ["evt_", "run_", "msg_"].iter().any(|prefix| text.starts_with(prefix));
     text.contains("://")
         || (text.contains(':') && text.contains('@'))
         || text.starts_with("whsec_")

@@ -1,10 +1,11 @@
 //! Roles of API tokens.
 
-use strum::{Display, EnumString, IntoStaticStr};
+use macro_rules_attribute::apply;
+
+use crate::text::named_enum;
 
 /// A set of API operations that a token may call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display, EnumString, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum Role {
     /// Inspects data and status, including payloads.
     Read,
@@ -17,14 +18,6 @@ pub enum Role {
 }
 
 impl Role {
-    /// All roles.
-    pub const ALL: [Self; 4] = [Self::Read, Self::Send, Self::Operate, Self::Admin];
-
-    /// Returns the name used by the API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
     /// Returns `true` if this role allows everything that `other` does.
     pub fn includes(self, other: Self) -> bool {
         match self {

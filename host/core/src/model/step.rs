@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use http::Method;
-use strum::{EnumString, IntoStaticStr};
+use macro_rules_attribute::apply;
 
 use super::event::Header;
 use super::names::DestinationName;
 use super::time::Timestamp;
+use crate::text::named_enum;
 
 /// A validated request of a flow. It contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,8 +49,7 @@ pub struct StepError {
 }
 
 /// Classification of a [`StepError`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, EnumString)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum StepErrorKind {
     /// The request may or may not have taken effect.
     Uncertain,

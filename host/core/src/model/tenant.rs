@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use macro_rules_attribute::apply;
 use parking_lot::RwLock;
-use strum::{IntoStaticStr, VariantArray};
 
 use super::change_log::ChangeLog;
 use super::names::{PackName, TenantName};
+use crate::text::named_enum;
 
 /// Lifecycle state of a tenant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum TenantState {
     /// Fully served.
     Active,
@@ -58,7 +58,7 @@ struct State {
     configured: Option<BTreeMap<TenantName, u32>>,
     tenants: BTreeMap<TenantName, Tenant>,
     /// Indexed by [`TenantState`].
-    by_state: [BTreeSet<TenantName>; TenantState::VARIANTS.len()],
+    by_state: [BTreeSet<TenantName>; TenantState::ALL.len()],
     changes: ChangeLog<TenantName>,
 }
 

@@ -2,7 +2,14 @@
 
 use std::fmt;
 use std::ops::{Add, Sub};
+use std::str::FromStr;
 use std::time::Duration;
+
+use jiff::civil;
+use jiff::fmt::temporal::Pieces;
+use utoipa::openapi::{KnownFormat, SchemaFormat};
+
+use crate::text::{string_schema, text_form};
 
 /// Milliseconds since the Unix epoch, ignoring leap seconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -58,7 +65,49 @@ impl fmt::Display for Timestamp {
     }
 }
 
+/// Error returned when parsing an invalid [`Timestamp`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be an RFC 3339 time, like 2030-01-31T08:00:00Z")]
+pub struct ParseTimestampError;
+
+/// Accepts every RFC 3339 time, so that a request that matches its schema is never malformed. `jiff::Timestamp`
+/// rejects the last day of the year 9999, and fractions of more than nine digits.
+impl FromStr for Timestamp {
+    type Err = ParseTimestampError;
+
+    fn from_str(text: &str) -> Result<Self, ParseTimestampError> {
+        let mut text = text.to_owned();
+        if let Some(point) = text.find('.') {
+            let digits = text[point + 1..].bytes().take_while(u8::is_ascii_digit).count();
+            text.replace_range(point + 1 + digits.min(3)..point + 1 + digits, "");
+        }
+        let pieces = Pieces::parse(&text).map_err(|_| ParseTimestampError)?;
+        let (time, offset) = pieces.time().zip(pieces.to_numeric_offset()).ok_or(ParseTimestampError)?;
+        let local = pieces.date().to_datetime(time).duration_since(civil::date(1970, 1, 1).at(0, 0, 0, 0));
+        let millis = local.as_millis() - i128::from(offset.seconds()) * 1_000;
+        i64::try_from(millis).map(Self).map_err(|_| ParseTimestampError)
+    }
+}
+
+text_form!(Timestamp, string_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::DateTime))));
+
 /// Converts to milliseconds, rounding up so that a non-zero duration stays non-zero.
 fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_every_rfc_3339_time() {
+        let parse = |text: &str| text.parse().map(Timestamp::as_millis);
+        assert_eq!(parse("1970-01-01T01:00:01.5+01:00"), Ok(1_500));
+        assert_eq!(parse("1970-01-01t00:00:00.123456789012z"), Ok(123));
+        assert_eq!(parse("9999-12-31T23:59:59Z"), Ok(253_402_300_799_000));
+        for invalid in ["", "1970-01-01", "1970-01-01T00:00:00", "1970-02-30T00:00:00Z", "1970-01-01T00:00:00.Z"] {
+            assert_eq!(parse(invalid), Err(ParseTimestampError), "{invalid}");
+        }
+    }
 }

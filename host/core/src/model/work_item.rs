@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use strum::IntoStaticStr;
+use macro_rules_attribute::apply;
 
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
@@ -27,10 +27,10 @@ use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
 use super::queue::QueueClass;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
+use crate::text::named_enum;
 
 /// Kind of execution.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum WorkType {
     /// Calls `prepare` and `run` for a received Event.
     ConnectorEvent,
@@ -38,23 +38,16 @@ pub enum WorkType {
     WorkflowActionApply,
 }
 
-impl WorkType {
-    /// Returns the label used in storage, metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
-/// State of a WorkItem.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+/// State of a run.
+#[apply(named_enum!)]
+#[schema(as = RunState)]
 pub enum WorkState {
-    /// Waiting behind another item in one of its lanes.
-    Blocked,
     /// May be claimed.
     Ready,
     /// May be claimed later.
     Delayed,
+    /// Waiting behind another item in one of its lanes.
+    Blocked,
     /// Claimed, under a lease.
     Processing,
     /// Suspended until its steps finish. Keeps its place in its lanes, but has no lease.
@@ -66,22 +59,6 @@ pub enum WorkState {
 }
 
 impl WorkState {
-    /// All variants, in the order used by statistics.
-    pub const ALL: [WorkState; 7] = [
-        WorkState::Ready,
-        WorkState::Delayed,
-        WorkState::Blocked,
-        WorkState::Processing,
-        WorkState::Waiting,
-        WorkState::Done,
-        WorkState::Dead,
-    ];
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
     /// Returns `true` for terminal states.
     pub const fn is_terminal(self) -> bool {
         match self {

@@ -99,7 +99,7 @@ impl Attack {
     }
 
     fn names_row(&self) -> bool {
-        ["evt_", "wi_", "msg_"].iter().any(|prefix| self.line.contains(prefix)) || self.body["ids"].is_array()
+        ["evt_", "run_", "msg_"].iter().any(|prefix| self.line.contains(prefix)) || self.body["ids"].is_array()
     }
 }
 

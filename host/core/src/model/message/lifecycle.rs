@@ -3,10 +3,11 @@
 //! The store locks the message's row, applies a transition to its [`Lifecycle`] and writes the result back. The tests
 //! run the same transitions through every interleaving of claims, admissions, outcomes, commands and crashes.
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use super::{AfterAttempt, MessageState};
 use crate::model::time::Timestamp;
+use crate::text::named_enum;
 
 /// The mutable lifecycle fields of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -47,8 +48,7 @@ pub struct AttemptCompletion {
 }
 
 /// An operator's decision about a message with an uncertain attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum Resolution {
     /// The outcome is still unknown; retry with the same idempotency key.
     Retry,
@@ -56,16 +56,6 @@ pub enum Resolution {
     Published,
     /// The destination did not accept the message; do not retry.
     Dead,
-}
-
-impl Resolution {
-    /// All variants.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in the API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// Reason why a message can no longer be cancelled or rescheduled.

@@ -22,7 +22,7 @@ pub mod limits;
 
 use std::time::Duration;
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 pub use lifecycle::{
     AttemptCompletion, Lifecycle, RedriveRejection, Resolution, TooLate, check_cancellable, is_resolvable,
@@ -36,6 +36,7 @@ use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
 use super::trace::TraceContext;
+use crate::text::named_enum;
 
 /// Maximum message size in bytes. Also the upper bound of a pack's total output limit.
 pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;
@@ -70,8 +71,7 @@ pub fn is_reserved_header(name: &str) -> bool {
 }
 
 /// State of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[apply(named_enum!)]
 pub enum MessageState {
     /// Waiting to become due or to be claimed.
     Scheduled,
@@ -94,14 +94,6 @@ pub enum MessageState {
 }
 
 impl MessageState {
-    /// All variants, in the order used by statistics.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
     /// Returns `true` for terminal states.
     pub const fn is_terminal(self) -> bool {
         match self {
@@ -285,8 +277,8 @@ pub enum Outcome {
 }
 
 /// Handling of a message whose latest attempt has an unknown outcome.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(schemars::JsonSchema)]
 pub enum UncertainPolicy {
     /// Retry with the same idempotency key.
     Retry,
