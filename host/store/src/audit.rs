@@ -12,8 +12,6 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::query::scan::{Conditions, Index, KeyKind, Scan};
-use crate::transaction::{Results, Transaction};
-use crate::writer::Control;
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
 /// A request to change something.
@@ -75,7 +73,7 @@ static BY_TIME: Index = Index {
 impl Store {
     /// Inserts an entry, or updates its path, details and status.
     pub async fn save_audit(&self, entry: AuditEntry) -> Result<(), StoreError> {
-        self.writer.control(|reply| Control::SaveAudit(entry, reply)).await
+        self.write_rows("save_audit", 1, move |tx| Box::pin(SAVE.write(&mut tx.connection, vec![entry], bind))).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
@@ -108,7 +106,8 @@ impl Store {
         };
         let count = ids.len();
         if count > 0 {
-            self.write(ids, |tx, ids| Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one))).await?;
+            self.write("purge_audit", move |tx| Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one)))
+                .await?;
         }
         Ok(count)
     }
@@ -116,16 +115,6 @@ impl Store {
 
 fn first_id_at(time: Timestamp) -> AuditId {
     AuditId::new(time, [0; 10])
-}
-
-/// Saves entries in order. Two of them may have the same ID, so each needs its own statement.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, entries: Vec<AuditEntry>) -> Result<Results<()>, sqlx::Error> {
-    let mut results = Vec::with_capacity(entries.len());
-    for entry in entries {
-        SAVE.write(&mut tx.connection, vec![entry], bind).await?;
-        results.push(Ok(()));
-    }
-    Ok(results)
 }
 
 fn bind(values: &mut Values, entry: AuditEntry) {

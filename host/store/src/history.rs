@@ -82,7 +82,7 @@ impl Store {
     ///
     /// Retrying after [`StoreError::Unknown`] may add the counts twice.
     pub async fn add_history(&self, at: Timestamp, counts: SeriesCounts) -> Result<(), StoreError> {
-        self.write((at, counts), |tx, (at, counts)| Box::pin(add(tx, at, counts))).await
+        self.write("add_history", move |tx| Box::pin(add(tx, at, counts))).await
     }
 
     /// Returns every interval of `range` by start time, including empty ones. The last one contains `now`.

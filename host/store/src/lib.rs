@@ -27,6 +27,7 @@ mod packs;
 mod rate_limits;
 mod resources;
 mod retention;
+mod sharding;
 mod shards;
 mod transaction;
 mod work;
@@ -62,7 +63,7 @@ pub use flows::summary::StepSummary;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
 pub use history::{HistoryRange, SeriesCounts};
-pub use incidents::{IncidentKey, IncidentKind, Occurrences, PendingIncidents};
+pub use incidents::PendingIncidents;
 pub use maintenance::backup::{CopyProgress, RESTORE_DIRECTORY, backup, restore};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageGap, CoverageRepair, GAP_EVENTS_SHOWN_MAX, RouteRules, RouteRulesParser};
@@ -72,8 +73,8 @@ pub use maintenance::doctor::{
 pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
 pub use maintenance::resize::resize_shards;
 pub use maintenance::settings::{SettingProblem, SettingRisk};
-pub use messages::feed::{FeedPage, FeedSegment, FeedUpdate};
-pub use messages::send::{SendItem, SendKey, SendOutcome, SendRequest, SentItem};
+pub use messages::feed::FeedPage;
+pub use messages::send::{SendItem, SendOutcome, SendRequest, SentItem};
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
@@ -100,6 +101,7 @@ pub use retention::{
     CategoryStats, DeletedRows, EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor,
     RetentionStats,
 };
+pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount};
@@ -108,9 +110,12 @@ pub use shards::hosts::{HOSTS_MAX, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::service_windows::ServiceWindow;
 pub use shards::withdrawals::Withdrawal;
-pub use shards::{ShardId, ShardLease, ShardRow};
+pub use shards::{ShardLease, ShardRow};
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout_at;
+pub use transaction::emitted::SendKey;
+pub use transaction::feeds::{FeedSegment, FeedUpdate};
+pub use transaction::incidents::{IncidentKey, IncidentKind, Occurrences};
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use work::drain::{DRAIN_ROWS_MAX, DrainProgress, DrainTarget};
 pub use work::duplicates::EventVariant;
@@ -128,7 +133,7 @@ use self::engine::schema::{self, DataDir};
 use self::engine::server::{Isolation, Server};
 use self::engine::values::values;
 use self::writer::connection::WriterConnection;
-use self::writer::{Control, Writer, WriterDeps};
+use self::writer::{Writer, WriterDeps};
 
 /// Location and resource limits of a [`Store`].
 #[derive(Debug, Clone)]
@@ -238,7 +243,7 @@ impl Store {
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         let lease_clock = options.lease_clock;
         let store = Self { writer, readers, shards, lease_clock };
-        if let Err(error) = store.write((), |tx, ()| Box::pin(transaction::counter_stripes::fold(tx))).await {
+        if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }
         Ok(store)
@@ -275,7 +280,7 @@ impl Store {
         let mut reader = self.reader().await?;
         reader.connection().fetch_optional("SELECT 1 FROM shard LIMIT 1", values![]).await?;
         drop(reader);
-        self.writer.control(|reply| Control::Probe((), reply)).await
+        self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await
     }
 
     /// Describes each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).

@@ -62,7 +62,10 @@ impl Store {
             self.reader().await?.connection().read_all(UNUSED, values![now - UNUSED_MAX, PURGE_PAGE_MAX]).await?;
         let count = ids.len();
         if count > 0 {
-            self.write(ids, |tx, ids| Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one))).await?;
+            self.write("purge_rate_buckets", move |tx| {
+                Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one))
+            })
+            .await?;
         }
         Ok(count)
     }

@@ -17,7 +17,7 @@ use crate::engine::dialect::{Conflict, Lock};
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
-use crate::transaction::{Results, Transaction, check_row_count};
+use crate::transaction::{Transaction, check_row_count};
 use crate::{Store, StoreError};
 
 /// Resource kind of tenants. Each tenant has at most one.
@@ -156,6 +156,11 @@ const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (?, ?)
 const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = ? WHERE name = ?";
 
 impl Store {
+    /// Changes a resource.
+    pub async fn change_resource(&self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
+        self.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
+    }
+
     /// Returns the changes after version `after`. With 0, returns all resources.
     pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
         // The head is read first, so that the later snapshots contain every change up to it.
@@ -222,19 +227,7 @@ impl FromColumns for Resource {
     }
 }
 
-/// Applies resource changes in order.
-pub(crate) async fn apply(
-    tx: &mut Transaction<'_>,
-    changes: Vec<ResourceChange>,
-) -> Result<Results<ResourceOutcome>, sqlx::Error> {
-    let mut results = Vec::with_capacity(changes.len());
-    for change in changes {
-        results.push(Ok(apply_one(tx, change).await?));
-    }
-    Ok(results)
-}
-
-async fn apply_one(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
+async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
     let ResourceChange { key, op, expected, count_max, now } = change;
     let (head, purged): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
     let row: Option<(u64, i64, u64)> = tx.connection.read_all(LOCK, key.bind(values![])).await?.pop();

@@ -59,8 +59,9 @@ impl Store {
                 self.reader().await?.connection().read_all(COMPLETED, values![pack, BATCH_EVENTS]).await?;
             let count = ordinals.len();
             if count > 0 {
-                let request = (pack.clone(), ordinals, env.clone());
-                self.write(request, |tx, (pack, ordinals, env)| Box::pin(create(tx, pack, ordinals, env))).await?;
+                let pack = pack.clone();
+                let env = env.clone();
+                self.write("backfill", move |tx| Box::pin(create(tx, pack, ordinals, env))).await?;
             }
             if count < BATCH_EVENTS as usize {
                 break;

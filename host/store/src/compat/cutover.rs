@@ -154,7 +154,8 @@ impl Store {
     ) -> Result<ExecutionMode, StoreError> {
         let request = Request { pack: pack.clone(), step, lease, env: env.clone() };
         for _ in 0..BATCHES_MAX {
-            match self.write(request.clone(), |tx, request| Box::pin(apply(tx, request))).await? {
+            let request = request.clone();
+            match self.write("cutover", move |tx| Box::pin(apply(tx, request))).await? {
                 Progress::Complete => return Ok(step.target()),
                 Progress::Partial => {}
                 Progress::Refused(reason) => {

@@ -48,7 +48,8 @@ impl Store {
         duration: Duration,
         now: Timestamp,
     ) -> Result<Option<SchedulerLease>, StoreError> {
-        self.write((pack.clone(), owner, duration, now), |tx, request| Box::pin(acquire(tx, request))).await
+        let request = (pack.clone(), owner, duration, now);
+        self.write("scheduler_lease", move |tx| Box::pin(acquire(tx, request))).await
     }
 
     /// Makes the lease expire after `duration`, so zero releases it. Returns `false` if it has been lost.
@@ -58,8 +59,7 @@ impl Store {
         duration: Duration,
         now: Timestamp,
     ) -> Result<bool, StoreError> {
-        let request = (lease, Some(duration), now);
-        self.write(request, |tx, (lease, duration, now)| Box::pin(touch(tx, lease, duration, now))).await
+        self.write("scheduler_lease", move |tx| Box::pin(touch(tx, lease, Some(duration), now))).await
     }
 
     /// Like [`Store::claim`], but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
@@ -68,7 +68,7 @@ impl Store {
         request: ClaimRequest,
         lease: SchedulerLease,
     ) -> Result<Vec<ClaimedWorkItem>, StoreError> {
-        self.write((request, lease), |tx, (request, lease)| Box::pin(claim(tx, request, lease))).await
+        self.write("scheduler_claim", move |tx| Box::pin(claim(tx, request, lease))).await
     }
 }
 

@@ -174,8 +174,9 @@ impl Store {
         if candidates.is_empty() {
             return Ok(None);
         }
-        let request = (self.claimer(worker, now).await?, pack.clone(), candidates);
-        self.write(request, |tx, (claimer, pack, candidates)| Box::pin(claimer.claim(tx, pack, candidates))).await
+        let claimer = self.claimer(worker, now).await?;
+        let pack = pack.clone();
+        self.write("legacy_claim", move |tx| Box::pin(claimer.claim(tx, pack, candidates))).await
     }
 
     /// Applies `action` if the worker still holds the Event.
@@ -185,8 +186,8 @@ impl Store {
         action: LegacyAction,
         now: Timestamp,
     ) -> Result<LegacyOutcome, StoreError> {
-        let request = (self.claimer(&lease.worker, now).await?, lease, action);
-        self.write(request, |tx, (claimer, lease, action)| Box::pin(claimer.update(tx, lease, action))).await
+        let claimer = self.claimer(&lease.worker, now).await?;
+        self.write("legacy_update", move |tx| Box::pin(claimer.update(tx, lease, action))).await
     }
 
     async fn claimer(&self, worker: &str, now: Timestamp) -> Result<Claimer, StoreError> {

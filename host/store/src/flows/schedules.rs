@@ -80,7 +80,7 @@ impl Store {
     /// Records the last tick of distinct schedules.
     pub async fn record_ticks(&self, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), StoreError> {
         ticks.sort_unstable();
-        self.write(ticks, |tx, ticks| Box::pin(record(tx, ticks))).await
+        self.write("record_ticks", move |tx| Box::pin(record(tx, ticks))).await
     }
 }
 

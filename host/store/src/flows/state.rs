@@ -72,7 +72,7 @@ impl Store {
 
     /// Deletes the state of a source. A flow that has already read it may still write it again.
     pub async fn delete_state(&self, source: SourceId) -> Result<(), StoreError> {
-        self.write(source, |tx, source| Box::pin(write(tx, BTreeMap::from([(source, None)])))).await
+        self.write("delete_state", move |tx| Box::pin(write(tx, BTreeMap::from([(source, None)])))).await
     }
 
     /// Deletes up to [`PURGE_PAGE_MAX`] expired documents and returns how many it found.
@@ -85,7 +85,7 @@ impl Store {
         };
         let count = expired.len();
         if count > 0 {
-            self.write((expired, now), |tx, (expired, now)| Box::pin(delete_expired(tx, expired, now))).await?;
+            self.write("purge_states", move |tx| Box::pin(delete_expired(tx, expired, now))).await?;
         }
         Ok(count)
     }

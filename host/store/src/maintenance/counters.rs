@@ -16,7 +16,7 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
-use crate::messages::backlog::COUNT_SENT;
+use crate::transaction::backlog::COUNT_SENT;
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction};
 use crate::{Store, StoreError};
 

@@ -16,7 +16,7 @@ use crate::engine::errors::{is_forbidden, is_missing_object};
 use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
-use crate::transaction::{Results, Transaction};
+use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
@@ -215,11 +215,17 @@ impl Store {
         Ok(None)
     }
 
+    /// Runs one bounded step of the coverage scan and rechecks known gaps. Returns the updated scan state.
+    pub async fn scan_coverage(&self, scan: &CoverageScan) -> Result<CoverageScan, StoreError> {
+        let (scan, watermark) = self.advance_coverage_scan(scan).await?;
+        if let Some(watermark) = watermark {
+            self.write("mark_covered", move |tx| Box::pin(save_watermark(tx, watermark))).await?;
+        }
+        Ok(scan)
+    }
+
     /// Scans the next range. Also returns the new watermark if the caller must persist one.
-    pub(crate) async fn advance_coverage_scan(
-        &self,
-        scan: &CoverageScan,
-    ) -> Result<(CoverageScan, Option<i64>), StoreError> {
+    async fn advance_coverage_scan(&self, scan: &CoverageScan) -> Result<(CoverageScan, Option<i64>), StoreError> {
         let mut scan = scan.clone();
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
@@ -257,16 +263,10 @@ impl Store {
 }
 
 /// Persists the watermark below which every Event has a WorkItem.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, marks: Vec<i64>) -> Result<Results<()>, sqlx::Error> {
-    let results = marks.iter().map(|_| Ok(())).collect();
-    if let Some(furthest) = marks.into_iter().max() {
-        UPSERT_WATERMARK
-            .write(&mut tx.connection, vec![furthest], |values, ordinal| {
-                values.push(MARK_ID).push(ordinal);
-            })
-            .await?;
-    }
-    Ok(results)
+async fn save_watermark(tx: &mut Transaction<'_>, ordinal: i64) -> Result<(), sqlx::Error> {
+    UPSERT_WATERMARK
+        .write(&mut tx.connection, vec![ordinal], |values, ordinal| _ = values.push(MARK_ID).push(ordinal))
+        .await
 }
 
 /// Converts a schema or privilege error into a [`ClaimBlocker`]. Other errors are propagated.

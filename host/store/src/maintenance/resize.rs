@@ -20,7 +20,8 @@ use crate::engine::server::{Isolation, Server};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
 use crate::messages::sequencer::{self, Sequence};
-use crate::shards::{ShardSet, layout, shard_of};
+use crate::sharding::shard_of;
+use crate::shards::{ShardSet, layout};
 use crate::transaction::Transaction;
 use crate::{DatabaseUrl, ShardId, StoreError};
 
@@ -166,7 +167,7 @@ async fn move_page(
     let (mut last, mut moves) = (None, Vec::new());
     for ((ordinal, seq, position), tenant, destination) in page {
         last = Some(seq);
-        let target = ShardId(shard_of(&tenant, &destination, shards));
+        let target = shard_of(&tenant, &destination, shards);
         if target != source {
             moves.push((ordinal, target, set.next_seq(target), position));
         }

@@ -3,9 +3,6 @@
 //! `seq` is allocated from the shard's row in the transaction that stores it (see `sequencer`), so sequence order equals
 //! commit order. A command such as a cancel gives the message a new `seq`, so that it appears in the feed again.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use forebay_core::model::message::MessageEntry;
 
 use super::entry_columns;
@@ -13,6 +10,7 @@ use crate::engine::codes::sql;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::ReadBatch;
 use crate::engine::values::values;
+use crate::transaction::feeds::FeedUpdate;
 use crate::{ShardId, Store, StoreError};
 
 /// A page of a shard's feed.
@@ -24,57 +22,6 @@ pub struct FeedPage {
     pub end: u64,
     /// Whether retention deleted entries after the cursor. If so, the consumer may have missed a terminal state.
     pub has_gap: bool,
-}
-
-/// The entries that one transaction appended to a shard's feed.
-#[derive(Debug, Clone)]
-pub struct FeedSegment {
-    /// The end of the feed before the transaction.
-    pub after: u64,
-    /// The end of the feed after it.
-    pub end: u64,
-    /// All entries in between, in sequence order.
-    pub entries: Vec<MessageEntry>,
-}
-
-/// A notification about a shard's feed.
-#[derive(Debug, Clone)]
-pub enum FeedUpdate {
-    /// A subscriber whose cursor is at the start of the segment can use it instead of reading the feed.
-    Appended(Arc<FeedSegment>),
-    /// [`Store::feed`] has more to return.
-    Changed,
-}
-
-/// The updates to send once a transaction is durable.
-#[derive(Debug, Default)]
-pub(crate) struct FeedUpdates(BTreeMap<ShardId, FeedUpdate>);
-
-impl FeedUpdates {
-    /// Records the entry that was just given the shard's next sequence number.
-    pub(crate) fn append(&mut self, shard: ShardId, entry: MessageEntry) {
-        let update = self.0.entry(shard).or_insert_with(|| FeedUpdate::ends_at(entry.seq - 1));
-        if let FeedUpdate::Appended(segment) = update {
-            let segment = Arc::make_mut(segment);
-            segment.end = entry.seq;
-            segment.entries.push(entry);
-        }
-    }
-
-    /// Records a change that subscribers have to read from the database.
-    pub(crate) fn mark_changed(&mut self, shard: ShardId) {
-        self.0.insert(shard, FeedUpdate::Changed);
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ShardId, &FeedUpdate)> {
-        self.0.iter()
-    }
-}
-
-impl FeedUpdate {
-    fn ends_at(end: u64) -> Self {
-        Self::Appended(Arc::new(FeedSegment { after: end, end, entries: Vec::new() }))
-    }
 }
 
 const FEED: &str =

@@ -2,13 +2,14 @@
 
 pub(super) mod actions;
 pub(super) mod attempts;
-pub(crate) mod backlog;
 pub(super) mod bodies;
 pub(super) mod feed;
 pub(super) mod outbox;
 pub(super) mod send;
 pub(super) mod sequencer;
 pub(super) mod transitions;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
@@ -203,6 +204,36 @@ impl Store {
             Ok(payloads)
         })
         .await
+    }
+
+    /// Cancels a message, unless it has been admitted or may already have been delivered.
+    pub async fn cancel(&self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
+        self.command("cancel", vec![id], move |messages| messages.cancel(id, now)).await
+    }
+
+    /// Changes a message's due time, unless it has been admitted or may already have been delivered.
+    pub async fn reschedule(&self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
+    }
+
+    /// Like [`Store::reschedule`], but relative to the current time: the database's on a shared database, else `now`.
+    pub async fn delay(&self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay)).await
+    }
+
+    /// Makes dead messages due again. Returns one result per id, in order.
+    pub async fn redrive(&self, ids: Vec<MessageId>, now: Timestamp) -> Result<Vec<RedriveOutcome>, StoreError> {
+        self.command("redrive", ids.clone(), move |messages| messages.redrive(&ids, now)).await
+    }
+
+    /// Records an operator's resolution of an uncertain message.
+    pub async fn resolve(
+        &self,
+        id: MessageId,
+        resolution: Resolution,
+        now: Timestamp,
+    ) -> Result<ResolveOutcome, StoreError> {
+        self.command("resolve", vec![id], move |messages| messages.resolve(id, resolution, now)).await
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 
-use crate::flows::columns::encode_tag;
-use crate::work::finalize::EmittedMessage;
 use std::collections::HashSet;
 
 use forebay_core::model::ids::MessageId;
@@ -16,8 +14,11 @@ use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
-use crate::shards::{ShardId, ShardSet};
+use crate::flows::columns::encode_tag;
+use crate::sharding::ShardId;
+use crate::shards::ShardSet;
 use crate::transaction::Transaction;
+use crate::transaction::emitted::EmittedMessage;
 
 /// A message with its ordinal and feed position assigned.
 struct SequencedMessage {
@@ -65,8 +66,7 @@ pub(crate) async fn emit(
         emitted.into_iter().filter(|emitted| existing_ids.insert(emitted.message.id)).collect();
     let mut sequenced = Vec::with_capacity(new_messages.len());
     for emitted in new_messages {
-        let shard_count = tx.context.shard_count;
-        let shard = tx.partitions.spread(emitted.shard(shard_count), &emitted.message, shard_count);
+        let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
         tx.count_message(None, MessageState::Scheduled);
         if emitted.event_id.is_none() {
             tx.send_backlog.add(&emitted.tenant, 1);

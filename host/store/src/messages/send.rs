@@ -12,15 +12,14 @@ use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
-use sha2::{Digest, Sha256};
 
-use super::backlog::SendBacklog;
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::{ReadBatch, Statement};
 use crate::engine::values::Values;
+use crate::transaction::backlog::SendBacklog;
+use crate::transaction::emitted::{EmittedMessage, SendKey};
 use crate::transaction::{Results, Transaction};
-use crate::work::finalize::EmittedMessage;
 
 /// A request to [`Store::send`](crate::Store::send).
 #[derive(Debug, Clone)]
@@ -42,21 +41,6 @@ pub struct SendItem {
     pub key: Option<SendKey>,
     /// Messages with new IDs. They must be neither actions nor steps.
     pub messages: Vec<NewMessage>,
-}
-
-/// An idempotency key, and the content that it stands for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SendKey {
-    id: [u8; 32],
-    fingerprint: [u8; 32],
-}
-
-impl SendKey {
-    /// Creates a key within `tenant`. Reusing it with another `fingerprint` is a conflict.
-    pub fn new(tenant: &TenantName, key: &str, fingerprint: [u8; 32]) -> Self {
-        // A tenant contains no colon.
-        Self { id: Sha256::digest(format!("{tenant}:{key}")).into(), fingerprint }
-    }
 }
 
 /// Result of [`Store::send`](crate::Store::send).

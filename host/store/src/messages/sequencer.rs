@@ -16,12 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use forebay_core::model::message::MessageEntry;
 
 use super::entry_columns;
-use super::feed::FeedSegment;
 use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
-use crate::shards::{ShardId, ShardSet, layout};
+use crate::sharding::ShardId;
+use crate::shards::{ShardSet, layout};
+use crate::transaction::feeds::FeedSegment;
 use crate::transaction::{Results, Transaction};
 
 /// The `seq` and `position` of a message that is not in the feed yet. It will follow all that are.

@@ -17,7 +17,6 @@
 //! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
@@ -36,64 +35,18 @@ use crate::engine::dialect::{Engine, Lock};
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
-use crate::error::StoreError;
 use crate::flows::resume::{self, FinishedStep};
-use crate::incidents::{self, IncidentKind};
-use crate::shards::{ShardId, ShardLease, ShardSet};
+use crate::sharding::ShardId;
+use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::Transaction;
-use crate::work::drain::{ActionDrain, DrainTarget, DrainedRows};
+use crate::transaction::incidents::IncidentKind;
+use crate::work::drain::DrainTarget;
 
 /// A batch of message operations, fenced by a shard lease.
 #[derive(Debug, Clone)]
 pub(crate) struct OwnerRequest<T> {
     pub(crate) lease: ShardLease,
     pub(crate) items: Vec<T>,
-    pub(crate) now: Timestamp,
-}
-
-/// A request to cancel a message.
-#[derive(Debug, Clone)]
-pub(crate) struct Cancel {
-    pub(crate) id: MessageId,
-    pub(crate) now: Timestamp,
-}
-
-/// A request to cancel messages of a deleted tenant, even if they have been admitted.
-#[derive(Debug, Clone)]
-pub(crate) struct Discard {
-    /// Ordinals and ids.
-    pub(crate) messages: Vec<(i64, MessageId)>,
-    pub(crate) now: Timestamp,
-}
-
-/// A request to reschedule a message.
-#[derive(Debug, Clone)]
-pub(crate) struct Reschedule {
-    pub(crate) id: MessageId,
-    pub(crate) to: RescheduleTo,
-}
-
-/// New due time of a message.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum RescheduleTo {
-    /// An absolute time.
-    At(Timestamp),
-    /// A delay from the transaction's time. `now` is the caller's clock reading.
-    After { delay: Duration, now: Timestamp },
-}
-
-/// A request to redrive dead messages.
-#[derive(Debug, Clone)]
-pub(crate) struct Redrive {
-    pub(crate) ids: Vec<MessageId>,
-    pub(crate) now: Timestamp,
-}
-
-/// A request to resolve an uncertain message.
-#[derive(Debug, Clone)]
-pub(crate) struct Resolve {
-    pub(crate) id: MessageId,
-    pub(crate) resolution: Resolution,
     pub(crate) now: Timestamp,
 }
 
@@ -274,7 +227,7 @@ impl<'s> MessageSet<'s> {
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
-    fn time(&self, now: Timestamp) -> Timestamp {
+    pub(super) fn time(&self, now: Timestamp) -> Timestamp {
         self.database_now.unwrap_or(now)
     }
 
@@ -284,7 +237,7 @@ impl<'s> MessageSet<'s> {
         self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard)
     }
 
-    pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Result<Vec<Admission>, StoreError> {
+    pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
         let OwnerRequest { lease, items, now } = request;
         let shared_now = self.is_shared.then(|| self.time(now));
         let can_admit = self.shards.fence(&lease).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
@@ -304,10 +257,10 @@ impl<'s> MessageSet<'s> {
             entry.mark_updated();
             Admission::Admitted { attempt }
         };
-        Ok(items.into_iter().map(admit).collect())
+        items.into_iter().map(admit).collect()
     }
 
-    pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Result<Vec<bool>, StoreError> {
+    pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
         let record = |outcome: OutcomeRecord| {
             let Some(entry) = self.get_owned(outcome.id, &lease) else { return false };
@@ -331,10 +284,10 @@ impl<'s> MessageSet<'s> {
             }
             true
         };
-        Ok(items.into_iter().map(record).collect())
+        items.into_iter().map(record).collect()
     }
 
-    pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Result<Vec<bool>, StoreError> {
+    pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
         let expire = |item: AdmissionRequest| {
             let Some(entry) = self.get_owned(item.id, &lease) else { return false };
@@ -344,24 +297,25 @@ impl<'s> MessageSet<'s> {
             entry.mark_updated();
             true
         };
-        Ok(items.into_iter().map(expire).collect())
+        items.into_iter().map(expire).collect()
     }
 
-    pub(crate) fn cancel(&mut self, request: Cancel) -> Result<CancelOutcome, StoreError> {
-        let Some(entry) = self.entries.get_mut(&request.id) else { return Ok(CancelOutcome::NotFound) };
+    pub(crate) fn cancel(&mut self, id: MessageId, now: Timestamp) -> CancelOutcome {
+        let Some(entry) = self.entries.get_mut(&id) else { return CancelOutcome::NotFound };
         if entry.lifecycle.state == MessageState::Cancelled {
-            return Ok(CancelOutcome::AlreadyCancelled);
+            return CancelOutcome::AlreadyCancelled;
         }
-        if let Err(too_late) = entry.lifecycle.cancel(request.now) {
-            return Ok(CancelOutcome::TooLate(too_late));
+        if let Err(too_late) = entry.lifecycle.cancel(now) {
+            return CancelOutcome::TooLate(too_late);
         }
         entry.change = Change::Resequenced;
-        Ok(CancelOutcome::Cancelled)
+        CancelOutcome::Cancelled
     }
 
-    pub(crate) fn discard(&mut self, request: Discard) -> Result<(), StoreError> {
-        let now = self.time(request.now);
-        for (ordinal, id) in request.messages {
+    /// Cancels messages of a deleted tenant, given by ordinal and id, even if they have been admitted.
+    pub(crate) fn discard(&mut self, messages: &[(i64, MessageId)], now: Timestamp) {
+        let now = self.time(now);
+        for &(ordinal, id) in messages {
             if let Some(entry) = self.entries.get_mut(&id)
                 && entry.ordinal == ordinal
                 && !entry.lifecycle.state.is_terminal()
@@ -370,23 +324,18 @@ impl<'s> MessageSet<'s> {
                 entry.change = Change::Resequenced;
             }
         }
-        Ok(())
     }
 
-    pub(crate) fn reschedule(&mut self, request: Reschedule) -> Result<RescheduleOutcome, StoreError> {
-        let due_at = match request.to {
-            RescheduleTo::At(due_at) => due_at,
-            RescheduleTo::After { delay, now } => self.time(now) + delay,
-        };
-        let Some(entry) = self.entries.get_mut(&request.id) else { return Ok(RescheduleOutcome::NotFound) };
-        Ok(match entry.lifecycle.reschedule(due_at) {
+    pub(crate) fn reschedule(&mut self, id: MessageId, due_at: Timestamp) -> RescheduleOutcome {
+        let Some(entry) = self.entries.get_mut(&id) else { return RescheduleOutcome::NotFound };
+        match entry.lifecycle.reschedule(due_at) {
             Ok(generation) => RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation) },
             Err(too_late) => RescheduleOutcome::TooLate(too_late),
-        })
+        }
     }
 
-    pub(crate) fn redrive(&mut self, request: Redrive) -> Result<Vec<RedriveOutcome>, StoreError> {
-        let now = self.time(request.now);
+    pub(crate) fn redrive(&mut self, ids: &[MessageId], now: Timestamp) -> Vec<RedriveOutcome> {
+        let now = self.time(now);
         let redrive = |id: MessageId| {
             let Some(entry) = self.entries.get_mut(&id) else { return RedriveOutcome::NotFound };
             if entry.step.is_some() && entry.lifecycle.state == MessageState::Dead {
@@ -399,29 +348,34 @@ impl<'s> MessageSet<'s> {
                 Err(RedriveRejection::NotDead(state)) => RedriveOutcome::NotDead(state),
             }
         };
-        Ok(request.ids.into_iter().map(redrive).collect())
+        ids.iter().copied().map(redrive).collect()
     }
 
-    pub(crate) fn resolve(&mut self, request: Resolve) -> Result<ResolveOutcome, StoreError> {
-        let now = self.time(request.now);
-        let Some(entry) = self.entries.get_mut(&request.id) else { return Ok(ResolveOutcome::NotFound) };
-        Ok(match entry.lifecycle.resolve(request.resolution, now) {
+    pub(crate) fn resolve(&mut self, id: MessageId, resolution: Resolution, now: Timestamp) -> ResolveOutcome {
+        let now = self.time(now);
+        let Some(entry) = self.entries.get_mut(&id) else { return ResolveOutcome::NotFound };
+        match entry.lifecycle.resolve(resolution, now) {
             Ok(()) => {
                 entry.change = Change::Resequenced;
                 ResolveOutcome::Resolved
             }
             Err(state) => ResolveOutcome::NotUncertain(state),
-        })
+        }
     }
 
-    /// Moves pending actions to another generation, or marks them dead.
-    pub(crate) fn drain(&mut self, request: ActionDrain) -> Result<DrainedRows, StoreError> {
-        let ActionDrain { from, target, ids, now } = request;
+    /// Moves pending actions to another generation, or marks them dead. Returns their number.
+    pub(crate) fn drain(
+        &mut self,
+        ids: &[MessageId],
+        from: GenerationNumber,
+        target: DrainTarget,
+        now: Timestamp,
+    ) -> u64 {
         let mut rows = 0;
         for id in ids {
             let is_pending =
                 |entry: &&mut Entry| entry.lifecycle.state.is_pending() && entry.effective_generation() == Some(from);
-            let Some(entry) = self.entries.get_mut(&id).filter(is_pending) else { continue };
+            let Some(entry) = self.entries.get_mut(id).filter(is_pending) else { continue };
             rows += 1;
             match target {
                 DrainTarget::Generation(to) => entry.drained_to = Some(to),
@@ -432,7 +386,7 @@ impl<'s> MessageSet<'s> {
                 }
             }
         }
-        Ok(DrainedRows(rows))
+        rows
     }
 
     /// Writes all changes and creates WorkItems for actions that were handed off.
@@ -463,7 +417,7 @@ impl<'s> MessageSet<'s> {
             }
             batch.push(entry);
         }
-        incidents::count_messages(tx, failed).await?;
+        tx.incidents.count_messages(&mut tx.connection, failed).await?;
         write_updated(tx, updated).await?;
         write_resequenced(tx, self.shards, resequenced).await?;
         attempts::append(&mut tx.connection, self.failures).await?;

@@ -10,17 +10,18 @@ use bytes::Bytes;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
+use sha2::{Digest, Sha256};
 
 use super::{ActivateOutcome, InstallMode, InstallOutcome, NUMBERS};
 use crate::engine::dialect::{Conflict, Lock};
 use crate::engine::row::FromColumns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
-use crate::error::StoreError;
-use crate::transaction::{Results, Transaction};
+use crate::transaction::Transaction;
+use crate::{Store, StoreError};
 
 /// Maximum chunk size, well below the packet and row size limits of all supported servers.
-pub(crate) const CHUNK_BYTES_MAX: usize = 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
 /// How long chunks without a generation are retained. Far longer than any installation takes.
 const ORPHAN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -38,25 +39,14 @@ pub(crate) struct Chunk {
 
 /// A request to create a generation whose chunks are already stored.
 #[derive(Debug, Clone)]
-pub(crate) struct Installation {
-    pub(crate) pack: PackName,
-    pub(crate) digest: [u8; 32],
-    pub(crate) manifest: String,
-    pub(crate) component_digest: [u8; 32],
-    pub(crate) component_bytes: u64,
-    pub(crate) mode: InstallMode,
-    pub(crate) now: Timestamp,
-}
-
-/// A request to change a pack's active generation.
-#[derive(Debug, Clone)]
-pub(crate) struct Activation {
-    pub(crate) pack: PackName,
-    /// Generation to activate, or `None` to deactivate the pack.
-    pub(crate) number: Option<GenerationNumber>,
-    /// If set, the request only applies while this generation is active.
-    pub(crate) expected: Option<GenerationNumber>,
-    pub(crate) now: Timestamp,
+struct Installation {
+    pack: PackName,
+    digest: [u8; 32],
+    manifest: String,
+    component_digest: [u8; 32],
+    component_bytes: u64,
+    mode: InstallMode,
+    now: Timestamp,
 }
 
 /// Value of `pack.active_generation` when no generation is active.
@@ -94,49 +84,71 @@ static LOCK_PACK: Statement = Statement::lock(
 
 static CREATE_PACK: Statement = Statement::insert("pack (name, active_generation)", Conflict::Ignore("name"));
 
-/// Inserts the tenants that do not exist yet.
-pub(crate) async fn ensure_tenants(
-    tx: &mut Transaction<'_>,
-    requests: Vec<(Vec<TenantName>, Timestamp)>,
-) -> Result<Results<()>, sqlx::Error> {
-    let results = requests.iter().map(|_| Ok(())).collect();
-    let names = requests.into_iter().flat_map(|(names, now)| names.into_iter().map(move |name| (name, now))).collect();
-    INSERT_TENANTS
-        .execute(&mut tx.connection, names, |values, (name, now)| {
-            values.push(&name).push(now);
-        })
-        .await?;
-    Ok(results)
+impl Store {
+    /// Creates the tenants that do not exist yet.
+    pub async fn ensure_tenants(&self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
+        let names = names.to_vec();
+        self.write("ensure_tenants", move |tx| Box::pin(insert_tenants(tx, names, now))).await
+    }
+
+    /// Installs a pack by storing its component, one chunk per transaction, and then the generation. Reinstalling the
+    /// same digest returns the existing generation.
+    ///
+    /// A crash can leave orphaned chunks. A retry reuses them, or a later installation of any pack deletes them.
+    pub async fn install_pack(
+        &self,
+        pack: &PackName,
+        digest: [u8; 32],
+        manifest: String,
+        component: Bytes,
+        mode: InstallMode,
+        now: Timestamp,
+    ) -> Result<InstallOutcome, StoreError> {
+        let component_digest: [u8; 32] = Sha256::digest(&component).into();
+        for (position, offset) in (0..).zip((0..component.len()).step_by(CHUNK_BYTES_MAX)) {
+            let bytes = component.slice(offset..component.len().min(offset + CHUNK_BYTES_MAX));
+            let chunk = Chunk { digest: component_digest, position, bytes, now };
+            self.write("store_chunk", move |tx| Box::pin(store_chunk(tx, chunk))).await?;
+        }
+        let component_bytes = component.len() as u64;
+        let pack = pack.clone();
+        let installation = Installation { pack, digest, manifest, component_digest, component_bytes, mode, now };
+        self.write("install", move |tx| Box::pin(install(tx, installation))).await?
+    }
+
+    /// Sets the generation that new events of `pack` use, or deactivates the pack if `number` is `None`.
+    ///
+    /// If `expected` is set, the change only applies while that generation is active.
+    pub async fn activate(
+        &self,
+        pack: &PackName,
+        number: Option<GenerationNumber>,
+        expected: Option<GenerationNumber>,
+        now: Timestamp,
+    ) -> Result<ActivateOutcome, StoreError> {
+        let pack = pack.clone();
+        self.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, now))).await
+    }
 }
 
-/// Stores component chunks. The first chunk of a component also triggers deletion of expired orphans.
-pub(crate) async fn store_chunks(tx: &mut Transaction<'_>, chunks: Vec<Chunk>) -> Result<Results<()>, sqlx::Error> {
-    let results = chunks.iter().map(|_| Ok(())).collect();
-    if let Some(first) = chunks.iter().find(|chunk| chunk.position == 0) {
-        let cutoff = first.now.as_millis().saturating_sub(i64::try_from(ORPHAN_TTL.as_millis()).unwrap_or(i64::MAX));
-        tx.connection.execute(REMOVE_ORPHANS, values![cutoff]).await?;
+async fn insert_tenants(tx: &mut Transaction<'_>, names: Vec<TenantName>, now: Timestamp) -> Result<(), sqlx::Error> {
+    INSERT_TENANTS.write(&mut tx.connection, names, |values, name| _ = values.push(&name).push(now)).await
+}
+
+/// Stores a chunk. The first chunk of a component also triggers deletion of expired orphans.
+pub(crate) async fn store_chunk(tx: &mut Transaction<'_>, chunk: Chunk) -> Result<(), sqlx::Error> {
+    if chunk.position == 0 {
+        tx.connection.write(REMOVE_ORPHANS, values![chunk.now - ORPHAN_TTL]).await?;
     }
     STORE_CHUNK
-        .execute(&mut tx.connection, chunks, |values, chunk| {
+        .execute(&mut tx.connection, vec![chunk], |values, chunk| {
             values.push(chunk.digest).push(chunk.position).push(chunk.now).push(chunk.bytes);
         })
-        .await?;
-    Ok(results)
+        .await
+        .map(drop)
 }
 
-/// Installs packs, in order.
-pub(crate) async fn install(
-    tx: &mut Transaction<'_>,
-    installations: Vec<Installation>,
-) -> Result<Results<InstallOutcome>, sqlx::Error> {
-    let mut results = Vec::with_capacity(installations.len());
-    for installation in installations {
-        results.push(install_one(tx, installation).await?);
-    }
-    Ok(results)
-}
-
-async fn install_one(
+async fn install(
     tx: &mut Transaction<'_>,
     installation: Installation,
 ) -> Result<Result<InstallOutcome, StoreError>, sqlx::Error> {
@@ -168,20 +180,13 @@ async fn install_one(
     Ok(Ok(InstallOutcome { number, is_new: existing.is_none() }))
 }
 
-/// Applies activations, in order.
-pub(crate) async fn activate(
+async fn activate(
     tx: &mut Transaction<'_>,
-    activations: Vec<Activation>,
-) -> Result<Results<ActivateOutcome>, sqlx::Error> {
-    let mut results = Vec::with_capacity(activations.len());
-    for activation in activations {
-        results.push(Ok(activate_one(tx, activation).await?));
-    }
-    Ok(results)
-}
-
-async fn activate_one(tx: &mut Transaction<'_>, activation: Activation) -> Result<ActivateOutcome, sqlx::Error> {
-    let Activation { pack, number, expected, now } = activation;
+    pack: PackName,
+    number: Option<GenerationNumber>,
+    expected: Option<GenerationNumber>,
+    now: Timestamp,
+) -> Result<ActivateOutcome, sqlx::Error> {
     let Some(active) = lock_pack(tx, &pack).await? else { return Ok(ActivateOutcome::NotFound) };
     let active = Some(GenerationNumber(active)).filter(|active| active.0 != NONE_ACTIVE);
     if let Some(number) = number

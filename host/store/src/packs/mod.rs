@@ -44,7 +44,7 @@ pub struct Generation {
     pub active: bool,
     /// SHA-256 of the pack file.
     pub digest: [u8; 32],
-    /// SHA-256 of the component. Equal to `digest` if the component predates chunked storage.
+    /// SHA-256 of the component.
     pub component_digest: [u8; 32],
     /// Size of the component in bytes.
     pub component_bytes: u64,
@@ -174,7 +174,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::InvalidState`] if the size or digest does not match.
+    /// [`StoreError::InvalidState`] if the digest does not match.
     pub async fn component(&self, generation: &Generation) -> Result<Bytes, StoreError> {
         let expected = usize::try_from(generation.component_bytes).unwrap_or(usize::MAX);
         let mut component = BytesMut::new();
@@ -188,10 +188,7 @@ impl Store {
             }
         }
         let component = component.freeze();
-        // Components that predate chunked storage have no digest, so only their size is checked.
-        let has_digest = generation.component_digest != generation.digest;
-        let is_complete = component.len() == expected;
-        if is_complete && (!has_digest || Sha256::digest(&component)[..] == generation.component_digest) {
+        if Sha256::digest(&component)[..] == generation.component_digest {
             return Ok(component);
         }
         Err(StoreError::InvalidState(format!(

@@ -30,7 +30,6 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::state;
-use crate::messages::transitions::Discard;
 use crate::shards::gates;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError, resources};
@@ -135,7 +134,7 @@ impl Store {
         let mut erased = Vec::new();
         for batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, env).await?;
-            erased.extend(paced(env, self.write(batch, |tx, batch| Box::pin(finish(tx, batch)))).await?);
+            erased.extend(paced(env, self.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
     }
@@ -146,7 +145,7 @@ impl Store {
 
     async fn erase_stage(&self, mut batch: Deletions, stage: Stage, env: &Env) -> Result<(), StoreError> {
         while !batch.is_empty() {
-            let page = self.write((batch, stage), |tx, (batch, stage)| Box::pin(delete_page(tx, batch, stage)));
+            let page = self.write("erase_page", move |tx| Box::pin(delete_page(tx, batch, stage)));
             batch = paced(env, page).await?;
         }
         Ok(())
@@ -168,8 +167,8 @@ impl Store {
             }
             for rows in settled.chunks(PAGE_ROWS) {
                 let batch = rows.iter().map(|row| (row.tenant.clone(), deletions[&row.tenant])).collect();
-                let page: (Deletions, Vec<i64>) = (batch, rows.iter().map(|row| row.ordinal).collect());
-                let page = self.write(page, |tx, (batch, ordinals)| Box::pin(delete_messages(tx, batch, ordinals)));
+                let ordinals = rows.iter().map(|row| row.ordinal).collect();
+                let page = self.write("erase_messages", move |tx| Box::pin(delete_messages(tx, batch, ordinals)));
                 if !paced(env, page).await? {
                     unfinished.extend(rows.iter().map(|row| row.tenant.clone()));
                 }
@@ -192,7 +191,11 @@ impl Store {
         let current = self.deletions(&names).await?;
         let is_current = |row: &&MessageRow| current.get(&row.tenant) == deletions.get(&row.tenant);
         let messages: Vec<_> = rows.iter().filter(is_current).map(|row| (row.ordinal, row.id)).collect();
-        if messages.is_empty() { Ok(()) } else { self.discard(Discard { messages, now }).await }
+        if messages.is_empty() {
+            return Ok(());
+        }
+        let ids = messages.iter().map(|(_, id)| *id).collect();
+        self.command("discard", ids, move |set| set.discard(&messages, now)).await
     }
 }
 

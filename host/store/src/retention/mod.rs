@@ -34,14 +34,11 @@ use crate::engine::connection::{Connection, database_now};
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::values;
-use crate::transaction::{Results, Transaction};
+use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Maximum number of Events or messages scanned per page, and thus deleted per transaction.
 pub const PURGE_PAGE_MAX: u32 = 64;
-
-/// Estimated number of rows deleted per Event or message.
-const ROWS_PER_CANDIDATE: usize = 4;
 
 /// A category of terminal rows, indexed by finish time. Events are categorized by their original WorkItem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -142,33 +139,29 @@ pub(crate) const MESSAGES_AFTER: &str =
     page!("message", "retention_key > ? AND retention_key < ?", "retention_key, ordinal");
 
 impl Store {
-    /// Scans one page and returns the request that deletes its expired rows, if there are any.
-    pub(crate) async fn plan_purge(
+    /// Scans the next page of expired rows in `category` and deletes the unreferenced ones in one transaction.
+    ///
+    /// On a shared database, expiry is based on the earlier of `now` and the database's time.
+    pub async fn purge(
         &self,
         category: RetentionCategory,
         policy: &RetentionPeriods,
         from: Option<RetentionCursor>,
         now: Timestamp,
-    ) -> Result<(PurgePage, Option<PurgeRequest>), StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
-        let database_now = database_now(&mut connection, self.lease_clock).await?;
-        let cutoffs = policy.cutoffs(database_now.map_or(now, |database| database.min(now)));
-        let (page, request) = find_candidates(&mut connection, category, cutoffs, from).await?;
-        let is_full = page.len() >= PURGE_PAGE_MAX as usize;
-        let next = page.last().copied().filter(|_| is_full);
-        Ok((PurgePage { scanned: page.len() as u64, deleted: DeletedRows::default(), next }, request))
-    }
-}
-
-impl PurgeRequest {
-    /// Returns the estimated number of rows to delete.
-    pub(crate) fn rows(&self) -> usize {
-        let count = match &self.candidates {
-            Candidates::Events(ordinals) => ordinals.len(),
-            Candidates::Messages(keys) => keys.len(),
+    ) -> Result<PurgePage, StoreError> {
+        let (page, request) = {
+            let mut reader = self.reader().await?;
+            let mut connection = reader.connection();
+            let database_now = database_now(&mut connection, self.lease_clock).await?;
+            let cutoffs = policy.cutoffs(database_now.map_or(now, |database| database.min(now)));
+            find_candidates(&mut connection, category, cutoffs, from).await?
         };
-        count * ROWS_PER_CANDIDATE
+        let deleted = match request {
+            Some(request) => self.write("purge", move |tx| Box::pin(apply(tx, request))).await?,
+            None => DeletedRows::default(),
+        };
+        let is_full = page.len() >= PURGE_PAGE_MAX as usize;
+        Ok(PurgePage { scanned: page.len() as u64, deleted, next: page.last().copied().filter(|_| is_full) })
     }
 }
 
@@ -241,19 +234,12 @@ impl ReadMode {
     }
 }
 
-/// Applies purge requests in order.
-pub(crate) async fn apply(
-    tx: &mut Transaction<'_>,
-    requests: Vec<PurgeRequest>,
-) -> Result<Results<DeletedRows>, sqlx::Error> {
-    let mut results = Vec::with_capacity(requests.len());
-    for PurgeRequest { candidates, cutoffs } in requests {
-        results.push(Ok(match candidates {
-            Candidates::Events(ordinals) => events::remove(tx, ordinals, &cutoffs).await?,
-            Candidates::Messages(keys) => messages::remove(tx, keys, &cutoffs).await?,
-        }));
+/// Deletes the candidates that are still eligible.
+pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Result<DeletedRows, sqlx::Error> {
+    match request.candidates {
+        Candidates::Events(ordinals) => events::remove(tx, ordinals, &request.cutoffs).await,
+        Candidates::Messages(keys) => messages::remove(tx, keys, &request.cutoffs).await,
     }
-    Ok(results)
 }
 
 /// Sorts and deduplicates keys, so that rows are locked and deleted in a consistent order.

@@ -8,7 +8,7 @@ use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::values;
-use crate::shards::ShardId;
+use crate::sharding::ShardId;
 use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError};
 
 /// Resource kind of destinations.

@@ -8,8 +8,8 @@ use crate::engine::dialect::Conflict;
 use crate::engine::row::{Column, Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Value, Values, values};
+use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
-use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
 /// Row limit when reading gates. Exceeds the number of tenant and destination pairs.
@@ -66,6 +66,11 @@ impl Store {
     pub async fn gates(&self) -> Result<Vec<GateRow>, StoreError> {
         self.read_with_timeout("gates", async |connection| Ok(connection.read_all(GATES, values![GATES_MAX]).await?))
             .await
+    }
+
+    /// Sets a gate. Other hosts see the change within a second.
+    pub async fn set_gate(&self, change: GateChange) -> Result<(), StoreError> {
+        self.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
     }
 }
 
@@ -128,16 +133,6 @@ impl From<Gate> for Value {
             Gate::Closed => Value::Integer(CLOSED),
         }
     }
-}
-
-/// Applies gate changes in order.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, changes: Vec<GateChange>) -> Result<Results<()>, sqlx::Error> {
-    let mut results = Vec::with_capacity(changes.len());
-    for change in changes {
-        set(tx, change).await?;
-        results.push(Ok(()));
-    }
-    Ok(results)
 }
 
 /// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.

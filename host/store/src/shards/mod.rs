@@ -1,4 +1,4 @@
-//! Delay Shard ownership, and the mapping from messages to shards.
+//! Delay Shard ownership.
 //!
 //! A lease is lost when the shard is acquired again or released. Expiry alone does not lose it, so a slow owner can
 //! still record outcomes. Publish Admission additionally requires an unexpired lease (see `messages`).
@@ -13,44 +13,18 @@ pub(super) mod service_windows;
 pub(super) mod withdrawals;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::hash::fnv1a;
 use forebay_core::model::ids::{HostId, MessageId};
-use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::row::{Column, Columns, FromColumns};
+use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::{ReadBatch, ReadResults};
-use crate::engine::values::{Value, values};
+use crate::engine::values::values;
+use crate::sharding::{Partitions, ShardId, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
-
-/// Zero-based Delay Shard number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ShardId(pub u16);
-
-impl ShardId {
-    pub(crate) fn not_found(self) -> StoreError {
-        StoreError::Rejected(format!("shard {} not found", self.0))
-    }
-}
-
-impl Column for ShardId {
-    type Stored<'r> = i64;
-
-    fn from_stored(stored: i64) -> Result<Self, sqlx::Error> {
-        u16::from_stored(stored).map(Self)
-    }
-}
-
-impl From<ShardId> for Value {
-    fn from(shard: ShardId) -> Self {
-        shard.0.into()
-    }
-}
 
 /// Stored state of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +72,7 @@ impl Store {
 
     /// Returns the shard for messages from `tenant` to `destination`, or the first one if it is partitioned.
     pub fn shard_of(&self, tenant: &TenantName, destination: &DestinationName) -> ShardId {
-        ShardId(shard_of(tenant, destination, self.shards))
+        shard_of(tenant, destination, self.shards)
     }
 
     /// Returns the shard that a stored message belongs to.
@@ -113,33 +87,13 @@ impl Store {
 
     /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
     pub fn set_partitions(&self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
-        self.writer.partitions.send_replace(Partitions(Arc::new(partitions.filter(|(_, count)| *count > 1).collect())));
+        self.writer.partitions.send_replace(Partitions::new(partitions));
     }
 
     /// Returns all shards, ordered by id.
     pub async fn shards(&self) -> Result<Vec<ShardRow>, StoreError> {
         let mut reader = self.reader().await?;
         Ok(reader.connection().read_all(LOAD, values![]).await?)
-    }
-}
-
-/// Computes the 64-bit FNV-1a hash of the tenant, a zero byte and the destination name, modulo the shard count.
-/// Stored messages depend on this mapping, so it must never change.
-pub(super) fn shard_of(tenant: &TenantName, destination: &DestinationName, shards: u16) -> u16 {
-    let name = tenant.as_str().bytes().chain([0]).chain(destination.as_str().bytes());
-    u16::try_from(fnv1a(name) % u64::from(shards)).expect("a remainder is smaller than its divisor")
-}
-
-/// The destinations whose messages are spread over several consecutive shards. They must not be ordered.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Partitions(Arc<BTreeMap<DestinationName, u16>>);
-
-impl Partitions {
-    /// Returns the shard of a new message, given the `first` shard of its tenant and destination.
-    pub(crate) fn spread(&self, first: ShardId, message: &NewMessage, shards: u16) -> ShardId {
-        let Some(partitions) = self.0.get(&message.destination) else { return first };
-        let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(*partitions));
-        ShardId((first.0 + u16::try_from(offset).expect("a remainder is smaller than its divisor")) % shards)
     }
 }
 

@@ -52,9 +52,14 @@ impl Store {
     pub async fn service_windows(&self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
         Ok(self.reader().await?.connection().read_all(WORST, values![since, rows_max]).await?)
     }
+
+    /// Stores service windows, and deletes those of the same shards that are a week older.
+    pub async fn record_service_windows(&self, windows: Vec<ServiceWindow>) -> Result<(), StoreError> {
+        self.write("record_service_windows", move |tx| Box::pin(record(tx, windows))).await
+    }
 }
 
-pub(crate) async fn apply(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
+async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
     retain_existing(&mut tx.connection, &mut windows, |window| &window.tenant).await?;
     for window in &windows {
         tx.connection.write(PRUNE, values![window.shard, window.started_at - RETENTION]).await?;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use forebay_core::model::failure;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
 
@@ -31,21 +32,28 @@ pub struct Withdrawal {
     pub reason: String,
 }
 
-/// A request to withdraw from a shard.
-#[derive(Debug, Clone)]
-pub(crate) struct Withdraw {
-    pub(crate) shard: ShardId,
-    pub(crate) host: HostId,
-    pub(crate) duration: Duration,
-    pub(crate) reason: String,
-    pub(crate) now: Timestamp,
-}
-
 impl Store {
     /// Returns all withdrawals, including expired ones that have not been deleted yet.
     pub async fn withdrawals(&self) -> Result<Vec<Withdrawal>, StoreError> {
         let mut reader = self.reader().await?;
         Ok(reader.connection().read_all(SELECT_ALL, values![WITHDRAWALS_MAX]).await?)
+    }
+
+    /// Excludes `host` from the placement of `shard` for `duration`.
+    pub async fn withdraw(
+        &self,
+        shard: ShardId,
+        host: HostId,
+        duration: Duration,
+        reason: String,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        let reason = failure::truncate_message(reason);
+        self.write("withdraw", move |tx| {
+            let until = tx.time(now) + duration;
+            Box::pin(replace(tx, Withdrawal { shard, host, until, reason }))
+        })
+        .await
     }
 }
 
@@ -55,13 +63,11 @@ const SELECT_ALL: &str = "SELECT shard, host, until_time, reason FROM shard_with
 
 const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND host = ?";
 
-/// Stores a withdrawal.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, request: Withdraw) -> Result<(), sqlx::Error> {
-    let until = tx.time(request.now) + request.duration;
-    delete(tx, request.shard, request.host).await?;
+async fn replace(tx: &mut Transaction<'_>, withdrawal: Withdrawal) -> Result<(), sqlx::Error> {
+    delete(tx, withdrawal.shard, withdrawal.host).await?;
     INSERT
-        .write(&mut tx.connection, vec![request], |values, request| {
-            values.push(request.shard).push(request.host).push(until).push(request.reason);
+        .write(&mut tx.connection, vec![withdrawal], |values, withdrawal| {
+            values.push(withdrawal.shard).push(withdrawal.host).push(withdrawal.until).push(withdrawal.reason);
         })
         .await
 }

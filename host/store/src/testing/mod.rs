@@ -386,9 +386,9 @@ impl Store {
         }
     }
 
-    /// Returns the number of control requests in the writer's queue.
-    pub fn queued_controls(&self) -> usize {
-        self.writer.queued_controls()
+    /// Returns the number of requests in the writer's other queues.
+    pub fn queued_requests(&self) -> usize {
+        self.writer.queued_requests()
     }
 
     /// Exhausts the reader pool until the returned guard is dropped.

@@ -148,7 +148,7 @@ impl Fixture {
                 let (_, request) =
                     retention::find_candidates(&mut tx.connection, category, cutoffs, None).await.unwrap();
                 let select_cost = meter.lap(tx).await;
-                let removed = retention::apply(tx, vec![request.unwrap()]).await.unwrap().remove(0).unwrap();
+                let removed = retention::apply(tx, request.unwrap()).await.unwrap();
                 assert!(removed.events + removed.messages >= 32, "{removed:?}");
                 tx.write_counters().await.unwrap();
                 [select_cost, meter.lap(tx).await]

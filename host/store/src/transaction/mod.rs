@@ -1,7 +1,11 @@
 //! State of a write transaction: its connection, counter deltas and pending notifications.
 
 pub(crate) mod authority;
+pub(crate) mod backlog;
 pub(crate) mod counter_stripes;
+pub(crate) mod emitted;
+pub(crate) mod feeds;
+pub(crate) mod incidents;
 
 use std::collections::BTreeMap;
 
@@ -13,6 +17,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use self::authority::Authority;
+use self::backlog::SendBacklog;
+use self::emitted::EmittedMessage;
+use self::feeds::FeedUpdates;
+use self::incidents::IncidentDeltas;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
@@ -20,11 +28,7 @@ use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::error::StoreError;
-use crate::incidents::IncidentDeltas;
-use crate::messages::backlog::SendBacklog;
-use crate::messages::feed::FeedUpdates;
-use crate::shards::Partitions;
-use crate::work::finalize::EmittedMessage;
+use crate::sharding::Partitions;
 
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Debug, Clone)]

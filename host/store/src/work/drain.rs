@@ -26,7 +26,7 @@ use crate::engine::row::{Columns, FromColumns, Sum};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::journal;
-use crate::transaction::{Results, Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::{Store, StoreError};
 
 /// Maximum number of rows drained per call, which takes a few seconds. The result reports how many remain.
@@ -55,31 +55,61 @@ pub struct DrainProgress {
 
 /// A batch of WorkItems to drain in one transaction.
 #[derive(Debug, Clone)]
-pub(crate) struct Drain {
-    pub(crate) pack: PackName,
-    pub(crate) from: GenerationNumber,
-    pub(crate) target: DrainTarget,
+struct Drain {
+    pack: PackName,
+    from: GenerationNumber,
+    target: DrainTarget,
     /// Ordinals of the candidates, which are checked again once locked.
-    pub(crate) rows: Vec<i64>,
-    pub(crate) now: Timestamp,
+    rows: Vec<i64>,
+    now: Timestamp,
 }
-
-/// A batch of pending actions to drain in one transaction.
-#[derive(Debug, Clone)]
-pub(crate) struct ActionDrain {
-    pub(crate) from: GenerationNumber,
-    pub(crate) target: DrainTarget,
-    pub(crate) ids: Vec<MessageId>,
-    pub(crate) now: Timestamp,
-}
-
-/// Number of rows drained by one transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DrainedRows(pub(crate) u64);
 
 impl Store {
+    /// Drains the pending work of generation `from` to `target`.
+    pub async fn drain_generation(
+        &self,
+        pack: &PackName,
+        from: GenerationNumber,
+        target: DrainTarget,
+        now: Timestamp,
+    ) -> Result<DrainProgress, StoreError> {
+        let mut progress = DrainProgress::default();
+        let mut after = i64::MIN;
+        while progress.rows < DRAIN_ROWS_MAX {
+            let rows = self.pending_after(pack, from, after).await?;
+            let Some(last) = rows.last() else { break };
+            after = *last;
+            let drain = Drain { pack: pack.clone(), from, target, rows, now };
+            progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+        }
+        self.drain_actions(pack, from, target, now, &mut progress).await?;
+        progress.remaining = self.count_unfinished(pack, from).await? + self.count_actions(pack, from).await?;
+        Ok(progress)
+    }
+
+    async fn drain_actions(
+        &self,
+        pack: &PackName,
+        from: GenerationNumber,
+        target: DrainTarget,
+        now: Timestamp,
+        progress: &mut DrainProgress,
+    ) -> Result<(), StoreError> {
+        let mut after = i64::MIN;
+        while progress.rows < DRAIN_ROWS_MAX {
+            let actions = self.actions_after(pack, from, after).await?;
+            let Some((last, _)) = actions.last() else { break };
+            after = *last;
+            let ids: Vec<_> = actions.into_iter().map(|(_, id)| id).collect();
+            progress.rows += self
+                .command("drain_actions", ids.clone(), move |messages| messages.drain(&ids, from, target, now))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Returns the next batch of a generation's pending actions, ordered by ordinal.
-    pub(crate) async fn actions_after(
+    async fn actions_after(
         &self,
         pack: &PackName,
         from: GenerationNumber,
@@ -90,13 +120,13 @@ impl Store {
         Ok(reader.connection().read_all(PENDING_ACTIONS, values).await?)
     }
 
-    pub(crate) async fn count_actions(&self, pack: &PackName, from: GenerationNumber) -> Result<u64, StoreError> {
+    async fn count_actions(&self, pack: &PackName, from: GenerationNumber) -> Result<u64, StoreError> {
         let mut reader = self.reader().await?;
         Ok(reader.connection().read_one(ACTIONS, values![pack, from]).await?)
     }
 
     /// Counts a generation's non-terminal WorkItems.
-    pub(crate) async fn count_unfinished(&self, pack: &PackName, number: GenerationNumber) -> Result<u64, StoreError> {
+    async fn count_unfinished(&self, pack: &PackName, number: GenerationNumber) -> Result<u64, StoreError> {
         let mut reader = self.reader().await?;
         Ok(reader.connection().read_one::<Sum>(UNFINISHED, values![pack, number]).await?.0)
     }
@@ -109,12 +139,7 @@ impl Store {
 
     /// Returns the next batch of a generation's non-terminal rows. Paging by ordinal makes the drain a single table
     /// scan.
-    pub(crate) async fn pending_after(
-        &self,
-        pack: &PackName,
-        from: GenerationNumber,
-        after: i64,
-    ) -> Result<Vec<i64>, StoreError> {
+    async fn pending_after(&self, pack: &PackName, from: GenerationNumber, after: i64) -> Result<Vec<i64>, StoreError> {
         // Check the claim index too, in case the counters are wrong.
         if self.count_unfinished(pack, from).await? == 0 && !self.has_claimable(pack, from).await? {
             return Ok(Vec::new());
@@ -194,19 +219,15 @@ impl FromColumns for DrainedItem {
     }
 }
 
-/// Applies drains in order.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, drains: Vec<Drain>) -> Result<Results<DrainedRows>, sqlx::Error> {
-    let mut results = Vec::with_capacity(drains.len());
-    for drain in drains {
-        let rows = load(tx, &drain).await?;
-        let count = rows.len() as u64;
-        match drain.target {
-            DrainTarget::Generation(to) => move_to(tx, rows, to).await?,
-            DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
-        }
-        results.push(Ok(DrainedRows(count)));
+/// Drains a batch and returns the number of rows that were still drainable.
+async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Error> {
+    let rows = load(tx, &drain).await?;
+    let count = rows.len() as u64;
+    match drain.target {
+        DrainTarget::Generation(to) => move_to(tx, rows, to).await?,
+        DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
     }
-    Ok(results)
+    Ok(count)
 }
 
 /// Locks the batch and returns the rows that are still drainable.

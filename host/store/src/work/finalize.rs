@@ -27,15 +27,14 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
-use crate::SendKey;
 use crate::engine::codes::sql;
 use crate::engine::dialect::Lock;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::Values;
 use crate::flows::{self, RunChanges};
-use crate::incidents::{IncidentKey, IncidentKind};
-use crate::shards::{ShardId, shard_of};
+use crate::transaction::emitted::EmittedMessage;
+use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::transaction::{Results, Scope, Transaction};
 
 pub(crate) static LOAD: Statement = Statement::lock(
@@ -160,26 +159,6 @@ struct ItemUpdate {
     journal_bytes: Option<u64>,
     reads: RecordedReads,
     changes: Option<RunChanges>,
-}
-
-/// A new message and the WorkItem that emitted it, if any.
-pub(crate) struct EmittedMessage {
-    pub(crate) event_id: Option<EventId>,
-    pub(crate) work_item_id: Option<WorkItemId>,
-    /// The idempotency key of a message that is sent directly, and its position among that key's messages.
-    pub(crate) key: Option<(SendKey, u32)>,
-    pub(crate) tenant: TenantName,
-    /// Queue class of the emitting WorkItem, which actions inherit.
-    pub(crate) queue_class: QueueClass,
-    pub(crate) message: NewMessage,
-    pub(crate) now: Timestamp,
-}
-
-impl EmittedMessage {
-    /// Returns the shard that the message belongs to.
-    pub(crate) fn shard(&self, shard_count: u16) -> ShardId {
-        ShardId(shard_of(&self.tenant, &self.message.destination, shard_count))
-    }
 }
 
 /// The changes that a group of finishes makes.
@@ -473,21 +452,11 @@ async fn filter_owned(
 }
 
 /// Removes dead heads from the lanes that they block. Returns whether each item was such a head.
-pub(crate) async fn skip_dead(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<Results<bool>, sqlx::Error> {
-    if ids.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut rows = load(tx, ids.clone()).await?;
-    let mut results = Vec::with_capacity(ids.len());
-    let mut dead_heads = Vec::new();
-    for id in ids {
-        let dead = rows.remove(&id).filter(|row| row.state == WorkState::Dead);
-        let dead_head = dead.filter(|row| !row.lanes.is_empty()).map(|row| (row.ordinal, row.lanes));
-        results.push(Ok(dead_head.is_some()));
-        dead_heads.extend(dead_head);
-    }
-    leave_lanes(tx, dead_heads).await?;
-    Ok(results)
+pub(super) async fn skip_dead(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
+    let row = load(tx, vec![id]).await?.remove(&id);
+    let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
+    leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
+    Ok(true)
 }
 
 /// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.

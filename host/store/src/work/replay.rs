@@ -27,9 +27,10 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::journal::{self, Inheritance};
-use crate::transaction::{Results, Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::{Store, StoreError};
 
-/// Result of [`Store::replay`](crate::Store::replay).
+/// Result of [`Store::replay`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayOutcome {
     /// A child with this id was created.
@@ -156,23 +157,28 @@ struct Plan {
     dead_heads: Vec<(i64, LaneIds)>,
 }
 
-/// Applies replays in order.
-pub(crate) async fn apply(
-    tx: &mut Transaction<'_>,
-    batches: Vec<Vec<Replay>>,
-) -> Result<Results<Vec<ReplayOutcome>>, sqlx::Error> {
-    if batches.is_empty() {
-        return Ok(Vec::new());
+impl Store {
+    /// Replays finished WorkItems that have no child yet, in one transaction. The children join their lanes in the
+    /// order of `batch`, which is also the order of the results.
+    ///
+    /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
+    pub async fn replay(&self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
+        self.write_rows("replay", batch.len(), move |tx| Box::pin(apply(tx, batch))).await
     }
-    let mut locked = LockedRows::load(tx, batches.iter().flatten().map(|request| request.parent).collect()).await?;
-    locked.resolve_generations(tx, &batches).await?;
+
+    /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.
+    pub async fn skip_dead(&self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.write("skip_dead", move |tx| Box::pin(finalize::skip_dead(tx, id))).await
+    }
+}
+
+async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, sqlx::Error> {
+    let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
+    locked.resolve_generations(tx, &batch).await?;
     let mut plan = Plan::default();
-    let mut results = Vec::with_capacity(batches.len());
-    for batch in &batches {
-        results.push(Ok(batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect()));
-    }
+    let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
     plan.store(tx).await?;
-    Ok(results)
+    Ok(outcomes)
 }
 
 impl LockedRows {
@@ -190,13 +196,9 @@ impl LockedRows {
         })
     }
 
-    async fn resolve_generations(
-        &mut self,
-        tx: &mut Transaction<'_>,
-        batches: &[Vec<Replay>],
-    ) -> Result<(), sqlx::Error> {
+    async fn resolve_generations(&mut self, tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<(), sqlx::Error> {
         let key = |request: &Replay| Some((self.parents.get(&request.parent)?.scope.pack.clone(), request.generation));
-        let keys: HashSet<_> = batches.iter().flatten().filter_map(key).collect();
+        let keys: HashSet<_> = batch.iter().filter_map(key).collect();
         for (pack, requested) in keys {
             if let Some(number) = tx.connection.read_optional(SELECT_GENERATION, values![&pack, requested]).await? {
                 self.generations.insert((pack, requested), number);

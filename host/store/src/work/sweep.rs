@@ -15,7 +15,7 @@ use crate::engine::connection::Connection;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
-use crate::transaction::{Results, Scope, Transaction};
+use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
 /// Maximum number of lanes of each kind checked per sweep.
@@ -40,8 +40,18 @@ pub struct SweepCursor {
 }
 
 impl Store {
+    /// Checks the next few lanes that have blocked items and repairs the stuck ones. The cursor wraps around at the
+    /// end.
+    pub async fn sweep_lanes(&self, from: SweepCursor) -> Result<Sweep, StoreError> {
+        let (mut sweep, suspects) = self.find_suspect_lanes(from).await?;
+        if !suspects.is_empty() {
+            sweep.repaired = self.write("sweep", move |tx| Box::pin(repair_all(tx, suspects))).await?;
+        }
+        Ok(sweep)
+    }
+
     /// Scans a page of blocked lanes and returns those that appear to need repair.
-    pub(crate) async fn find_suspect_lanes(&self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
+    async fn find_suspect_lanes(&self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
         let mut reader = self.reader().await?;
         let mut sweep = Sweep::default();
         let mut suspects = Vec::new();
@@ -80,7 +90,7 @@ impl SweepCursor {
 
 /// A lane that appears stuck, and its first blocked item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Suspect {
+struct Suspect {
     kind: LaneKind,
     lane_id: i64,
     first: i64,
@@ -172,18 +182,14 @@ fn decode_observation(kind: LaneKind, columns: &mut Columns<'_>) -> Result<Obser
     })
 }
 
-/// Repairs the suspects that are still stuck. Returns the number of repairs for each sweep.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, sweeps: Vec<Vec<Suspect>>) -> Result<Results<u64>, sqlx::Error> {
-    let mut results = Vec::with_capacity(sweeps.len());
-    for suspects in sweeps {
-        let mut repaired = 0;
-        // Repair sequentially, because one repair can change the correct state of another lane.
-        for suspect in suspects {
-            repaired += u64::from(repair(tx, suspect).await?);
-        }
-        results.push(Ok(repaired));
+/// Repairs the suspects that are still stuck, and returns their number.
+async fn repair_all(tx: &mut Transaction<'_>, suspects: Vec<Suspect>) -> Result<u64, sqlx::Error> {
+    let mut repaired = 0;
+    // Repair sequentially, because one repair can change the correct state of another lane.
+    for suspect in suspects {
+        repaired += u64::from(repair(tx, suspect).await?);
     }
-    Ok(results)
+    Ok(repaired)
 }
 
 async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, sqlx::Error> {

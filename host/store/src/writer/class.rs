@@ -2,8 +2,6 @@
 
 use strum::{IntoStaticStr, VariantArray};
 
-use super::requests::Control;
-
 /// A kind of write with its own queue and, on a database server, its own connections. Listed by priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
@@ -20,7 +18,7 @@ pub(crate) enum WriteClass {
     Claim,
     /// Retention, repairs and operator commands.
     Maintenance,
-    /// Deliveries and sends. They come last, so that new work never delays existing work.
+    /// Webhooks and sends. They come last, so that new work never delays existing work.
     Intake,
 }
 
@@ -44,21 +42,4 @@ impl WriteClass {
 /// Returns the maximum number of write connections to a server, given [`crate::StoreOptions::writers`].
 pub(crate) fn connections_max(writers: u32) -> u32 {
     WriteClass::VARIANTS.iter().map(|class| class.connections(writers)).sum()
-}
-
-impl Control {
-    pub(super) fn class(&self) -> WriteClass {
-        match self {
-            Self::Shard(..) | Self::Heartbeat(..) | Self::Renew(..) | Self::SetGate(..) | Self::Probe(..) => {
-                WriteClass::Lease
-            }
-            Self::Record(..) | Self::Expire(..) => WriteClass::Outcome,
-            Self::Sequence(..) => WriteClass::Feed,
-            Self::Admit(..) | Self::ReserveRates(..) => WriteClass::Admission,
-            Self::Finish(..) => WriteClass::Finish,
-            Self::Claim(..) => WriteClass::Claim,
-            Self::Send(..) => WriteClass::Intake,
-            _ => WriteClass::Maintenance,
-        }
-    }
 }

@@ -32,10 +32,7 @@ const CONFLICTS: &str = "forebay_store_conflicts_total";
 
 /// Registers descriptions for the store's metrics.
 pub fn describe_metrics() {
-    describe_counter!(
-        "forebay_store_deferrals_total",
-        "Deliveries and finishes resubmitted because their lane was busy"
-    );
+    describe_counter!("forebay_store_deferrals_total", "Webhooks and finishes resubmitted because their lane was busy");
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
     crate::gauges::describe();
     crate::health::describe();

@@ -24,10 +24,10 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::group::Group;
-use crate::ShardId;
 use crate::engine::file_identity::FileIdentity;
 use crate::error::StoreError;
-use crate::messages::feed::{FeedUpdate, FeedUpdates};
+use crate::sharding::ShardId;
+use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
 
 const SYNC_SECONDS: &str = "forebay_store_sync_seconds";
 

@@ -1,26 +1,14 @@
 //! The set of requests that share one commit.
 
-use tokio::sync::OwnedSemaphorePermit;
-
-use super::queue::Request;
-use super::requests::{Batches, Control, Reply, RetryMode};
+use super::requests::{Batches, Request, RetryMode};
 use crate::error::StoreError;
 use crate::transaction::Transaction;
-use crate::work::contention::{Attempt, Attempted};
-use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
 
 /// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
 const ROWS_MAX: usize = 1_024;
 
 /// Total body size at which a group is full.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-
-/// A webhook in the writer's queue. Its byte permit is released when the reply is sent.
-pub(crate) struct QueuedWebhook {
-    pub(crate) attempt: Attempt<EncodedWebhook>,
-    pub(crate) reply: Reply<Attempted<EncodedWebhook, EnqueueOutcome>>,
-    pub(crate) permit: OwnedSemaphorePermit,
-}
 
 /// The requests of one transaction.
 #[derive(Default)]
@@ -32,22 +20,9 @@ pub(crate) struct Group {
 
 impl Group {
     pub(super) fn push(&mut self, request: Request) {
-        match request {
-            Request::Control(control) => self.push_control(control),
-            Request::Webhook(entry) => self.push_webhook(entry),
-        }
-    }
-
-    fn push_webhook(&mut self, entry: QueuedWebhook) {
-        self.rows += entry.attempt.request.webhook.events.len();
-        self.body_bytes += entry.attempt.request.webhook.bytes();
-        self.batches.webhooks.push_with_permit(entry.attempt, entry.reply, entry.permit);
-    }
-
-    fn push_control(&mut self, control: Control) {
-        self.rows += control.rows();
-        self.body_bytes += control.body_bytes();
-        self.batches.push(control);
+        self.rows += request.rows();
+        self.body_bytes += request.body_bytes();
+        self.batches.push(request);
     }
 
     pub(crate) fn rows(&self) -> usize {

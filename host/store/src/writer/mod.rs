@@ -8,33 +8,30 @@
 
 pub(super) mod class;
 pub(super) mod commit;
-pub(super) mod group;
-pub(super) mod operation;
-mod queue;
-pub(super) mod requests;
-pub(super) mod task;
-
 pub(super) mod connection;
 pub(super) mod durability;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) mod faults;
+pub(super) mod group;
+pub(super) mod operation;
+mod queue;
+pub(super) mod requests;
+mod task;
 pub(super) mod wal_checkpoint;
 
 use std::sync::Arc;
 
 use forebay_platform::env::Env;
 use strum::VariantArray as _;
-use tokio::sync::{Mutex, Semaphore, oneshot, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 
 use self::class::WriteClass;
 use self::connection::{Connector, WriterConnection};
 use self::durability::{Durability, Notifiers, SyncBarrier};
 #[cfg(any(test, feature = "test-util"))]
 use self::faults::FaultInjector;
-use self::group::QueuedWebhook;
-use self::queue::{Inbox, Queue, Request};
-pub(super) use self::requests::Control;
-use self::requests::Reply;
+use self::queue::{Inbox, Queue};
+use self::requests::{Reply, Request};
 use self::task::{Task, TaskDeps};
 use crate::StoreOptions;
 use crate::engine::readers::ReaderPool;
@@ -44,13 +41,13 @@ use crate::engine::server::Server;
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::health::Health;
-use crate::shards::Partitions;
+use crate::sharding::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
 use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
 
 /// Capacity of each queue except intake's. When it is full, senders wait in FIFO order.
-const CONTROL_REQUESTS_MAX: usize = 1_024;
+const QUEUED_REQUESTS_MAX: usize = 1_024;
 
 /// Handle for submitting requests to the writer tasks.
 pub(super) struct Writer {
@@ -130,7 +127,7 @@ impl Writer {
     fn add_queues(&mut self, classes: &[WriteClass], options: &StoreOptions) -> Arc<Mutex<Inbox>> {
         let mut inbox = Inbox::default();
         for &class in classes {
-            let capacity = if class == WriteClass::Intake { options.queue_requests_max } else { CONTROL_REQUESTS_MAX };
+            let capacity = if class == WriteClass::Intake { options.queue_requests_max } else { QUEUED_REQUESTS_MAX };
             self.queues.push(inbox.add(class, capacity));
         }
         Arc::new(Mutex::new(inbox))
@@ -179,9 +176,9 @@ impl Writer {
         let bytes = u32::try_from(attempt.request.webhook.bytes()).unwrap_or(u32::MAX).min(self.bytes_max);
         let permit = Arc::clone(&self.bytes).try_acquire_many_owned(bytes);
         let permit = permit.map_err(|_| StoreError::Busy { queue: "bytes" })?;
-        let (reply, response) = oneshot::channel();
+        let (reply, response) = Reply::channel(Some(permit));
         let _queued = self.queued_bytes.raise(bytes);
-        self.queue(WriteClass::Intake).try_send(Request::Webhook(QueuedWebhook { attempt, reply, permit }))?;
+        self.queue(WriteClass::Intake).try_send(Request::Enqueue(attempt, reply))?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         // A sender must not be able to make the host unready with the content of its requests.
         if !matches!(result, Err(StoreError::Unstorable(_) | StoreError::InvalidState(_))) {
@@ -194,9 +191,9 @@ impl Writer {
         &self.queues[class as usize]
     }
 
-    /// Returns the number of queued requests other than webhooks.
+    /// Returns the number of queued requests in all classes but intake.
     #[cfg(any(test, feature = "test-util"))]
-    pub(super) fn queued_controls(&self) -> usize {
+    pub(super) fn queued_requests(&self) -> usize {
         self.queues[..WriteClass::Intake as usize].iter().map(Queue::len).sum()
     }
 
@@ -206,13 +203,12 @@ impl Writer {
         self.queue(WriteClass::Intake).len()
     }
 
-    /// Submits a control request and waits for the result.
-    pub(super) async fn control<A>(&self, request: impl FnOnce(Reply<A>) -> Control) -> Result<A, StoreError> {
-        let (reply, response) = oneshot::channel();
-        let control = request(reply);
-        let operation = (&control).into();
-        let queue = self.queue(control.class());
-        queue.send(Request::Control(control)).await?;
+    /// Submits any request but a webhook and waits for the result. Also waits if the queue is full.
+    pub(super) async fn submit<Q, A>(&self, variant: fn(Q, Reply<A>) -> Request, request: Q) -> Result<A, StoreError> {
+        let (reply, response) = Reply::channel(None);
+        let request = variant(request, reply);
+        let operation = request.name();
+        self.queue(request.class()).send(request).await?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         self.health.record(operation, result.as_ref().err());
         result

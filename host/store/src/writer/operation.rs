@@ -1,32 +1,58 @@
-//! Rare writes, which gain nothing from batching and so need no request type of their own.
+//! Writes that carry their own code, and so need no request type of their own.
 
 use std::any::Any;
 use std::sync::Arc;
 
+use forebay_core::model::ids::MessageId;
 use futures_util::future::BoxFuture;
 
+use super::class::WriteClass;
+use crate::messages::transitions::MessageSet;
 use crate::transaction::{Results, Transaction};
 
-/// Number of ordinals of each kind that an operation may allocate.
-pub(super) const ROWS_MAX: usize = 256;
-
-/// Applies a request within a transaction. It runs again if the transaction is retried.
-pub(crate) type Apply<Q, A> = for<'t> fn(&'t mut Transaction<'_>, Q) -> BoxFuture<'t, Result<A, sqlx::Error>>;
-
-/// The result of an [`Operation`].
+/// The result of an [`Operation`] or a [`Command`].
 pub(crate) type Output = Box<dyn Any + Send>;
 
-/// A request together with its [`Apply`] function.
-pub(crate) type Operation =
-    Arc<dyn for<'t> Fn(&'t mut Transaction<'_>) -> BoxFuture<'t, Result<Output, sqlx::Error>> + Send + Sync>;
+type Pending<'t, A> = BoxFuture<'t, Result<A, sqlx::Error>>;
 
-pub(crate) fn new<Q: Clone + Send + Sync + 'static, A: Send + 'static>(request: Q, apply: Apply<Q, A>) -> Operation {
-    Arc::new(move |tx| {
-        let output = apply(tx, request.clone());
-        Box::pin(async move { Ok(Box::new(output.await?) as Output) })
-    })
+/// The code of an [`Operation`]. Each attempt of the transaction runs a clone of it.
+pub(crate) trait Apply<A>:
+    for<'t> FnOnce(&'t mut Transaction<'_>) -> Pending<'t, A> + Clone + Send + Sync + 'static
+{
 }
 
+impl<A, F> Apply<A> for F where
+    F: for<'t> FnOnce(&'t mut Transaction<'_>) -> Pending<'t, A> + Clone + Send + Sync + 'static
+{
+}
+
+type ErasedApply = dyn for<'t> Fn(&'t mut Transaction<'_>) -> Pending<'t, Output> + Send + Sync;
+
+/// A rare write. It shares a commit with other requests, but no statements.
+#[derive(Clone)]
+pub(crate) struct Operation {
+    pub(super) name: &'static str,
+    pub(super) class: WriteClass,
+    pub(super) rows: usize,
+    apply: Arc<ErasedApply>,
+}
+
+impl Operation {
+    pub(crate) fn new<A: Send + 'static>(
+        name: &'static str,
+        class: WriteClass,
+        rows: usize,
+        apply: impl Apply<A>,
+    ) -> Self {
+        let apply: Arc<ErasedApply> = Arc::new(move |tx| {
+            let output = apply.clone()(tx);
+            Box::pin(async move { Ok(Box::new(output.await?) as Output) })
+        });
+        Self { name, class, rows, apply }
+    }
+}
+
+/// Runs operations in order.
 pub(super) async fn apply(
     tx: &mut Transaction<'_>,
     operations: Vec<Operation>,
@@ -34,7 +60,15 @@ pub(super) async fn apply(
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
         tx.load_time().await?;
-        results.push(Ok(operation(tx).await?));
+        results.push(Ok((operation.apply)(tx).await?));
     }
     Ok(results)
+}
+
+/// A change to messages that needs no shard lease. The messages of all commands are loaded and saved together.
+#[derive(Clone)]
+pub(crate) struct Command {
+    pub(crate) name: &'static str,
+    pub(crate) ids: Vec<MessageId>,
+    pub(crate) apply: Arc<dyn Fn(&mut MessageSet<'_>) -> Output + Send + Sync>,
 }

@@ -6,15 +6,10 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::class::WriteClass;
-use super::group::{Group, QueuedWebhook};
-use super::requests::Control;
+use super::group::Group;
+use super::requests::Request;
 use crate::error::StoreError;
 use crate::gauges::{Level, LevelGuard};
-
-pub(super) enum Request {
-    Control(Control),
-    Webhook(QueuedWebhook),
-}
 
 /// The sending half of a queue.
 pub(super) struct Queue {

@@ -32,7 +32,7 @@ use crate::engine::schema::DataDir;
 use crate::engine::timeouts::TransactionTimeouts;
 use crate::error::StoreError;
 use crate::gauges::Level;
-use crate::shards::Partitions;
+use crate::sharding::Partitions;
 
 /// Time after which a commit lets another task of its class start the next group. Until then that group grows, so a
 /// fast database gets few large transactions and a distant one gets overlapping ones.

@@ -1,5 +1,6 @@
 //! Installing, activating and draining pack generations.
 
+use crate::packs::install::{Chunk, store_chunk};
 use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
 
@@ -178,11 +179,8 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
 #[tokio::test]
 async fn orphaned_chunks_are_removed_after_grace_period() {
     let fixture = start().await;
-    let orphan =
-        crate::packs::install::Chunk { digest: [9; 32], position: 0, bytes: patterned_bytes(10), now: fixture.now() };
-    let store =
-        async |chunk| fixture.store.writer.control(|reply| crate::writer::Control::StoreChunk(chunk, reply)).await;
-    store(orphan).await.unwrap();
+    let orphan = Chunk { digest: [9; 32], position: 0, bytes: patterned_bytes(10), now: fixture.now() };
+    fixture.store.write("test", move |tx| Box::pin(store_chunk(tx, orphan))).await.unwrap();
     let orphans = async || {
         let mut reader = fixture.store.reader().await.unwrap();
         let sql = "SELECT count(*) FROM component_chunk WHERE digest = ?";

@@ -134,7 +134,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
     let stale = Finish { epoch: 0, ..fixture.finish_request(&items[0], done(vec![])) };
     let first = fixture.store.finish(stale);
     let unblock = async {
-        while fixture.store.queued_controls() < 20 {
+        while fixture.store.queued_requests() < 20 {
             tokio::task::yield_now().await;
         }
         raw.unlock().await;

@@ -3,7 +3,7 @@
 use forebay_core::model::message::AfterAttempt;
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tokio::sync::{Barrier, oneshot};
+use tokio::sync::Barrier;
 
 use super::publishing::{admit, record, schedule_message};
 use super::*;
@@ -12,15 +12,16 @@ use crate::engine::values::values;
 use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};
-use crate::writer::requests::{Batches, Control, RetryMode};
+use crate::writer::requests::{Batches, Reply, Request, RetryMode};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
 async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T>) -> T {
     let barrier = Arc::new(Barrier::new(2));
-    let stuck = store.write(Arc::clone(&barrier), |_, barrier| {
+    let inside = Arc::clone(&barrier);
+    let stuck = store.write("test", move |_| {
         Box::pin(async move {
-            barrier.wait().await;
-            barrier.wait().await;
+            inside.wait().await;
+            inside.wait().await;
             Ok(())
         })
     });
@@ -82,13 +83,13 @@ async fn lasting_conflict_fails_only_its_own_request() {
     let fixture = start().await;
     let store = &fixture.store;
     let messages = fixture.emit((0..40).map(|_| fixture.message("sink", START)).collect()).await;
-    let conflict = store.write((), |tx, ()| {
+    let conflict = store.write("test", |tx| {
         Box::pin(tx.connection.write_expecting("UPDATE shard SET epoch = 0 WHERE id < 0", values![], 1))
     });
     let mut group =
         Box::pin(async { tokio::join!(conflict, join_all(messages.iter().map(|id| store.cancel(*id, START)))) });
     let queue_all = async {
-        while store.queued_controls() <= messages.len() {
+        while store.queued_requests() <= messages.len() {
             assert!(futures_util::poll!(&mut group).is_pending());
             tokio::task::yield_now().await;
         }
@@ -129,8 +130,8 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
     let heartbeat = Heartbeat { host: fixture.host_id(), duration: LEASE, now: START };
     let mut group = Batches::default();
-    group.push(Control::Shard(renewal, oneshot::channel().0));
-    group.push(Control::Heartbeat(heartbeat, oneshot::channel().0));
+    group.push(Request::Shard(renewal, Reply::channel(None).0));
+    group.push(Request::Heartbeat(heartbeat, Reply::channel(None).0));
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
     let context = TxContext { shard_count: fixture.store.shard_count(), stripe: 0, database_clock: false };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);

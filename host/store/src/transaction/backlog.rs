@@ -35,11 +35,11 @@ pub(crate) struct SendBacklog(BTreeMap<String, i64>);
 
 impl SendBacklog {
     /// Adds the query for `tenants` to `reads`. Pass its results to [`Self::receive`].
-    pub(super) fn look_up<'a>(reads: &mut ReadBatch, tenants: impl Iterator<Item = &'a TenantName>) -> ReadHandle {
+    pub(crate) fn look_up<'a>(reads: &mut ReadBatch, tenants: impl Iterator<Item = &'a TenantName>) -> ReadHandle {
         reads.push(&SELECT, sorted(tenants.map(TenantName::as_str).chain([TOTAL]).collect()), Values::bind_one)
     }
 
-    pub(super) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
         let mut counts = BTreeMap::new();
         for (key, count) in results.decode(handle, <(String, i64)>::read)? {
             *counts.entry(key).or_default() += count;
@@ -47,14 +47,14 @@ impl SendBacklog {
         Ok(Self(counts))
     }
 
-    pub(super) fn add(&mut self, tenant: &TenantName, messages: i64) {
+    pub(crate) fn add(&mut self, tenant: &TenantName, messages: i64) {
         for key in [TOTAL, tenant.as_str()] {
             *self.0.entry(key.to_owned()).or_default() += messages;
         }
     }
 
     /// Returns `true` if `tenant` would still be below its share of `limit` before the last of `messages`.
-    pub(super) fn has_room(&self, tenant: &TenantName, messages: i64, limit: u64) -> bool {
+    pub(crate) fn has_room(&self, tenant: &TenantName, messages: i64, limit: u64) -> bool {
         let [held, total] = [tenant.as_str(), TOTAL].map(|key| self.0.get(key).unwrap_or(&0) + messages - 1);
         held / HELD_PER_FREE_MAX < (-total).saturating_add_unsigned(limit)
     }

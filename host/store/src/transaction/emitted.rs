@@ -1,0 +1,36 @@
+//! New messages that a transaction has accepted but not stored yet.
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use sha2::{Digest, Sha256};
+
+/// A new message and the WorkItem that emitted it, if any.
+pub(crate) struct EmittedMessage {
+    pub(crate) event_id: Option<EventId>,
+    pub(crate) work_item_id: Option<WorkItemId>,
+    /// The idempotency key of a message that is sent directly, and its position among that key's messages.
+    pub(crate) key: Option<(SendKey, u32)>,
+    pub(crate) tenant: TenantName,
+    /// Queue class of the emitting WorkItem, which actions inherit.
+    pub(crate) queue_class: QueueClass,
+    pub(crate) message: NewMessage,
+    pub(crate) now: Timestamp,
+}
+
+/// An idempotency key, and the content that it stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SendKey {
+    pub(crate) id: [u8; 32],
+    pub(crate) fingerprint: [u8; 32],
+}
+
+impl SendKey {
+    /// Creates a key within `tenant`. Reusing it with another `fingerprint` is a conflict.
+    pub fn new(tenant: &TenantName, key: &str, fingerprint: [u8; 32]) -> Self {
+        // A tenant contains no colon.
+        Self { id: Sha256::digest(format!("{tenant}:{key}")).into(), fingerprint }
+    }
+}
