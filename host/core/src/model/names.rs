@@ -262,7 +262,7 @@ impl fmt::Debug for DestinationName {
 
 text_form!(
     DestinationName,
-    string_schema().pattern(Some(format!("^({FLOW_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}$")))
+    string_schema().pattern(Some(format!("^({TIMER_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}$")))
 );
 
 fn is_valid_name(text: &str) -> bool {
