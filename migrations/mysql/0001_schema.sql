@@ -55,7 +55,7 @@ CREATE TABLE receipt (
     pack          VARCHAR(63) NOT NULL,
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
-    route_lane BIGINT NOT NULL DEFAULT 0,
+    in_route_lane BIGINT NOT NULL DEFAULT 0,
     traceparent   VARCHAR(55),
     content_type  TEXT NOT NULL,
     headers       MEDIUMBLOB NOT NULL
@@ -65,9 +65,9 @@ CREATE TABLE event (
     ordinal        BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     id             BINARY(16) NOT NULL,
     receipt        BIGINT NOT NULL,
-    tenant      VARCHAR(63) NOT NULL,
+    tenant         VARCHAR(63) NOT NULL,
     route          VARCHAR(63) NOT NULL,
-    dedup_key   VARCHAR(512) NOT NULL,
+    dedup_key      VARCHAR(512) NOT NULL,
     source_key     VARCHAR(512),
     event_type     VARCHAR(128),
     anomalies      BIGINT NOT NULL DEFAULT 0,
@@ -100,7 +100,7 @@ CREATE TABLE event_body (
 
 CREATE TABLE lane (
     id           BIGINT NOT NULL PRIMARY KEY,
-    tenant    VARCHAR(63) NOT NULL,
+    tenant       VARCHAR(63) NOT NULL,
     pack         VARCHAR(63) NOT NULL,
     kind         BIGINT NOT NULL,
     `key`        VARCHAR(576) NOT NULL,
@@ -114,14 +114,14 @@ CREATE TABLE work_item (
     id                    BINARY(16) NOT NULL,
     event_id              BINARY(16) NOT NULL,
     work_type             BIGINT NOT NULL,
-    tenant             VARCHAR(63) NOT NULL,
+    tenant                VARCHAR(63) NOT NULL,
     pack                  VARCHAR(63) NOT NULL,
     generation            BIGINT NOT NULL,
     state                 BIGINT NOT NULL,
     queue_class           BIGINT NOT NULL DEFAULT 1,
-    turn                  BIGINT NOT NULL,
+    sort_key              BIGINT NOT NULL,
     source_lane_id        BIGINT,
-    route_lane_id      BIGINT,
+    route_lane_id         BIGINT,
     lane_ordinal          BIGINT NOT NULL,
     blockers              BIGINT NOT NULL DEFAULT 0,
     run_after             BIGINT NOT NULL,
@@ -145,9 +145,10 @@ CREATE TABLE work_item (
     projection_active_key VARCHAR(512),
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
-    ready_tenant       VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
+    pending_steps         BIGINT NOT NULL DEFAULT 0,
+    ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
-    waiting_route      BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
+    waiting_route         BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
     dead_event            BIGINT AS (
@@ -158,7 +159,7 @@ CREATE TABLE work_item (
         WHEN state = 5 THEN -finished_at END
     ) VIRTUAL,
     UNIQUE KEY work_item_id (id),
-    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id),
+    KEY work_item_claim (pack, work_type, generation, state, queue_class, ready_tenant, sort_key, run_after, created_at, id),
     KEY work_item_waiting_source (waiting_source, lane_ordinal),
     KEY work_item_waiting_route (waiting_route, lane_ordinal),
     UNIQUE KEY work_item_child (replay_of),
@@ -209,7 +210,7 @@ CREATE TABLE flow_input (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE source_state (
-    tenant  VARCHAR(63) NOT NULL,
+    tenant     VARCHAR(63) NOT NULL,
     pack       VARCHAR(63) NOT NULL,
     source_key VARCHAR(512) NOT NULL,
     updated_at BIGINT NOT NULL,
@@ -227,11 +228,11 @@ CREATE TABLE timer (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE schedule_tick (
-    tenant VARCHAR(63) NOT NULL,
-    pack      VARCHAR(63) NOT NULL,
-    name      VARCHAR(63) NOT NULL,
-    tick      BIGINT NOT NULL,
-    cadence   TEXT NOT NULL,
+    tenant  VARCHAR(63) NOT NULL,
+    pack    VARCHAR(63) NOT NULL,
+    name    VARCHAR(63) NOT NULL,
+    tick    BIGINT NOT NULL,
+    cadence TEXT NOT NULL,
     PRIMARY KEY (tenant, pack, name)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -264,7 +265,7 @@ CREATE TABLE message (
     event_id            BINARY(16),
     work_item_id        BINARY(16),
     event_type          VARCHAR(128),
-    tenant           VARCHAR(63) NOT NULL,
+    tenant              VARCHAR(63) NOT NULL,
     destination         VARCHAR(127) NOT NULL,
     ordering_key        TEXT,
     state               BIGINT NOT NULL,
@@ -353,8 +354,8 @@ CREATE TABLE message_counter (
 
 CREATE TABLE send_counter (
     tenant VARCHAR(63) NOT NULL,
-    stripe    BIGINT NOT NULL,
-    count     BIGINT NOT NULL,
+    stripe BIGINT NOT NULL,
+    count  BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -387,7 +388,7 @@ CREATE TABLE service_window (
     ended_at    BIGINT NOT NULL,
     claims      BIGINT NOT NULL,
     gap_max_ms  BIGINT NOT NULL,
-    tenant   VARCHAR(63) NOT NULL,
+    tenant      VARCHAR(63) NOT NULL,
     destination VARCHAR(127) NOT NULL,
     PRIMARY KEY (shard, started_at),
     KEY service_window_by_tenant (tenant)
@@ -438,7 +439,7 @@ INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));
 
 CREATE TABLE resource (
     kind       VARCHAR(63) NOT NULL,
-    tenant  VARCHAR(63) NOT NULL,
+    tenant     VARCHAR(63) NOT NULL,
     name       VARCHAR(63) NOT NULL,
     document   MEDIUMTEXT NOT NULL,
     id         BIGINT NOT NULL,
@@ -471,7 +472,7 @@ CREATE TABLE rate_bucket (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE incident (
-    tenant   VARCHAR(63) NOT NULL,
+    tenant      VARCHAR(63) NOT NULL,
     kind        VARCHAR(63) NOT NULL,
     subject     VARCHAR(127) NOT NULL,
     count       BIGINT NOT NULL,
@@ -490,7 +491,7 @@ INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
 CREATE TABLE destination_gate (
     destination VARCHAR(127) NOT NULL,
-    tenant   VARCHAR(63) NOT NULL,
+    tenant      VARCHAR(63) NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
@@ -514,9 +515,9 @@ CREATE TABLE legacy_event (
     ordinal         BIGINT NOT NULL PRIMARY KEY,
     id              VARCHAR(36) NOT NULL,
     pack            VARCHAR(63) NOT NULL,
-    tenant       VARCHAR(63) NOT NULL,
+    tenant          VARCHAR(63) NOT NULL,
     route           VARCHAR(63) NOT NULL,
-    dedup_key    VARCHAR(512) NOT NULL,
+    dedup_key       VARCHAR(512) NOT NULL,
     source_key      VARCHAR(512),
     event_type      VARCHAR(128),
     received_at     BIGINT NOT NULL,
@@ -529,7 +530,7 @@ CREATE TABLE legacy_event (
     execution_owner VARCHAR(16) NOT NULL DEFAULT 'event',
     mirror          VARCHAR(16) NOT NULL,
     queue_class     BIGINT NOT NULL,
-    route_lane   BIGINT NOT NULL,
+    in_route_lane   BIGINT NOT NULL,
     coalesces       VARCHAR(63),
     projection_lane VARCHAR(576),
     content_type    MEDIUMTEXT NOT NULL,
@@ -557,7 +558,7 @@ CREATE TABLE audit_entry (
     address    VARCHAR(255) NOT NULL,
     operation  VARCHAR(255) NOT NULL,
     path       MEDIUMTEXT NOT NULL,
-    tenant  VARCHAR(63),
+    tenant     VARCHAR(63),
     details    MEDIUMTEXT NOT NULL,
     status     BIGINT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

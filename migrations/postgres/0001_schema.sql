@@ -52,7 +52,7 @@ CREATE TABLE receipt (
     pack          TEXT COLLATE "C" NOT NULL,
     generation    BIGINT NOT NULL,
     received_at   BIGINT NOT NULL,
-    route_lane BIGINT NOT NULL DEFAULT 0,
+    in_route_lane BIGINT NOT NULL DEFAULT 0,
     traceparent   TEXT,
     content_type  TEXT NOT NULL,
     headers       BYTEA NOT NULL
@@ -62,9 +62,9 @@ CREATE TABLE event (
     ordinal        BIGINT PRIMARY KEY,
     id             BYTEA NOT NULL,
     receipt        BIGINT NOT NULL,
-    tenant      TEXT COLLATE "C" NOT NULL,
+    tenant         TEXT COLLATE "C" NOT NULL,
     route          TEXT COLLATE "C" NOT NULL,
-    dedup_key   TEXT COLLATE "C" NOT NULL,
+    dedup_key      TEXT COLLATE "C" NOT NULL,
     source_key     TEXT COLLATE "C",
     event_type     TEXT COLLATE "C",
     anomalies      BIGINT NOT NULL DEFAULT 0,
@@ -99,7 +99,7 @@ CREATE TABLE event_body (
 
 CREATE TABLE lane (
     id           BIGINT PRIMARY KEY,
-    tenant    TEXT COLLATE "C" NOT NULL,
+    tenant       TEXT COLLATE "C" NOT NULL,
     pack         TEXT COLLATE "C" NOT NULL,
     kind         BIGINT NOT NULL,
     key          TEXT COLLATE "C" NOT NULL,
@@ -113,14 +113,14 @@ CREATE TABLE work_item (
     id                    BYTEA NOT NULL,
     event_id              BYTEA NOT NULL,
     work_type             BIGINT NOT NULL,
-    tenant             TEXT COLLATE "C" NOT NULL,
+    tenant                TEXT COLLATE "C" NOT NULL,
     pack                  TEXT COLLATE "C" NOT NULL,
     generation            BIGINT NOT NULL,
     state                 BIGINT NOT NULL,
     queue_class           BIGINT NOT NULL DEFAULT 1,
-    turn                  BIGINT NOT NULL,
+    sort_key              BIGINT NOT NULL,
     source_lane_id        BIGINT,
-    route_lane_id      BIGINT,
+    route_lane_id         BIGINT,
     lane_ordinal          BIGINT NOT NULL,
     blockers              BIGINT NOT NULL DEFAULT 0,
     run_after             BIGINT NOT NULL,
@@ -144,11 +144,12 @@ CREATE TABLE work_item (
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
-    ready_tenant       TEXT COLLATE "C" GENERATED ALWAYS AS (
+    pending_steps         BIGINT NOT NULL DEFAULT 0,
+    ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
     ) STORED,
     waiting_source        BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN source_lane_id END) STORED,
-    waiting_route      BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN route_lane_id END) STORED,
+    waiting_route         BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN route_lane_id END) STORED,
     handoff_action        BIGINT GENERATED ALWAYS AS (CASE WHEN replay_of IS NULL THEN action END) STORED,
     dead_event            BIGINT GENERATED ALWAYS AS (
         CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
@@ -162,7 +163,7 @@ CREATE TABLE work_item (
 
 -- The condition on `pack` keeps lookups by key and state from scanning this index.
 CREATE INDEX work_item_claim
-ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id)
+ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, sort_key, run_after, created_at, id)
 WHERE state IN (1, 2, 3) AND pack IS NOT NULL;
 CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
 CREATE INDEX work_item_waiting_route ON work_item (waiting_route, lane_ordinal)
@@ -214,7 +215,7 @@ CREATE TABLE flow_input (
 );
 
 CREATE TABLE source_state (
-    tenant  TEXT COLLATE "C" NOT NULL,
+    tenant     TEXT COLLATE "C" NOT NULL,
     pack       TEXT COLLATE "C" NOT NULL,
     source_key TEXT COLLATE "C" NOT NULL,
     updated_at BIGINT NOT NULL,
@@ -234,11 +235,11 @@ CREATE TABLE timer (
 CREATE INDEX timer_message ON timer (message_id);
 
 CREATE TABLE schedule_tick (
-    tenant TEXT COLLATE "C" NOT NULL,
-    pack      TEXT COLLATE "C" NOT NULL,
-    name      TEXT COLLATE "C" NOT NULL,
-    tick      BIGINT NOT NULL,
-    cadence   TEXT NOT NULL,
+    tenant  TEXT COLLATE "C" NOT NULL,
+    pack    TEXT COLLATE "C" NOT NULL,
+    name    TEXT COLLATE "C" NOT NULL,
+    tick    BIGINT NOT NULL,
+    cadence TEXT NOT NULL,
     PRIMARY KEY (tenant, pack, name)
 );
 
@@ -271,7 +272,7 @@ CREATE TABLE message (
     event_id            BYTEA,
     work_item_id        BYTEA,
     event_type          TEXT COLLATE "C",
-    tenant           TEXT COLLATE "C" NOT NULL,
+    tenant              TEXT COLLATE "C" NOT NULL,
     destination         TEXT COLLATE "C" NOT NULL,
     ordering_key        TEXT,
     state               BIGINT NOT NULL,
@@ -359,8 +360,8 @@ CREATE TABLE message_counter (
 
 CREATE TABLE send_counter (
     tenant TEXT COLLATE "C" NOT NULL,
-    stripe    BIGINT NOT NULL,
-    count     BIGINT NOT NULL,
+    stripe BIGINT NOT NULL,
+    count  BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
@@ -394,7 +395,7 @@ CREATE TABLE service_window (
     ended_at    BIGINT NOT NULL,
     claims      BIGINT NOT NULL,
     gap_max_ms  BIGINT NOT NULL,
-    tenant   TEXT COLLATE "C" NOT NULL,
+    tenant      TEXT COLLATE "C" NOT NULL,
     destination TEXT COLLATE "C" NOT NULL,
     PRIMARY KEY (shard, started_at)
 );
@@ -446,7 +447,7 @@ INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));
 
 CREATE TABLE resource (
     kind       TEXT COLLATE "C" NOT NULL,
-    tenant  TEXT COLLATE "C" NOT NULL,
+    tenant     TEXT COLLATE "C" NOT NULL,
     name       TEXT COLLATE "C" NOT NULL,
     document   TEXT NOT NULL,
     id         BIGINT NOT NULL,
@@ -480,7 +481,7 @@ CREATE TABLE rate_bucket (
 );
 
 CREATE TABLE incident (
-    tenant   TEXT COLLATE "C" NOT NULL,
+    tenant      TEXT COLLATE "C" NOT NULL,
     kind        TEXT COLLATE "C" NOT NULL,
     subject     TEXT COLLATE "C" NOT NULL,
     count       BIGINT NOT NULL,
@@ -499,7 +500,7 @@ INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 
 CREATE TABLE destination_gate (
     destination TEXT COLLATE "C" NOT NULL,
-    tenant   TEXT COLLATE "C" NOT NULL,
+    tenant      TEXT COLLATE "C" NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
     changed_at  BIGINT NOT NULL,
@@ -523,9 +524,9 @@ CREATE TABLE legacy_event (
     ordinal         BIGINT NOT NULL PRIMARY KEY,
     id              TEXT COLLATE "C" NOT NULL,
     pack            TEXT COLLATE "C" NOT NULL,
-    tenant       TEXT COLLATE "C" NOT NULL,
+    tenant          TEXT COLLATE "C" NOT NULL,
     route           TEXT COLLATE "C" NOT NULL,
-    dedup_key    TEXT COLLATE "C" NOT NULL,
+    dedup_key       TEXT COLLATE "C" NOT NULL,
     source_key      TEXT COLLATE "C",
     event_type      TEXT COLLATE "C",
     received_at     BIGINT NOT NULL,
@@ -538,7 +539,7 @@ CREATE TABLE legacy_event (
     execution_owner TEXT COLLATE "C" NOT NULL DEFAULT 'event',
     mirror          TEXT COLLATE "C" NOT NULL,
     queue_class     BIGINT NOT NULL,
-    route_lane   BIGINT NOT NULL,
+    in_route_lane   BIGINT NOT NULL,
     coalesces       TEXT COLLATE "C",
     projection_lane TEXT COLLATE "C",
     content_type    TEXT NOT NULL,
@@ -567,7 +568,7 @@ CREATE TABLE audit_entry (
     address    TEXT NOT NULL,
     operation  TEXT NOT NULL,
     path       TEXT NOT NULL,
-    tenant  TEXT,
+    tenant     TEXT,
     details    TEXT NOT NULL,
     status     BIGINT
 );

@@ -63,7 +63,7 @@ CREATE TABLE receipt (
     generation    INTEGER NOT NULL,
     received_at   INTEGER NOT NULL,
     -- Whether the Events are ordered in their route's route lane.
-    route_lane INTEGER NOT NULL DEFAULT 0 CHECK (route_lane IN (0, 1)),
+    in_route_lane INTEGER NOT NULL DEFAULT 0 CHECK (in_route_lane IN (0, 1)),
     -- The W3C trace context, if there is one.
     traceparent   TEXT,
     content_type  TEXT NOT NULL,
@@ -74,9 +74,9 @@ CREATE TABLE event (
     ordinal        INTEGER PRIMARY KEY,
     id             BLOB NOT NULL,
     receipt        INTEGER NOT NULL,
-    tenant      TEXT NOT NULL,
+    tenant         TEXT NOT NULL,
     route          TEXT NOT NULL,
-    dedup_key   TEXT NOT NULL,
+    dedup_key      TEXT NOT NULL,
     source_key     TEXT,
     event_type     TEXT,
     anomalies      INTEGER NOT NULL DEFAULT 0,
@@ -120,9 +120,9 @@ CREATE TABLE event_body (
 -- A FIFO queue of WorkItems. Both enqueue and completion update this row.
 CREATE TABLE lane (
     id           INTEGER PRIMARY KEY,
-    tenant    TEXT NOT NULL,
+    tenant       TEXT NOT NULL,
     pack         TEXT NOT NULL,
-    -- 1 source, 2 delivery, 3 projection (keyed by `route:source`).
+    -- 1 source, 2 route, 3 projection (keyed by `route:source`).
     kind         INTEGER NOT NULL,
     key          TEXT NOT NULL,
     -- Ordinal of the claimable WorkItem, or NULL if the lane is empty.
@@ -140,19 +140,19 @@ CREATE TABLE work_item (
     event_id              BLOB NOT NULL,
     -- 1 connector_event, 2 workflow_action_apply.
     work_type             INTEGER NOT NULL CHECK (work_type = ordinal & 15),
-    tenant             TEXT NOT NULL,
+    tenant                TEXT NOT NULL,
     pack                  TEXT NOT NULL,
     generation            INTEGER NOT NULL,
     -- -1 waiting, 0 blocked, 1 ready, 2 delayed, 3 processing, 4 done, 5 dead.
     state                 INTEGER NOT NULL CHECK (state BETWEEN -1 AND 5),
     -- 0 interactive, 1 default, 2 bulk.
     queue_class           INTEGER NOT NULL DEFAULT 1 CHECK (queue_class BETWEEN 0 AND 2),
-    -- Sort key for claims: `lane_ordinal` when ready, `run_after` when delayed, the lease expiry when processing.
-    -- When waiting, the number of outstanding steps.
-    turn                  INTEGER NOT NULL,
+    -- Orders the claimable items of one state: the time in milliseconds at which a delay or lease expires if the item
+    -- is delayed or processing, and `lane_ordinal` otherwise.
+    sort_key              INTEGER NOT NULL,
     -- An item can be in two lanes, at the same position in each. It is blocked until it is the head of both.
     source_lane_id        INTEGER,
-    route_lane_id      INTEGER,
+    route_lane_id         INTEGER,
     lane_ordinal          INTEGER NOT NULL,
     blockers              INTEGER NOT NULL DEFAULT 0 CHECK (blockers BETWEEN 0 AND 2),
     run_after             INTEGER NOT NULL,
@@ -185,10 +185,12 @@ CREATE TABLE work_item (
     action                INTEGER,
     -- Size of the item's steps, or 0 if it has none.
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
+    -- Number of steps that a waiting item waits for. 0 in all other states.
+    pending_steps         INTEGER NOT NULL DEFAULT 0,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
-    ready_tenant       TEXT AS (CASE WHEN state = 1 THEN tenant ELSE '' END) VIRTUAL,
+    ready_tenant          TEXT AS (CASE WHEN state = 1 THEN tenant ELSE '' END) VIRTUAL,
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
-    waiting_route      INTEGER AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
+    waiting_route         INTEGER AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        INTEGER AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     -- The Event's ordinal if the item is dead and has not been replayed.
     dead_event            INTEGER AS (
@@ -204,7 +206,7 @@ CREATE TABLE work_item (
 
 -- Items that are claimable now or once a delay or lease expires. Of a lane, this only contains the head.
 CREATE INDEX work_item_claim
-ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, turn, run_after, created_at, id)
+ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, sort_key, run_after, created_at, id)
 WHERE state IN (1, 2, 3);
 
 -- Blocked items by lane. The first one is the head's successor.
@@ -271,7 +273,7 @@ CREATE TABLE flow_input (
 
 -- What a pack remembers about a source.
 CREATE TABLE source_state (
-    tenant  TEXT NOT NULL,
+    tenant     TEXT NOT NULL,
     pack       TEXT NOT NULL,
     source_key TEXT NOT NULL,
     updated_at INTEGER NOT NULL,
@@ -293,12 +295,12 @@ CREATE INDEX timer_message ON timer (message_id);
 
 -- The last tick of each schedule.
 CREATE TABLE schedule_tick (
-    tenant TEXT NOT NULL,
-    pack      TEXT NOT NULL,
-    name      TEXT NOT NULL,
-    tick      INTEGER NOT NULL,
+    tenant  TEXT NOT NULL,
+    pack    TEXT NOT NULL,
+    name    TEXT NOT NULL,
+    tick    INTEGER NOT NULL,
     -- The interval or cron expression that produced the tick.
-    cadence   TEXT NOT NULL,
+    cadence TEXT NOT NULL,
     PRIMARY KEY (tenant, pack, name)
 ) STRICT, WITHOUT ROWID;
 
@@ -340,7 +342,7 @@ CREATE TABLE message (
     work_item_id        BLOB,
     -- The message's own type, if it has one.
     event_type          TEXT,
-    tenant           TEXT NOT NULL,
+    tenant              TEXT NOT NULL,
     -- A destination name, or `timer:<pack>`.
     destination         TEXT NOT NULL,
     ordering_key        TEXT,
@@ -456,8 +458,8 @@ CREATE TABLE message_counter (
 -- Unfinished messages that no flow emitted, summed over stripes. The empty tenant holds the total.
 CREATE TABLE send_counter (
     tenant TEXT NOT NULL,
-    stripe    INTEGER NOT NULL,
-    count     INTEGER NOT NULL,
+    stripe INTEGER NOT NULL,
+    count  INTEGER NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) STRICT, WITHOUT ROWID;
 
@@ -494,7 +496,7 @@ CREATE TABLE service_window (
     ended_at    INTEGER NOT NULL,
     claims      INTEGER NOT NULL,
     gap_max_ms  INTEGER NOT NULL,
-    tenant   TEXT NOT NULL,
+    tenant      TEXT NOT NULL,
     destination TEXT NOT NULL,
     PRIMARY KEY (shard, started_at)
 ) STRICT, WITHOUT ROWID;
@@ -556,7 +558,7 @@ INSERT INTO store_identity (id) VALUES (randomblob(16));
 CREATE TABLE resource (
     kind       TEXT NOT NULL,
     -- Empty if the resource belongs to no tenant.
-    tenant  TEXT NOT NULL,
+    tenant     TEXT NOT NULL,
     name       TEXT NOT NULL,
     -- JSON. Secret fields are encrypted.
     document   TEXT NOT NULL,
@@ -600,7 +602,7 @@ CREATE TABLE rate_bucket (
 -- Problems to report in operational events.
 CREATE TABLE incident (
     -- Empty for a shared credential.
-    tenant   TEXT NOT NULL,
+    tenant      TEXT NOT NULL,
     kind        TEXT NOT NULL,
     -- Name of the pack, destination or credential.
     subject     TEXT NOT NULL,
@@ -624,7 +626,7 @@ INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
 -- Gates that are paused (1) or closed (2). An empty tenant applies the gate to the whole destination.
 CREATE TABLE destination_gate (
     destination TEXT NOT NULL,
-    tenant   TEXT NOT NULL,
+    tenant      TEXT NOT NULL,
     gate        INTEGER NOT NULL CHECK (gate BETWEEN 1 AND 2),
     reason      TEXT,
     changed_at  INTEGER NOT NULL,
@@ -654,9 +656,9 @@ CREATE TABLE legacy_event (
     ordinal         INTEGER NOT NULL PRIMARY KEY,
     id              TEXT NOT NULL,
     pack            TEXT NOT NULL,
-    tenant       TEXT NOT NULL,
+    tenant          TEXT NOT NULL,
     route           TEXT NOT NULL,
-    dedup_key    TEXT NOT NULL,
+    dedup_key       TEXT NOT NULL,
     source_key      TEXT,
     event_type      TEXT,
     received_at     INTEGER NOT NULL,
@@ -671,7 +673,7 @@ CREATE TABLE legacy_event (
     mirror          TEXT NOT NULL,
     -- The route's rules at admission. `projection_lane` is a lane key.
     queue_class     INTEGER NOT NULL,
-    route_lane   INTEGER NOT NULL,
+    in_route_lane   INTEGER NOT NULL,
     coalesces       TEXT,
     projection_lane TEXT,
     content_type    TEXT NOT NULL,
@@ -703,7 +705,7 @@ CREATE TABLE audit_entry (
     address    TEXT NOT NULL,
     operation  TEXT NOT NULL,
     path       TEXT NOT NULL,
-    tenant  TEXT,
+    tenant     TEXT,
     details    TEXT NOT NULL,
     status     INTEGER
 ) STRICT, WITHOUT ROWID;

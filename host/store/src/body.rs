@@ -73,6 +73,8 @@ impl Part {
     }
 }
 
+crate::engine::from_row!(Part { codec, bytes });
+
 impl FromColumns for Part {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self { codec: columns.next()?, bytes: columns.next()? })

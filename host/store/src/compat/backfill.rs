@@ -38,7 +38,7 @@ const GENERATION: &str = "SELECT coalesce(nullif(active_generation, 0), \
 static LOCK: Statement = Statement::lock(
     "(ordinal)",
     "SELECT event.received_at, event.ordinal, event.status, event.id, event.tenant, event.route, event.source_key, \
-     event.queue_class, event.route_lane, event.coalesces, event.projection_lane IS NOT NULL, event.mirror = 'none' \
+     event.queue_class, event.in_route_lane, event.coalesces, event.projection_lane IS NOT NULL, event.mirror = 'none' \
      FROM requested {join} legacy_event AS event {index:PRIMARY} ON event.ordinal = requested.ordinal",
     Lock::Update,
 );

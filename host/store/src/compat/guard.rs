@@ -69,7 +69,7 @@ impl SchemaStage {
     pub(super) fn is_head(self) -> String {
         let mut sql = format!(
             "NOT EXISTS ({EARLIER} AND earlier.source_key = event.source_key) \
-             AND (event.route_lane = 0 OR NOT EXISTS ({EARLIER} AND earlier.route = event.route))"
+             AND (event.in_route_lane = 0 OR NOT EXISTS ({EARLIER} AND earlier.route = event.route))"
         );
         if self != Self::NoWorkItems {
             for lane in [SOURCE_LANE, ROUTE_LANE, PROJECTION_LANE] {

@@ -26,7 +26,7 @@ static LOCK_MODES: Statement = Statement::lock(
 
 static INSERT: Statement = Statement::insert(
     "legacy_event (ordinal, id, pack, tenant, route, dedup_key, source_key, event_type, received_at, mirror, \
-     queue_class, route_lane, coalesces, projection_lane, content_type, headers, body)",
+     queue_class, in_route_lane, coalesces, projection_lane, content_type, headers, body)",
     Conflict::Fail,
 );
 

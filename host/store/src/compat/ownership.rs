@@ -46,7 +46,7 @@ static TRANSFER: Statement = Statement::update(
 
 static POSTPONE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
-    sql!("state = {delayed}, turn = held.due_at, run_after = held.due_at, lease_token = NULL, note = held.reason"),
+    sql!("state = {delayed}, sort_key = held.due_at, run_after = held.due_at, lease_token = NULL, note = held.reason"),
     "held (ordinal, seen_state, seen_epoch, due_at, reason)",
     "work_item.ordinal = held.ordinal AND work_item.state = held.seen_state AND work_item.epoch = held.seen_epoch",
 );
@@ -60,7 +60,7 @@ static LANES: Statement = Statement::select(
 static CONVERGE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     "state = ended.outcome, ignored = ended.is_ignored, finished_at = ended.ended_at, note = ended.remark, \
-     failure_class = ended.class, failure_message = ended.message, turn = lane_ordinal, route_lane_id = NULL, \
+     failure_class = ended.class, failure_message = ended.message, sort_key = lane_ordinal, route_lane_id = NULL, \
      source_lane_id = NULL, projection_active_key = NULL",
     "ended (ordinal, seen_state, outcome, is_ignored, ended_at, remark, class, message)",
     "work_item.ordinal = ended.ordinal AND work_item.state = ended.seen_state AND work_item.epoch = 0",

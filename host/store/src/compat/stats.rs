@@ -18,7 +18,7 @@ use crate::engine::values::{Values, values};
 use crate::query::live::Precision;
 
 const MIRROR_COLUMNS: &str = sql!(
-    "work_item.state, CASE WHEN work_item.state = {ready} OR work_item.state = {delayed} AND work_item.turn <= ? \
+    "work_item.state, CASE WHEN work_item.state = {ready} OR work_item.state = {delayed} AND work_item.sort_key <= ? \
      THEN 1 ELSE 0 END AS item_due, CASE WHEN work_item.projection_active_key IS NULL THEN 0 ELSE 1 END AS is_active"
 );
 

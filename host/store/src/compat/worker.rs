@@ -277,7 +277,7 @@ impl Claimer {
              CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END \
              FROM legacy_event AS head JOIN legacy_event AS event ON event.pack = head.pack AND {UNFINISHED} \
              AND event.tenant = head.tenant \
-             AND (event.source_key = head.source_key OR head.route_lane = 1 AND event.route = head.route) \
+             AND (event.source_key = head.source_key OR head.in_route_lane = 1 AND event.route = head.route) \
              WHERE head.ordinal = ? AND head.coalesces IS NOT NULL {IN_ORDER}"
         );
         let waiting: Vec<(PackName, i64, bool)> = tx.connection.read_all(&sql, values![completed, RUN_MAX]).await?;

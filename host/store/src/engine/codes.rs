@@ -113,6 +113,19 @@ const FRAGMENTS: &[(&str, &str)] = &[
     ),
 ];
 
+/// Returns the SQL for the placeholder `{name}`.
+pub(super) const fn constant(name: &str) -> Option<&'static str> {
+    let mut index = 0;
+    while index < CODES.len() + FRAGMENTS.len() {
+        let (known, sql) = if index < CODES.len() { CODES[index] } else { FRAGMENTS[index - CODES.len()] };
+        if super::syntax::equals(known, name) {
+            return Some(sql);
+        }
+        index += 1;
+    }
+    None
+}
+
 /// Expands `{name}` placeholders in an SQL string at compile time.
 macro_rules! sql {
     ($template:expr $(,)?) => {{

@@ -1,32 +1,36 @@
 //! A connection to any engine, which buffers statements until a result is needed.
 //!
 //! `BEGIN` and writes are sent, in order, with the next query or the commit. A transaction that reads once and then
-//! writes therefore takes two round trips. All SQL is a [template](super::template).
+//! writes therefore takes two round trips.
 
 use forebay_core::model::time::Timestamp;
 use futures_util::future::BoxFuture;
-use sqlx::sqlite::{SqliteConnection, SqliteQueryResult};
+use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteQueryResult};
 use sqlx::{AssertSqlSafe, Executor as _};
 
 use super::dialect::Engine;
 pub(crate) use super::request::CommitError;
-use super::request::{COMMIT, Command, Output, Response};
-use super::row::{FromColumns, Row};
+use super::request::{Command, Output, Response};
+use super::row::{FromColumns, FromRow, Row, Rows};
 use super::session::Session;
-use super::values::{Values, values};
+use super::sql::{Query, query};
+use super::values::Values;
 use crate::LeaseClock;
-
-const BEGIN_SQLITE: &str = "BEGIN IMMEDIATE";
 
 /// Maximum number of statements that SQLite prepares and caches as one.
 const SQLITE_SCRIPT_MAX: usize = 16;
 
 const SELECT_NOW: &str = "SELECT {now}";
 
+/// The future of a request. It does not hold the iterator of queries, which would keep callers from being `Send`.
+type Pending<'a, T> = BoxFuture<'a, Result<T, sqlx::Error>>;
+
 /// A borrowed connection. Dropping it discards buffered writes.
 pub(crate) struct Connection<'c> {
     target: Target<'c>,
     buffered: Vec<Command<'static>>,
+    /// Position in `buffered` of the query for `time`.
+    time_query: Option<usize>,
     time: Option<Timestamp>,
 }
 
@@ -46,7 +50,7 @@ impl<'c> Connection<'c> {
     }
 
     fn new(target: Target<'c>) -> Self {
-        Self { target, buffered: Vec::new(), time: None }
+        Self { target, buffered: Vec::new(), time_query: None, time: None }
     }
 }
 
@@ -73,24 +77,27 @@ impl Connection<'_> {
     }
 
     /// Begins a transaction with the next request.
-    pub(crate) async fn begin(&mut self) -> Result<(), sqlx::Error> {
+    pub(crate) fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(_) => self.buffered.insert(0, Command::plain(BEGIN_SQLITE)),
+            Target::Sqlite(_) => {
+                self.buffered.insert(0, Command::Begin);
+                self.time_query = self.time_query.map(|position| position + 1);
+            }
             Target::Server(session) => session.begin(),
         }
-        Ok(())
     }
 
     /// Sends the buffered writes and commits.
     pub(crate) async fn commit(&mut self) -> Result<(), CommitError> {
-        self.run(vec![Command::plain(COMMIT)]).await.map(drop)
+        self.run(vec![Command::Commit]).await.map(drop)
     }
 
     /// Discards buffered writes and rolls back.
     pub(crate) async fn rollback(&mut self) -> Result<(), sqlx::Error> {
         let unsent = std::mem::take(&mut self.buffered);
+        self.time_query = None;
         match &mut self.target {
-            Target::Sqlite(_) if unsent.first().is_some_and(|command| command.template == BEGIN_SQLITE) => Ok(()),
+            Target::Sqlite(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
             Target::Sqlite(_) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
         }
@@ -98,7 +105,8 @@ impl Connection<'_> {
 
     /// Reads the database's clock with the next request.
     pub(crate) fn request_time(&mut self) {
-        self.buffer(Command::plain(SELECT_NOW));
+        self.time_query = Some(self.buffered.len());
+        self.buffer(query!(SELECT_NOW));
     }
 
     /// Returns the result of [`Connection::request_time`], once a request has been sent.
@@ -108,7 +116,7 @@ impl Connection<'_> {
 
     /// Buffers a write whose result is not needed.
     pub(crate) async fn write(&mut self, sql: &'static str, values: Values) -> Result<(), sqlx::Error> {
-        self.buffer(Command::new(sql, values));
+        self.buffer_old(Command::new(sql, values), None);
         Ok(())
     }
 
@@ -119,12 +127,69 @@ impl Connection<'_> {
         values: Values,
         rows: usize,
     ) -> Result<(), sqlx::Error> {
-        self.buffer(Command { expected_rows: Some(rows), ..Command::new(sql, values) });
+        self.buffer_old(Command::new(sql, values), Some(rows));
         Ok(())
     }
 
-    pub(super) fn buffer(&mut self, command: Command<'static>) {
+    pub(super) fn buffer_old(&mut self, mut command: Command<'static>, rows: Option<usize>) {
+        if let Command::Old { expected_rows, .. } = &mut command {
+            *expected_rows = rows;
+        }
         self.buffered.push(command);
+    }
+
+    /// Buffers writes whose results are not needed.
+    pub(crate) fn buffer(&mut self, queries: impl IntoIterator<Item = Query>) {
+        self.buffered.extend(Command::from_queries(queries));
+    }
+
+    /// Buffers compare-and-swaps. Unless each query matches one row, the request stops there with a conflict.
+    pub(crate) fn buffer_exact(&mut self, queries: impl IntoIterator<Item = Query>) {
+        for mut command in Command::from_queries(queries) {
+            if let Command::Query { query, expected_rows } = &mut command {
+                *expected_rows = Some(query.rows());
+            }
+            self.buffered.push(command);
+        }
+    }
+
+    /// Like [`Connection::buffer_exact`], for one query that must match `rows` rows.
+    pub(crate) fn buffer_expecting(&mut self, query: Query, rows: usize) {
+        self.buffered.push(Command::Query { query, expected_rows: Some(rows) });
+    }
+
+    /// Executes writes and returns the number of matched rows, whether or not they changed.
+    pub(crate) fn modify(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, u64> {
+        self.send(Command::from_queries(queries), |outputs| Ok(outputs.iter().map(|output| output.affected).sum()))
+    }
+
+    /// Returns the rows of `queries`, for the caller to decode.
+    pub(crate) fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Rows> {
+        self.send(Command::from_queries(queries), |outputs| Ok(rows(outputs)))
+    }
+
+    /// Decodes all rows of `queries` as `T`.
+    pub(crate) fn query_all<T: FromRow>(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Vec<T>> {
+        self.send(Command::from_queries(queries), |outputs| rows(outputs).all(T::from_row))
+    }
+
+    /// Decodes the first row of `query` as `T`, if there is one.
+    pub(crate) async fn query_optional<T: FromRow>(&mut self, query: Query) -> Result<Option<T>, sqlx::Error> {
+        self.query(query).await?.optional(T::from_row)
+    }
+
+    /// Decodes the first row of `query` as `T`. Fails with [`sqlx::Error::RowNotFound`] if there is none.
+    pub(crate) async fn query_one<T: FromRow>(&mut self, query: Query) -> Result<T, sqlx::Error> {
+        self.query(query).await?.one(T::from_row)
+    }
+
+    /// Like [`Connection::run`], but leaves the buffer alone if there are no `commands`.
+    fn send<T: 'static>(
+        &mut self,
+        commands: Vec<Command<'static>>,
+        convert: fn(Vec<Output>) -> Result<T, sqlx::Error>,
+    ) -> Pending<'_, T> {
+        Box::pin(async move { convert(if commands.is_empty() { Vec::new() } else { self.run(commands).await? }) })
     }
 
     /// Sends the buffered statements, if there are any.
@@ -158,7 +223,7 @@ impl Connection<'_> {
 
     /// Decodes all rows of a query as `T`.
     pub(crate) async fn read_all<T: FromColumns>(&mut self, sql: &str, values: Values) -> Result<Vec<T>, sqlx::Error> {
-        self.fetch_all(sql, values).await?.iter().map(Row::read).collect()
+        self.fetch_all(sql, values).await?.iter().map(Row::read_positional).collect()
     }
 
     /// Decodes the first row of a query as `T`, if there is one.
@@ -167,7 +232,7 @@ impl Connection<'_> {
         sql: &str,
         values: Values,
     ) -> Result<Option<T>, sqlx::Error> {
-        self.fetch_optional(sql, values).await?.as_ref().map(Row::read).transpose()
+        self.fetch_optional(sql, values).await?.as_ref().map(Row::read_positional).transpose()
     }
 
     /// Decodes the first row of a query as `T`. Fails with [`sqlx::Error::RowNotFound`] if there is none.
@@ -181,7 +246,7 @@ impl Connection<'_> {
     pub(super) fn run<'a>(&'a mut self, commands: Vec<Command<'a>>) -> BoxFuture<'a, Result<Vec<Output>, CommitError>> {
         Box::pin(async move {
             let mut all: Vec<Command<'a>> = std::mem::take(&mut self.buffered);
-            let (buffered, clock) = (all.len(), all.iter().rposition(|command| command.template == SELECT_NOW));
+            let (buffered, clock) = (all.len(), self.time_query.take());
             all.extend(commands);
             let mut outputs = match &mut self.target {
                 Target::Sqlite(connection) => run_sqlite(connection, all).await?,
@@ -196,6 +261,10 @@ impl Connection<'_> {
     }
 }
 
+fn rows(outputs: Vec<Output>) -> Rows {
+    Rows(outputs.into_iter().flat_map(|output| output.rows).collect())
+}
+
 /// Executes `commands` as a few scripts.
 ///
 /// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
@@ -206,7 +275,7 @@ async fn run_sqlite(
 ) -> Result<Vec<Output>, CommitError> {
     let mut outputs = Vec::with_capacity(commands.len());
     let joins = |pair: &[Command<'_>]| {
-        pair[0].template == BEGIN_SQLITE || pair[1].template == COMMIT || !(pair[0].is_sized || pair[1].is_sized)
+        matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
     };
     while outputs.len() < commands.len() {
         let rest = &mut commands[outputs.len()..];
@@ -221,15 +290,9 @@ async fn run_script(
     connection: &mut SqliteConnection,
     commands: &mut [Command<'_>],
 ) -> Result<Vec<Output>, CommitError> {
-    let (mut sql, mut values) = (String::new(), Values::default());
-    for command in commands.iter_mut() {
-        command.render(&mut sql, Engine::Sqlite).map_err(CommitError::BeforeCommit)?;
-        values.append(std::mem::take(&mut command.values));
-        if let Some(rows) = command.expected_rows {
-            values.push(rows as u64);
-        }
-    }
-    let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), values.into_sqlite()));
+    let (mut sql, mut arguments) = (String::new(), SqliteArguments::default());
+    commands.iter_mut().for_each(|command| command.prepare(&mut sql, &mut arguments));
+    let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), arguments));
     Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, commands)
 }
 
@@ -240,6 +303,6 @@ pub(crate) async fn database_now(
 ) -> Result<Option<Timestamp>, sqlx::Error> {
     match (connection.engine(), lease_clock) {
         (Engine::Sqlite, _) | (_, LeaseClock::Host) => Ok(None),
-        (_, LeaseClock::Database) => connection.read_one(SELECT_NOW, values![]).await.map(Some),
+        (_, LeaseClock::Database) => connection.query_one(query!(SELECT_NOW)).await.map(Some),
     }
 }

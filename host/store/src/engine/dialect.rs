@@ -48,14 +48,14 @@ impl Engine {
     }
 
     /// Like [`Engine::select`], with one variant for all servers.
-    pub(crate) fn pick<T: Copy>(self, sqlite: T, server: T) -> T {
-        self.select(sqlite, server, server)
+    pub(crate) fn pick<T>(self, sqlite: T, server: T) -> T {
+        if self.is_server() { server } else { sqlite }
     }
 
     /// Like [`Engine::select`], with one variant for SQLite and PostgreSQL. These have partial indexes where the MySQL
     /// family indexes a generated column.
-    pub(crate) fn unless_mysql<T: Copy>(self, standard: T, mysql: T) -> T {
-        self.select(standard, mysql, standard)
+    pub(crate) fn unless_mysql<T>(self, standard: T, mysql: T) -> T {
+        if matches!(self, Engine::MySql { .. }) { mysql } else { standard }
     }
 }
 
@@ -73,6 +73,22 @@ pub(crate) enum Lock {
 }
 
 impl Lock {
+    /// Appends the locking clause of a `SELECT`. Only PostgreSQL can restrict it to one `table`.
+    pub(super) fn render(self, sql: &mut String, engine: Engine, table: Option<&str>) {
+        sql.push_str(match (self, engine) {
+            (Lock::None, _) | (_, Engine::Sqlite) => return,
+            (Lock::Share, Engine::MySql { shared_locks: true, .. }) => "LOCK IN SHARE MODE",
+            (Lock::Share, Engine::Postgres) => "FOR SHARE",
+            (Lock::Share | Lock::Update | Lock::SkipLocked, _) => "FOR UPDATE",
+        });
+        if let (Some(table), Engine::Postgres) = (table, engine) {
+            sql.extend([" OF ", table]);
+        }
+        if self == Lock::SkipLocked && engine.skips_locked() {
+            sql.push_str(" SKIP LOCKED");
+        }
+    }
+
     /// Returns the locking clause to append to a `SELECT`.
     pub(super) const fn clause(self, engine: Engine) -> &'static str {
         match (self, engine) {

@@ -1,6 +1,55 @@
 //! Low-level database access: connections, portable statements, value encoding and the schema.
 //!
 //! The logic for WorkItems, messages and shards builds on this module, which must not depend on it.
+//!
+//! # Statements
+//!
+//! A statement is one string literal with the whole text. [`query!`] binds values to its parameters by name, and checks
+//! the names at compile time. Result columns are decoded by name too (see [`FromRow`]).
+//!
+//! ```ignore
+//! const PAGE: &str = "SELECT ordinal, id FROM message WHERE tenant = :tenant AND ordinal > :after LIMIT :limit";
+//!
+//! let page: Vec<Entry> = connection.query_all(query!(PAGE, tenant, after, limit = PAGE_ROWS)).await?;
+//! ```
+//!
+//! Write the SQL that SQLite and PostgreSQL share, with keywords in upper case and `` `name` `` for a quoted identifier.
+//! `ON CONFLICT`, `greatest`, `least` and the locking clauses `FOR SHARE`, `FOR UPDATE` and `FOR UPDATE SKIP LOCKED` are
+//! translated for each engine. `OF table` restricts a lock on PostgreSQL, whereas MySQL locks all joined rows.
+//! Placeholders cover the remaining differences:
+//!
+//! | placeholder | meaning |
+//! |---|---|
+//! | `{ready}` and so on | an enum's code, or another constant from [`codes`] |
+//! | `{join}` | an inner join in the order written |
+//! | `{index:NAME}` | after a table: the index that MySQL must use. It would scan a small table, and lock every row |
+//! | `{indexed_by:NAME}` | the same, for SQLite too |
+//! | `(SELECT {min}(column) FROM ..)` | the first value in an index range; `{max}` for the last |
+//! | `{now}` | the database's clock in Unix milliseconds |
+//! | `{div}` | integer division |
+//! | `{int}(:name)` | an argument of a function that takes a 32-bit integer |
+//!
+//! # Batches
+//!
+//! Wherever a [`Query`] is expected, an iterator of queries can be passed. They share a round trip, and none is sent if
+//! the iterator is empty. Consecutive queries are merged into one statement if it has one of these forms:
+//!
+//! ```sql
+//! SELECT id, head FROM {batch} {join} lane ON id = :id FOR UPDATE OF lane
+//! SELECT id FROM lane WHERE tenant = :tenant LIMIT :limit {union_all}
+//! UPDATE lane SET head = :head FROM {batch} WHERE id = :id AND head = :old_head
+//! INSERT INTO lane (id, head) VALUES {batch} ON CONFLICT (id) DO UPDATE SET head = excluded.head
+//! DELETE FROM lane WHERE id IN {batch}
+//! ```
+//!
+//! - `{batch}` is a table with a row for each query, and the parameters are its columns. In an `INSERT` or a `DELETE`,
+//!   they have the names of the listed columns.
+//! - A `SELECT` must not aggregate, sort or limit across the batch, because PostgreSQL runs it once for each row. Use
+//!   `{union_all}` to give each row its own limit. Rows are locked in batch order, but returned in any order.
+//! - After waiting for a lock, PostgreSQL reads only the locked row again. Read dependent rows in a later statement.
+//! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column.
+//! - On SQLite, a batch is padded with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first
+//!   column is NULL.
 
 pub(super) mod codes;
 pub(super) mod connection;
@@ -15,7 +64,10 @@ pub(super) mod headers;
 mod literal;
 mod probe;
 mod request;
+mod sql;
+mod syntax;
 mod template;
+mod translate;
 
 pub(super) mod file_identity;
 pub(super) mod migrations;
@@ -27,6 +79,15 @@ pub(super) mod server;
 pub(super) mod session;
 pub(super) mod timeouts;
 pub(super) mod url;
+
+pub(crate) use self::connection::{Connection, database_now};
+pub(crate) use self::dialect::{Engine, Lock};
+pub(crate) use self::row::{FromRow, Row, Sum, columns, corrupt, from_row, row_struct};
+pub(crate) use self::sql::{Query, Sql, query};
+pub(crate) use self::statement::{ReadBatch, ReadHandle, ReadResults, sorted};
+#[cfg(test)]
+pub(crate) use self::translate::explainable;
+pub(crate) use self::values::Value;
 
 use self::migrations::MigrationReport;
 use self::url::DatabaseUrl;

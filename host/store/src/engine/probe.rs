@@ -82,7 +82,7 @@ impl Probe<'_> {
     }
 
     async fn is_atomic(&mut self) -> Result<bool, sqlx::Error> {
-        self.first.begin().await?;
+        self.first.begin();
         set(&mut self.first, &self.row, 7).await?;
         set(&mut self.first, "", 7).await?;
         let stopped = match self.first.commit().await {
@@ -94,9 +94,9 @@ impl Probe<'_> {
     }
 
     async fn blocks_writers(&mut self, lock: &'static Statement) -> Result<bool, sqlx::Error> {
-        self.first.begin().await?;
+        self.first.begin();
         get(&mut self.first, lock, &self.row).await?;
-        self.second.begin().await?;
+        self.second.begin();
         let contend = "SELECT last FROM sequence WHERE name = ? FOR UPDATE NOWAIT";
         let result = self.second.execute(contend, values![self.row.as_str()]).await;
         self.second.rollback().await?;
@@ -104,7 +104,7 @@ impl Probe<'_> {
     }
 
     async fn locks_latest_version(&mut self) -> Result<bool, sqlx::Error> {
-        self.first.begin().await?;
+        self.first.begin();
         get(&mut self.first, &READ, &self.row).await?;
         set(&mut self.second, &self.row, 2).await?;
         self.second.flush().await?;
@@ -116,9 +116,9 @@ impl Probe<'_> {
     }
 
     async fn skips_locked_rows(&mut self) -> Result<bool, sqlx::Error> {
-        self.first.begin().await?;
+        self.first.begin();
         get(&mut self.first, &SKIP, &self.row).await?;
-        self.second.begin().await?;
+        self.second.begin();
         Ok(get(&mut self.second, &SKIP, &self.row).await?.is_empty())
     }
 }

@@ -5,73 +5,151 @@ use std::borrow::Cow;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use sqlx::Either;
+use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::Engine;
 use super::errors::{self, Class};
 use super::row::Row;
+use super::session::REQUEST_BYTES_MAX;
+use super::sql::Query;
 use super::template;
-use super::values::Values;
+use super::values::{Value, Values};
 
-pub(super) const COMMIT: &str = "COMMIT";
-
-/// A template with its values.
-pub(super) struct Command<'a> {
-    pub(super) template: Cow<'a, str>,
-    pub(super) values: Values,
-    /// Number of rows that the statement must match.
-    pub(super) expected_rows: Option<usize>,
-    /// Whether the template is one of the sizes of a batched SQLite statement. These are already expanded.
-    pub(super) is_sized: bool,
+/// One statement of a request.
+pub(super) enum Command<'a> {
+    /// Begins a transaction on SQLite. A server's session does this by itself.
+    Begin,
+    Commit,
+    /// A statement with which a session sets itself up.
+    Setup(&'a str),
+    Query {
+        query: Query,
+        /// Number of rows that the statement must match.
+        expected_rows: Option<usize>,
+    },
+    Old {
+        template: Cow<'a, str>,
+        values: Values,
+        expected_rows: Option<usize>,
+        is_sized: bool,
+    },
 }
 
 impl<'a> Command<'a> {
     pub(super) fn new(template: impl Into<Cow<'a, str>>, values: Values) -> Self {
-        Self { template: template.into(), values, expected_rows: None, is_sized: false }
+        Self::Old { template: template.into(), values, expected_rows: None, is_sized: false }
     }
 
-    pub(super) fn plain(template: &'a str) -> Self {
-        Self::new(template, Values::default())
+    /// Returns the commands for `queries`, merged into batches of bounded size.
+    pub(super) fn from_queries(queries: impl IntoIterator<Item = Query>) -> Vec<Self> {
+        let (mut commands, mut bytes) = (Vec::new(), 0);
+        for query in queries {
+            let size = query.encoded_size();
+            match commands.last_mut() {
+                Some(Self::Query { query: batch, .. })
+                    if batch.can_merge(&query) && bytes + size <= REQUEST_BYTES_MAX =>
+                {
+                    batch.merge(query);
+                    bytes += size;
+                }
+                _ => {
+                    commands.push(Self::Query { query, expected_rows: None });
+                    bytes = size;
+                }
+            }
+        }
+        commands
+    }
+
+    /// Returns the statement as it was written. It contains no data.
+    pub(super) fn text(&self) -> &str {
+        match self {
+            Self::Begin => "BEGIN IMMEDIATE",
+            Self::Commit => "COMMIT",
+            Self::Setup(text) => text,
+            Self::Query { query, .. } => query.text(),
+            Self::Old { template, .. } => template,
+        }
+    }
+
+    /// Returns the approximate size in bytes.
+    pub(super) fn encoded_size(&self) -> usize {
+        self.text().len()
+            + match self {
+                Self::Query { query, .. } => query.encoded_size(),
+                Self::Old { values, .. } => values.encoded_size(),
+                Self::Begin | Self::Commit | Self::Setup(_) => 0,
+            }
+    }
+
+    pub(super) fn is_batched(&self) -> bool {
+        matches!(self, Self::Query { query, .. } if query.is_batched())
+            || matches!(self, Self::Old { is_sized: true, .. })
+    }
+
+    fn expected_rows(&self) -> Option<usize> {
+        match self {
+            Self::Query { expected_rows, .. } | Self::Old { expected_rows, .. } => *expected_rows,
+            Self::Begin | Self::Commit | Self::Setup(_) => None,
+        }
     }
 
     /// Returns `true` if a second statement checks the row count.
     fn has_separate_check(&self, engine: Engine) -> bool {
-        self.expected_rows.is_some() && engine != Engine::Postgres
+        self.expected_rows().is_some() && engine != Engine::Postgres
     }
 
-    /// Appends the SQL. No engine has an assertion in plain SQL, so a wrong row count provokes an unrelated error,
-    /// which [`Command::explain`] recognizes.
-    pub(super) fn render(&self, sql: &mut String, engine: Engine) -> Result<(), sqlx::Error> {
-        let Some(rows) = self.expected_rows else {
-            self.render_statement(sql, engine)?;
-            sql.push(';');
-            return Ok(());
-        };
-        sql.push_str(engine.select("", "", "WITH matched_rows AS ("));
-        self.render_statement(sql, engine)?;
-        let check = engine.select(
-            ";SELECT abs(-9223372036854775807 - (changes() <> ?));",
-            ";SELECT 9223372036854775807 + (ROW_COUNT() <> ?);",
-            " RETURNING 1) SELECT ('concurrent change, matched ' || count(*))::int8 FROM matched_rows \
-             HAVING count(*) <> ?;",
-        );
-        template::render(sql, engine, check, &[(rows as u64).into()])
-    }
-
-    fn render_statement(&self, sql: &mut String, engine: Engine) -> Result<(), sqlx::Error> {
-        if self.is_sized {
-            sql.push_str(&self.template);
-            return Ok(());
+    /// Appends the SQL for a server.
+    ///
+    /// No engine has an assertion in plain SQL, so a wrong row count provokes an unrelated error, which
+    /// [`Command::explain`] recognizes.
+    pub(super) fn render(&self, sql: &mut String, engine: Engine) {
+        if self.expected_rows().is_some() && engine == Engine::Postgres {
+            sql.push_str("WITH matched_rows AS (");
         }
-        template::render(sql, engine, &self.template, self.values.as_slice())
+        match self {
+            Self::Query { query, .. } => query.render(sql, engine),
+            Self::Old { template, values, .. } => template::render(sql, engine, template, values.as_slice()).unwrap(),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        match (self.expected_rows(), engine) {
+            (None, _) => sql.push(';'),
+            (Some(rows), Engine::Postgres) => sql.push_str(&format!(
+                " RETURNING 1) SELECT ('concurrent change, matched ' || count(*))::int8 FROM matched_rows \
+                 HAVING count(*) <> {rows};"
+            )),
+            (Some(rows), _) => sql.push_str(&format!(";SELECT 9223372036854775807 + (ROW_COUNT() <> {rows});")),
+        }
+    }
+
+    /// Like [`Command::render`], for SQLite. Moves the values to `arguments`.
+    pub(super) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
+        match self {
+            Self::Query { query, .. } => query.prepare(sql, arguments),
+            Self::Old { template, values, is_sized, .. } => {
+                if *is_sized {
+                    sql.push_str(template);
+                } else {
+                    template::render(sql, Engine::Sqlite, template, values.as_slice()).unwrap();
+                }
+                std::mem::take(values).bind(arguments);
+            }
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        sql.push(';');
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str("SELECT abs(-9223372036854775807 - (changes() <> ?));");
+            Value::from(rows).bind(arguments);
+        }
     }
 
     /// Converts an error that occurred after `completed` of this command's statements.
     fn explain(&self, engine: Engine, completed: usize, error: sqlx::Error) -> sqlx::Error {
         let in_check = completed == usize::from(self.has_separate_check(engine));
         let provoked = in_check && errors::code(&error).as_deref() == Some(engine.select("1", "1690", "22P02"));
-        match self.expected_rows.filter(|_| provoked) {
+        match self.expected_rows().filter(|_| provoked) {
             Some(rows) => {
-                let message = format!("concurrent modification: expected {rows} rows in `{:.120}`", self.template);
+                let message = format!("concurrent modification: expected {rows} rows in `{:.120}`", self.text());
                 match engine {
                     // There is no other writer, so a retry would fail again.
                     Engine::Sqlite => sqlx::Error::AnyDriverError(message.into()),
@@ -79,7 +157,7 @@ impl<'a> Command<'a> {
                 }
             }
             None if engine == Engine::Sqlite => error,
-            None => errors::redact(error, &self.template),
+            None => errors::redact(error, self.text()),
         }
     }
 }
@@ -152,9 +230,9 @@ impl Response {
             (None, None) if outputs.len() == 0 => return Ok(matched),
             (None, _) => sqlx::Error::Protocol("the results do not match the statements".to_owned()),
             (Some(error), Some(command)) => command.explain(engine, outputs.len(), error),
-            (Some(error), None) => errors::redact(error, COMMIT),
+            (Some(error), None) => errors::redact(error, Command::Commit.text()),
         };
-        let sent_commit = commands.last().is_some_and(|command| command.template == COMMIT);
+        let sent_commit = matches!(commands.last(), Some(Command::Commit));
         let stopped_early = matched.len() + 1 < commands.len() && errors::class(&error) != Class::Disconnected;
         if stopped_early || !sent_commit {
             return Err(CommitError::BeforeCommit(error));

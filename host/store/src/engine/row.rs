@@ -19,7 +19,7 @@ use metrics::counter;
 use sqlx::mysql::MySqlRow;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Decode, Row as _, Sqlite, Type};
+use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
 use super::{headers, literal};
 
@@ -46,8 +46,26 @@ pub(crate) enum Row {
 }
 
 impl Row {
+    /// Decodes the column `name`.
+    pub(crate) fn get<T: Column>(&self, name: &str) -> Result<T, sqlx::Error> {
+        self.at(match self {
+            Row::Sqlite(row) => column_index(row, name),
+            Row::MySql(row) => column_index(row, name),
+            Row::Postgres(row) => column_index(row, name),
+        }?)
+    }
+
+    /// Decodes `T` from the columns that it names.
+    pub(crate) fn read<T: FromRow>(&self) -> Result<T, sqlx::Error> {
+        T::from_row(self)
+    }
+
+    fn at<T: Column>(&self, index: usize) -> Result<T, sqlx::Error> {
+        self.try_get(index, &mut Vec::new())?.map_or_else(T::from_null, T::from_stored)
+    }
+
     /// Decodes the whole row as `T`.
-    pub(crate) fn read<T: FromColumns>(&self) -> Result<T, sqlx::Error> {
+    pub(crate) fn read_positional<T: FromColumns>(&self) -> Result<T, sqlx::Error> {
         self.decode(T::read)
     }
 
@@ -78,6 +96,124 @@ impl Row {
         }
     }
 }
+
+/// Looks `name` up in the map that the driver builds once per result set.
+fn column_index<R: sqlx::Row>(row: &R, name: &str) -> Result<usize, sqlx::Error>
+where
+    for<'n> &'n str: ColumnIndex<R>,
+{
+    let index = name.index(row)?;
+    debug_assert!(row.columns().iter().filter(|column| column.name() == name).count() == 1, "{name} is ambiguous");
+    Ok(index)
+}
+
+/// The rows that a query returned.
+pub(crate) struct Rows(pub(super) Vec<Row>);
+
+impl Rows {
+    /// Decodes every row.
+    pub(crate) fn all<T>(self, decode: impl FnMut(&Row) -> Result<T, sqlx::Error>) -> Result<Vec<T>, sqlx::Error> {
+        self.0.iter().map(decode).collect()
+    }
+
+    /// Decodes the first row, if there is one.
+    pub(crate) fn optional<T>(
+        self,
+        decode: impl FnOnce(&Row) -> Result<T, sqlx::Error>,
+    ) -> Result<Option<T>, sqlx::Error> {
+        self.0.first().map(decode).transpose()
+    }
+
+    /// Decodes the first row. Fails with [`sqlx::Error::RowNotFound`] if there is none.
+    pub(crate) fn one<T>(self, decode: impl FnOnce(&Row) -> Result<T, sqlx::Error>) -> Result<T, sqlx::Error> {
+        self.optional(decode)?.ok_or(sqlx::Error::RowNotFound)
+    }
+}
+
+/// A type that is decoded from a row. A [`Column`] is decoded from a row that has no other.
+///
+/// Implement it with [`row_struct!`] or [`from_row!`].
+pub(crate) trait FromRow: Sized + 'static {
+    fn from_row(row: &Row) -> Result<Self, sqlx::Error>;
+
+    /// Decodes the field `name` of a struct. A [`Column`] is read from the column of that name, and any other type
+    /// from the columns that it names itself.
+    fn from_field(row: &Row, _name: &str) -> Result<Self, sqlx::Error> {
+        Self::from_row(row)
+    }
+}
+
+impl<T: Column + 'static> FromRow for T {
+    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+        match row.len() {
+            1 => row.at(0),
+            selected => Err(corrupt("row", format_args!("{selected} columns selected, but 1 decoded"))),
+        }
+    }
+
+    fn from_field(row: &Row, name: &str) -> Result<Self, sqlx::Error> {
+        row.get(name)
+    }
+}
+
+/// Implements [`FromRow`] for an existing struct. Each field is decoded from the column of the same name, unless it has
+/// an expression: `from_row!(Scope { pack, generation })` or `from_row!(|row| Lane { head, last: row.get("tail")? })`.
+macro_rules! from_row {
+    (@field $row:ident $field:ident) => { $crate::engine::FromRow::from_field($row, stringify!($field))? };
+    (@field $row:ident $field:ident $value:expr) => { $value };
+    ($type:ident $fields:tt) => { $crate::engine::from_row!(|row| $type $fields); };
+    (|$row:ident| $type:ident { $($field:ident $(: $value:expr)?),+ $(,)? }) => {
+        impl $crate::engine::FromRow for $type {
+            fn from_row($row: &$crate::engine::Row) -> Result<Self, sqlx::Error> {
+                Ok(Self { $($field: $crate::engine::from_row!(@field $row $field $($value)?)),+ })
+            }
+        }
+    };
+}
+pub(crate) use from_row;
+
+/// Declares a struct whose fields are decoded from the columns of the same names.
+macro_rules! row_struct {
+    (
+        $(#[$attribute:meta])*
+        $visibility:vis struct $type:ident {
+            $($(#[$field_attribute:meta])* $field_visibility:vis $field:ident: $field_type:ty,)+
+        }
+    ) => {
+        $(#[$attribute])*
+        $visibility struct $type {
+            $($(#[$field_attribute])* $field_visibility $field: $field_type,)+
+        }
+
+        $crate::engine::from_row!($type { $($field),+ });
+    };
+}
+pub(crate) use row_struct;
+
+/// Returns a function that decodes a row as a tuple, like a struct with these fields: `rows.all(columns!(id, epoch))`.
+macro_rules! columns {
+    ($($name:ident),+ $(,)?) => {
+        |row: &$crate::engine::Row| Ok(($($crate::engine::FromRow::from_field(row, stringify!($name))?,)+))
+    };
+}
+pub(crate) use columns;
+
+/// Tests decode the rows of their own queries as tuples, by position.
+#[cfg(test)]
+macro_rules! test_tuples {
+    ($(($($part:ident $index:tt)+))+) => {
+        $(
+            impl<$($part: Column + 'static),+> FromRow for ($($part,)+) {
+                fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+                    Ok(($(row.at::<$part>($index)?,)+))
+                }
+            }
+        )+
+    };
+}
+
+#[cfg(test)]
+test_tuples! { (A 0 B 1) (A 0 B 1 C 2) (A 0 B 1 C 2 D 3) }
 
 /// Cursor over the columns of a row.
 pub(crate) struct Columns<'r> {
@@ -221,7 +357,7 @@ impl<T: Column> Column for Option<T> {
     }
 }
 
-macro_rules! columns {
+macro_rules! impl_column {
     ($($type:ty as $stored:ty: |$value:ident| $convert:expr;)+) => {
         $(
             impl Column for $type {
@@ -235,7 +371,7 @@ macro_rules! columns {
     };
 }
 
-columns! {
+impl_column! {
     i64 as i64: |stored| Ok(stored);
     bool as i64: |stored| Ok(stored != 0);
     String as &'r str: |stored| Ok(stored.to_owned());
@@ -339,23 +475,33 @@ mod tests {
     #[tokio::test]
     async fn column_count_mismatch_is_an_error() {
         let row = row("SELECT 1, 2").await;
-        assert_eq!(row.read::<(i64, i64)>().unwrap(), (1, 2));
-        assert!(error_message(row.read::<i64>()).contains("row is malformed: 2 columns selected, but 1 decoded"));
-        assert!(matches!(row.read::<(i64, i64, i64)>(), Err(sqlx::Error::ColumnIndexOutOfBounds { index: 2, len: 2 })));
+        assert_eq!(row.read_positional::<(i64, i64)>().unwrap(), (1, 2));
+        assert!(
+            error_message(row.read_positional::<i64>()).contains("row is malformed: 2 columns selected, but 1 decoded")
+        );
+        assert!(matches!(
+            row.read_positional::<(i64, i64, i64)>(),
+            Err(sqlx::Error::ColumnIndexOutOfBounds { index: 2, len: 2 })
+        ));
     }
 
     #[tokio::test]
     async fn malformed_value_is_an_error() {
-        assert!(error_message(row("SELECT -1").await.read::<u32>()).contains("number is malformed: -1"));
+        assert!(error_message(row("SELECT -1").await.read_positional::<u32>()).contains("number is malformed: -1"));
         assert!(
-            error_message(row("SELECT 9").await.read::<Option<WorkState>>())
+            error_message(row("SELECT 9").await.read_positional::<Option<WorkState>>())
                 .contains("work item state is malformed: 9")
         );
-        assert!(error_message(row("SELECT x'00'").await.read::<EventId>()).contains("id is malformed: 1 bytes"));
-        assert!(error_message(row("SELECT 'a b'").await.read::<PackName>()).contains("name is malformed: a b"));
-        for null in
-            [row("SELECT NULL").await.read::<i64>().map(drop), row("SELECT NULL").await.read::<String>().map(drop)]
-        {
+        assert!(
+            error_message(row("SELECT x'00'").await.read_positional::<EventId>()).contains("id is malformed: 1 bytes")
+        );
+        assert!(
+            error_message(row("SELECT 'a b'").await.read_positional::<PackName>()).contains("name is malformed: a b")
+        );
+        for null in [
+            row("SELECT NULL").await.read_positional::<i64>().map(drop),
+            row("SELECT NULL").await.read_positional::<String>().map(drop),
+        ] {
             assert!(error_message(null).contains("value is malformed: NULL"));
         }
     }

@@ -263,8 +263,8 @@ async fn quick_check(connection: &mut SqliteConnection, path: &Path) -> Result<(
 async fn release_leases(connection: &mut SqliteConnection) -> Result<(), StoreError> {
     // We hold the directory lock, so the previous owner has exited. Release its shards immediately.
     sqlx::query("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL").execute(&mut *connection).await?;
-    // Expire its WorkItem leases too (`turn` is the expiry). The next claim takes them over with a new epoch.
-    sqlx::query(sql!("UPDATE work_item SET turn = 0 WHERE state = {processing} AND state IN ({claimable})"))
+    // Expire its WorkItem leases too (`sort_key` is the expiry). The next claim takes them over with a new epoch.
+    sqlx::query(sql!("UPDATE work_item SET sort_key = 0 WHERE state = {processing} AND state IN ({claimable})"))
         .execute(&mut *connection)
         .await?;
     Ok(())

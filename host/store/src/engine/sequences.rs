@@ -41,7 +41,7 @@ struct State {
     /// Number of ordinals of each kind that open transactions may take.
     reserved: i64,
     is_invalid: bool,
-    turn: i64,
+    lane_ordinal: i64,
 }
 
 /// Keeps ordinals available for one transaction until it is dropped.
@@ -187,16 +187,17 @@ impl Sequences {
     /// position this host has returned.
     ///
     /// Lanes are therefore served in arrival order, and the order within a lane survives a clock that jumps backwards.
-    pub(crate) fn turn(&self, last: i64, now: Timestamp) -> i64 {
+    pub(crate) fn lane_ordinal(&self, last: i64, now: Timestamp) -> i64 {
         let mut state = self.0.state.lock();
-        state.turn = now.as_millis().saturating_mul(1_000).max(state.turn + 1).max(last.saturating_add(1));
-        state.turn
+        state.lane_ordinal =
+            now.as_millis().saturating_mul(1_000).max(state.lane_ordinal + 1).max(last.saturating_add(1));
+        state.lane_ordinal
     }
 }
 
 /// Advances the sequences at `indexes` by `block` and returns their new values.
 async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block: i64) -> Result<Vec<i64>, sqlx::Error> {
-    connection.begin().await?;
+    connection.begin();
     let (mut reads, mut ends) = (ReadBatch::new(connection.engine()), Vec::new());
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.

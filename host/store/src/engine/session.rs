@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::errors::{self, Class};
-use super::request::{COMMIT, Command, CommitError, Output, Response};
+use super::request::{Command, CommitError, Output, Response};
 use super::row::Row;
 use super::url::{DatabaseUrl, Options};
 
@@ -189,12 +189,12 @@ impl Session {
             }
         };
         let count = commands.len();
-        let mut all: Vec<_> = prelude.iter().map(|sql| Command::plain(sql)).collect();
+        let mut all: Vec<_> = prelude.iter().map(|sql| Command::Setup(sql)).collect();
         all.extend(commands);
-        let commit = all.pop_if(|command| command.template == COMMIT);
+        let commit = all.pop_if(|command| matches!(command, Command::Commit));
         let commits = commit.is_some();
         if commits {
-            all.extend(options.on_end.iter().map(|sql| Command::plain(sql)).chain(commit));
+            all.extend(options.on_end.iter().map(|sql| Command::Setup(sql)).chain(commit));
         }
         let result = self.send_all(&all).await;
         self.state = match (&result, self.state) {
@@ -211,7 +211,7 @@ impl Session {
         while !commands.is_empty() {
             let mut bytes = 0;
             let excess = commands.iter().position(|command| {
-                bytes += command.template.len() + command.values.encoded_size();
+                bytes += command.encoded_size();
                 bytes > REQUEST_BYTES_MAX
             });
             let (request, rest) = commands.split_at(excess.unwrap_or(commands.len()).max(1));
@@ -234,7 +234,7 @@ impl Session {
 
     fn render(&self, commands: &[Command<'_>]) -> Result<String, sqlx::Error> {
         let mut sql = String::new();
-        commands.iter().try_for_each(|command| command.render(&mut sql, self.engine()))?;
+        commands.iter().for_each(|command| command.render(&mut sql, self.engine()));
         // The server would drop the connection, which fails the other requests of the group as well.
         if sql.len() as u64 + 1 >= self.options.packet_bytes {
             let message = format!("a request of {} bytes exceeds max_allowed_packet", sql.len());

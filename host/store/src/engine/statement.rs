@@ -9,9 +9,10 @@ use std::sync::OnceLock;
 
 use super::connection::{CommitError, Connection};
 use super::dialect::{Conflict, Engine, Lock, Shape};
-use super::request::{COMMIT, Command, Output};
-use super::row::Columns;
+use super::request::{Command, Output};
+use super::row::{Columns, FromRow, Row};
 use super::session::REQUEST_BYTES_MAX;
+use super::sql::Query;
 use super::template;
 use super::values::Values;
 
@@ -92,7 +93,7 @@ impl Statement {
         bind: impl Fn(&mut Values, T),
     ) -> Result<(), sqlx::Error> {
         for (command, _) in self.commands(connection.engine(), rows, bind) {
-            connection.buffer(command);
+            connection.buffer_old(command, None);
         }
         Ok(())
     }
@@ -106,7 +107,7 @@ impl Statement {
         bind: impl Fn(&mut Values, T),
     ) -> Result<(), sqlx::Error> {
         for (command, rows) in self.commands(connection.engine(), rows, bind) {
-            connection.buffer(Command { expected_rows: Some(rows), ..command });
+            connection.buffer_old(command, Some(rows));
         }
         Ok(())
     }
@@ -177,7 +178,7 @@ impl Statement {
         });
         match expanded {
             Some((sql, parameters)) if *parameters == values.as_slice().len() => {
-                Command { is_sized: true, ..Command::new(sql.as_str(), values) }
+                Command::Old { template: sql.as_str().into(), values, expected_rows: None, is_sized: true }
             }
             // Executing this command reports that the placeholders do not match the values.
             _ => Command::new(self.shape.render(engine, size), values),
@@ -200,6 +201,13 @@ pub(crate) struct ReadResults(Vec<Output>);
 impl ReadBatch {
     pub(crate) fn new(engine: Engine) -> Self {
         Self { engine, commands: Vec::new() }
+    }
+
+    /// Adds `queries` and returns the handle for their results.
+    pub(crate) fn add(&mut self, queries: impl IntoIterator<Item = Query>) -> ReadHandle {
+        let first = self.commands.len();
+        self.commands.extend(Command::from_queries(queries));
+        ReadHandle(first..self.commands.len())
     }
 
     /// Adds a batched statement and returns the handle for its results.
@@ -230,12 +238,26 @@ impl ReadBatch {
 
     /// Like [`ReadBatch::fetch`], but also commits.
     pub(crate) async fn commit(mut self, connection: &mut Connection<'_>) -> Result<ReadResults, CommitError> {
-        self.commands.push(Command::plain(COMMIT));
+        self.commands.push(Command::Commit);
         connection.run(self.commands).await.map(ReadResults)
     }
 }
 
 impl ReadResults {
+    /// Decodes the rows of the queries behind `handle` as `T`.
+    pub(crate) fn read<T: FromRow>(&self, handle: ReadHandle) -> Result<Vec<T>, sqlx::Error> {
+        self.read_with(handle, T::from_row)
+    }
+
+    /// Like [`ReadResults::read`], with a function that decodes each row.
+    pub(crate) fn read_with<T>(
+        &self,
+        handle: ReadHandle,
+        decode: impl FnMut(&Row) -> Result<T, sqlx::Error>,
+    ) -> Result<Vec<T>, sqlx::Error> {
+        self.0[handle.0].iter().flat_map(|output| &output.rows).map(decode).collect()
+    }
+
     /// Decodes the results of one query. Their order is unspecified.
     pub(crate) fn decode<U>(
         &self,

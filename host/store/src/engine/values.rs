@@ -37,8 +37,22 @@ pub(crate) trait Nullable: Into<Value> {
 }
 
 impl Value {
+    /// A NULL for SQLite, which ignores its type.
+    pub(super) const NULL: Self = Value::Null(Kind::Integer);
+
+    /// Appends the value to the arguments of an SQLite statement.
+    pub(super) fn bind(self, arguments: &mut SqliteArguments) {
+        let result = match self {
+            Value::Null(_) => arguments.add(None::<i64>),
+            Value::Integer(number) => arguments.add(number),
+            Value::Text(text) => arguments.add(text),
+            Value::Blob(bytes) => arguments.add(bytes),
+        };
+        result.expect("encoding integers, strings and bytes cannot fail");
+    }
+
     /// Returns the approximate encoded size in bytes.
-    fn encoded_size(&self) -> usize {
+    pub(super) fn encoded_size(&self) -> usize {
         match self {
             Value::Null(_) | Value::Integer(_) => 8,
             Value::Text(text) => text.len(),
@@ -70,6 +84,7 @@ impl_into_value! {
     u32 as Integer: |number| i64::from(number);
     // Real values never come close to `i64::MAX`.
     u64 as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
+    usize as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
     GenerationNumber as Integer: |number| number.0.into();
     Blockers as Integer: |blockers| blockers.0.into();
     Timestamp as Integer: |time| time.as_millis();
@@ -111,19 +126,8 @@ impl Values {
         &self.0
     }
 
-    pub(crate) fn into_sqlite(self) -> SqliteArguments {
-        let mut arguments = SqliteArguments::default();
-        arguments.reserve(self.0.len(), 0);
-        for value in self.0 {
-            let result = match value {
-                Value::Null(_) => arguments.add(None::<i64>),
-                Value::Integer(number) => arguments.add(number),
-                Value::Text(text) => arguments.add(text),
-                Value::Blob(bytes) => arguments.add(bytes),
-            };
-            result.expect("encoding integers, strings and bytes cannot fail");
-        }
-        arguments
+    pub(super) fn bind(self, arguments: &mut SqliteArguments) {
+        self.0.into_iter().for_each(|value| value.bind(arguments));
     }
 
     /// Returns the approximate encoded size in bytes.

@@ -1,8 +1,7 @@
 //! Records the outcomes of steps and resumes their flows, in the transaction that makes the steps' messages terminal.
 //!
 //! Invariants:
-//! - The `turn` of a waiting WorkItem counts its outstanding steps. Joined steps may finish on different hosts, so it is
-//!   decremented under the WorkItem's lock.
+//! - Joined steps may finish on different hosts, so `pending_steps` is decremented under the WorkItem's lock.
 //! - A step's message is never `dead`, the only terminal state that can be left. Each step is therefore counted once.
 //!
 //! The WorkItem is locked after the message, against the usual order. This cannot deadlock, because a transaction that
@@ -34,7 +33,7 @@ pub(crate) struct FinishedStep {
 
 static LOCK_ITEMS: Statement = Statement::lock(
     "(id)",
-    "SELECT work_item.id, work_item.pack, work_item.work_type, work_item.generation, work_item.state, work_item.turn \
+    "SELECT work_item.id, work_item.pack, work_item.work_type, work_item.generation, work_item.state, work_item.pending_steps \
      FROM requested {join} work_item {index:work_item_id} ON work_item.id = requested.id",
     Lock::Update,
 );
@@ -52,12 +51,12 @@ static COUNT_DOWN: Statement = Statement::update(
     "work_item {index:work_item_id}",
     sql!(
         "state = CASE WHEN counted.remaining = 0 THEN {ready} ELSE {waiting} END, \
-         turn = CASE WHEN counted.remaining = 0 THEN work_item.lane_ordinal ELSE counted.remaining END, \
+         pending_steps = counted.remaining, \
          attempt = work_item.attempt - CASE WHEN counted.remaining = 0 THEN 1 ELSE 0 END, \
          journal_bytes = work_item.journal_bytes + counted.bytes"
     ),
     "counted (id, outstanding, remaining, bytes)",
-    sql!("work_item.id = counted.id AND work_item.state = {waiting} AND work_item.turn = counted.outstanding"),
+    sql!("work_item.id = counted.id AND work_item.state = {waiting} AND work_item.pending_steps = counted.outstanding"),
 );
 
 /// Adds the outcomes to their journals, and makes each WorkItem ready whose round is complete.

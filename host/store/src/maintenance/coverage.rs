@@ -85,7 +85,7 @@ const GAP: &str = sql!(
 
 const UNCOVERED: &str = sql!(
     "SELECT event.ordinal, event.id, event.tenant, event.source_key, receipt.pack, receipt.generation, \
-     event.route, receipt.route_lane, \
+     event.route, receipt.in_route_lane, \
     EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) FROM requested \
      {join} event ON event.ordinal = requested.ordinal {join} receipt ON receipt.ordinal = event.receipt \
      LEFT JOIN work_item ON work_item.ordinal = {original_item} WHERE work_item.ordinal IS NULL"

@@ -157,17 +157,17 @@ impl CoverageScan {
 /// Empty queries over every column that claims, finishes and webhooks use.
 const COLUMNS: [&str; 8] = [
     "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms FROM legacy_event, cutover WHERE 1 = 0",
-    "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, source_lane_id, route_lane_id, blockers, \
+    "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, route_lane_id, blockers, \
      lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note, failure_class, \
      failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key, projection_active_key, \
-     waiting_source, waiting_route, ready_tenant, mirror FROM work_item WHERE ordinal IS NULL",
+     waiting_source, waiting_route, ready_tenant, mirror, pending_steps FROM work_item WHERE ordinal IS NULL",
     "SELECT id, tenant, pack, kind, `key`, head, last_ordinal FROM lane WHERE id IS NULL",
     "SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",
     "SELECT ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest, body_bytes, \
      replayed_at FROM event WHERE ordinal IS NULL",
     "SELECT id, codec, bytes FROM event_body WHERE id IS NULL",
     "SELECT ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes FROM event_duplicate WHERE ordinal IS NULL",
-    "SELECT ordinal, id, pack, generation, received_at, content_type, headers, route_lane FROM receipt WHERE ordinal IS NULL",
+    "SELECT ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane FROM receipt WHERE ordinal IS NULL",
 ];
 
 /// No-op writes that need the same privileges as claims, finishes and webhooks.

@@ -30,7 +30,7 @@ pub(crate) async fn in_transaction<T>(
 ) -> Result<T, StoreError> {
     for attempt in 0..ATTEMPTS_MAX {
         let mut tx = Transaction::new(connection.reborrow(), sequences.clone(), CONTEXT, attempt);
-        tx.connection.begin().await?;
+        tx.connection.begin();
         let result = match body(&mut tx).await {
             Ok(value) => tx.connection.commit().await.map(|()| value).map_err(sqlx::Error::from),
             Err(error) => Err(error),

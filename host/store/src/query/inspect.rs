@@ -289,7 +289,7 @@ macro_rules! work_item_query {
         concat!(
             "SELECT work_item.state, (SELECT message.id FROM message WHERE message.ordinal = work_item.action), \
              work_item.id, work_item.event_id, work_item.work_type, work_item.tenant, work_item.pack, \
-             work_item.generation, work_item.attempt, work_item.failures, work_item.run_after, work_item.turn, \
+             work_item.generation, work_item.attempt, work_item.failures, work_item.run_after, work_item.sort_key, \
              work_item.note, work_item.ignored, work_item.failure_class, work_item.failure_message, \
              work_item.created_at, work_item.finished_at, event.source_key, work_item.queue_class, \
              work_item.projection_key IS NOT NULL, work_item.projection_active_key IS NOT NULL, work_item.replay_of, \

@@ -69,10 +69,10 @@ const CLAIMABLE: i64 = 6;
 
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
-/// The `turn` column holds the due time of a delayed row and the lease expiry of a processing row.
+/// The `sort_key` column holds the due time of a delayed row and the lease expiry of a processing row.
 const EXACT: &str = sql!(
     "SELECT 0 AS tag, state, claimable, count(*) AS total FROM (\
-    SELECT state, CASE WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND turn > ? THEN 0 WHEN state = {processing} AND turn >= ? THEN 0 \
+    SELECT state, CASE WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND sort_key > ? THEN 0 WHEN state = {processing} AND sort_key >= ? THEN 0 \
     WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0 \
     WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) \
     AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack)) AS classified GROUP BY state, claimable \
@@ -87,7 +87,7 @@ const EXACT: &str = sql!(
     AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(?, pack))"
 );
 
-/// Counts the rows in `$state` whose turn is before a given time, with one range of the claim index per scope and class.
+/// Counts the rows in `$state` whose sort_key is before a given time, with one range of the claim index per scope and class.
 macro_rules! overdue {
     ($state:literal) => {
         concat!(
@@ -99,7 +99,7 @@ macro_rules! overdue {
             $state,
             ") AS scope {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
              AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = scope.state \
-             AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.turn < ? LIMIT 10000) AS overdue"
+             AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.sort_key < ? LIMIT 10000) AS overdue"
         )
     };
 }

@@ -101,9 +101,9 @@ const SCOPES: &str = sql!(
 
 /// Reads one short range of the claim index.
 const RANGE: &str = sql!(
-    "SELECT id, event_id, tenant, turn, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
+    "SELECT id, event_id, tenant, sort_key, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
     WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ? AND queue_class = ? \
-    ORDER BY ready_tenant, turn, run_after, created_at, id {limit}"
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id {limit}"
 );
 
 /// Counts the blocked rows of one work type.
@@ -163,13 +163,15 @@ impl Store {
     }
 }
 
-/// `turn` is only used for delayed and processing rows, where it holds a timestamp.
-fn claim_status(state: WorkState, turn: Timestamp, now: Timestamp) -> ClaimStatus {
+/// `sort_key` is only used for delayed and processing rows, where it holds a timestamp.
+fn claim_status(state: WorkState, sort_key: Timestamp, now: Timestamp) -> ClaimStatus {
     match state {
-        WorkState::Processing if lease_expired(turn.as_millis(), now.as_millis()) => ClaimStatus::Stale { since: turn },
-        WorkState::Processing => ClaimStatus::Leased { until: turn },
-        WorkState::Delayed if turn <= now => ClaimStatus::Due { since: turn },
-        WorkState::Delayed => ClaimStatus::Delayed { until: turn },
+        WorkState::Processing if lease_expired(sort_key.as_millis(), now.as_millis()) => {
+            ClaimStatus::Stale { since: sort_key }
+        }
+        WorkState::Processing => ClaimStatus::Leased { until: sort_key },
+        WorkState::Delayed if sort_key <= now => ClaimStatus::Due { since: sort_key },
+        WorkState::Delayed => ClaimStatus::Delayed { until: sort_key },
         WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
             ClaimStatus::Ready
         }

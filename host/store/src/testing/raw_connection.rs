@@ -75,7 +75,7 @@ impl RawConnection {
             "SELECT * FROM receipt FOR UPDATE",
             "LOCK TABLE receipt IN EXCLUSIVE MODE",
         );
-        connection.begin().await.unwrap();
+        connection.begin();
         connection.fetch_all(lock_sql, Values::default()).await.unwrap();
     }
 

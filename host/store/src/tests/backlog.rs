@@ -64,7 +64,7 @@ impl RawConnection {
         // Sort after all rows enqueued at the start of the test.
         let position = format!("{} + n", (START + Duration::from_secs(10)).as_millis() * 1_000);
         let run_after = (START + Duration::from_secs(3_600)).as_millis();
-        let (turn, lane, blockers) = match shape {
+        let (sort_key, lane, blockers) = match shape {
             BacklogShape::DeepLane => (position.clone(), "(SELECT id FROM lane WHERE `key` = 'deep')".to_owned(), 1),
             BacklogShape::ManyDelayed => (run_after.to_string(), "NULL".to_owned(), 0),
             BacklogShape::ManyLanes => (position.clone(), format!("{FIRST_ORDINAL} + n"), 0),
@@ -77,9 +77,9 @@ impl RawConnection {
         let item = format!("({FIRST_ORDINAL} + n) * {WORK_TYPES_PER_EVENT} + 1");
         let mut statements = vec![
             format!(
-                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, \
+                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \
                  source_lane_id, lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored, queue_class, \
-                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {tenant}, 'github', 1, {state}, {turn}, {lane}, {position}, \
+                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {tenant}, 'github', 1, {state}, {sort_key}, {lane}, {position}, \
                  0, 0, 0, 0, 0, 0, 1, {blockers} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 99, {rows})"),
@@ -99,7 +99,7 @@ impl RawConnection {
             BacklogShape::ManyDelayed | BacklogShape::ManyFinished => {}
         }
         let mut connection = self.connection();
-        connection.begin().await.unwrap();
+        connection.begin();
         for statement in statements {
             connection.execute(&statement, values![]).await.unwrap();
         }
@@ -126,7 +126,7 @@ impl RawConnection {
                  SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, 0 FROM receipt"
             ),
             format!(
-                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, \
+                "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \
                  lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored) \
                  SELECT ordinal * {WORK_TYPES_PER_EVENT} + 1, id, id, 1, 'acme', 'github', 1, 5, ordinal, ordinal, \
                  0, 0, 0, 0, 0, 0 FROM event"
@@ -158,7 +158,7 @@ impl RawConnection {
             format!("INSERT INTO message_counter VALUES (4, 99, {rows})"),
         ];
         let mut connection = self.connection();
-        connection.begin().await.unwrap();
+        connection.begin();
         for statement in statements {
             connection.execute(&statement, values![]).await.unwrap();
         }

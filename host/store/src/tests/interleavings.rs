@@ -54,7 +54,7 @@ fn conflicts(first: &Fixture, second: &Fixture) -> u64 {
 
 /// Begins a transaction and locks the rows selected by `query`.
 async fn lock_rows(holder: &mut RawConnection, query: &str) {
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.execute(&format!("{query} FOR UPDATE")).await;
 }
 

@@ -35,12 +35,12 @@ async fn finish_locks_route_lanes_before_source_lanes() {
     let mut holder = RawConnection::open(&fixture).await;
     let (route, source) = (holder.count(ROUTE_LANE_ID).await, holder.count(SOURCE_LANE_ID).await);
 
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.count(&format!("SELECT id FROM lane WHERE id = {route} FOR UPDATE")).await;
     let mut finisher = RawConnection::open(&fixture).await;
     let mut watcher = RawConnection::open(&fixture).await;
     let mut connection = finisher.connection();
-    connection.begin().await.unwrap();
+    connection.begin();
     let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
     let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();

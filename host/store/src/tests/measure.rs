@@ -238,7 +238,7 @@ impl Fixture {
             RawConnection::Server(_) => {}
         }
         let mut connection = raw.connection();
-        connection.begin().await.unwrap();
+        connection.begin();
         let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
         let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
         let mut meter = Meter::start(&mut tx, &steps).await;

@@ -39,7 +39,7 @@ async fn queue_statements_use_indexes() {
             "claim: due",
             claiming::DUE,
             expect![[r#"
-            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND turn<?)
+            SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND sort_key<?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
@@ -122,11 +122,19 @@ async fn handoff_projection_and_drain_use_indexes() {
             batch_sql(&supersede::SUPERSEDE),
             expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
         ),
-        ("drain: load", batch_sql(&drain::LOAD), expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
-        ("drain: move", batch_sql(&drain::MOVE), expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        (
+            "drain: load",
+            crate::engine::explainable(drain::LOAD),
+            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
+        ),
+        (
+            "drain: move",
+            crate::engine::explainable(drain::MOVE),
+            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
+        ),
         (
             "drain: dead-letter",
-            batch_sql(&drain::MARK_DEAD),
+            crate::engine::explainable(drain::MARK_DEAD),
             expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
         ),
         (

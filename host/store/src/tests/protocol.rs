@@ -78,7 +78,7 @@ async fn values_round_trip_under_any_quoting_rules() {
         &["SET LOCAL standard_conforming_strings = off", "SET LOCAL backslash_quote = off"],
     );
     let mut rng = StdRng::seed_from_u64(14);
-    connection.begin().await.unwrap();
+    connection.begin();
     for setting in ["SELECT 1"].iter().chain(settings) {
         connection.execute_raw(setting).await.unwrap();
         for rows in (1..=3).cycle().take(30).chain([500]) {
@@ -115,7 +115,7 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     let mut connection = raw.connection();
     let requests = || fixture.options.database_url.as_ref().map(DatabaseUrl::round_trips);
     let (before, rows) = (requests(), (0..300).map(|n| (n, 0)).collect::<Vec<_>>());
-    connection.begin().await.unwrap();
+    connection.begin();
     connection.request_time();
     INSERT_ALL.write(&mut connection, rows.clone(), bind_name).await.unwrap();
     SWAP.write_exact(&mut connection, rows, bind_name).await.unwrap();
@@ -141,7 +141,7 @@ async fn wrong_row_count_stops_the_commit() {
     let mut raw = RawConnection::open(&fixture).await;
     for expected in [0, 2] {
         let mut connection = raw.connection();
-        connection.begin().await.unwrap();
+        connection.begin();
         connection.write(INSERT, values!["kept", 0_i64]).await.unwrap();
         connection.write_expecting("DELETE FROM tenant WHERE name = 'acme'", values![], expected).await.unwrap();
         let Err(CommitError::BeforeCommit(error)) = connection.commit().await else { panic!("expected a mismatch") };

@@ -14,7 +14,7 @@ use crate::work::{claiming, finalize, materialize};
 async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
     let (mut connection, sequences) = (raw.connection(), Sequences::default());
     sequences.reserve(&mut connection, 100).await.unwrap();
-    connection.begin().await.unwrap();
+    connection.begin();
     Transaction::new(connection, sequences, TxContext { shard_count: 2, stripe: 3, database_clock: false }, 0)
 }
 

@@ -26,7 +26,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
     let items = fixture.claim(4).await;
     let (stuck, other) = (&items[..3], &items[3]);
     let mut holder = RawConnection::open(&fixture).await;
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.count("SELECT count(*) FROM (SELECT id FROM lane WHERE `key` <> 'other' FOR UPDATE) AS held").await;
 
     let finishes = stuck.iter().map(|item| async {
@@ -64,7 +64,7 @@ async fn server_aborts_idle_transaction() {
     let server = Server::open(&url, fixture.options.timeouts).await.unwrap();
     let mut idle_connection = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut session = idle_connection.connection();
-    session.begin().await.unwrap();
+    session.begin();
     session.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
     assert_eq!(fixture.store.attempts_and_conflicts().1, 0, "the finish should not need a retry");
@@ -134,7 +134,7 @@ async fn release_does_not_wait_for_lane_lock() {
     fixture.deliver("d-1", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let mut holder = RawConnection::open(&fixture).await;
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.count("SELECT count(*) FROM (SELECT id FROM lane FOR UPDATE) AS held").await;
     assert_eq!(fixture.finish(&item, Disposition::Release).await, FinishOutcome::Applied);
     holder.unlock().await;
@@ -153,7 +153,7 @@ async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
     let server = Server::open(url, fixture.options.timeouts).await.unwrap();
     let mut session = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut peer = session.connection();
-    peer.begin().await.unwrap();
+    peer.begin();
     peer.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
     // Send a query whose response exceeds the socket buffers, and never read it.
     let mut unread = std::pin::pin!(peer.fetch_all("SELECT 1, repeat('x', 15000000)", values![]));

@@ -66,6 +66,8 @@ impl Scope {
     }
 }
 
+crate::engine::from_row!(Scope { pack, work_type, generation });
+
 impl FromColumns for Scope {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         Ok(Self { pack: columns.next()?, work_type: columns.next()?, generation: columns.next()? })

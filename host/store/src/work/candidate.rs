@@ -19,7 +19,7 @@ macro_rules! candidate_columns {
         "route_lane_id, source_lane_id, (SELECT lane.last_ordinal - work_item.lane_ordinal FROM lane \
          WHERE lane.id = coalesce(work_item.route_lane_id, work_item.source_lane_id) \
          AND lane.kind <> {projection_lane} AND work_item.coalesces IS NULL AND work_item.mirror = 0) AS distance_to_tail, mirror, \
-         ordinal, id, event_id, tenant, pack, work_type, generation, queue_class, state, turn, run_after, created_at, \
+         ordinal, id, event_id, tenant, pack, work_type, generation, queue_class, state, sort_key, run_after, created_at, \
          epoch, attempt, failures, journal_bytes"
     };
 }
@@ -49,7 +49,7 @@ macro_rules! lock_candidates {
             $(" AND ", $filter,)?
             " AND (projection_key IS NULL OR projection_active_key IS NOT NULL) ORDER BY ",
             $($order, ", ",)?
-            "turn, run_after, created_at, id {limit} {skip_locked}"
+            "sort_key, run_after, created_at, id {limit} {skip_locked}"
         ))
     };
 }
@@ -102,7 +102,7 @@ pub(crate) struct Candidate {
     pub(crate) scope: Scope,
     pub(crate) class: QueueClass,
     pub(crate) state: WorkState,
-    pub(crate) turn: i64,
+    pub(crate) sort_key: i64,
     run_after: Timestamp,
     created_at: Timestamp,
     pub(crate) epoch: u32,
@@ -114,7 +114,7 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Returns the key of the claim order (CLM-3).
     pub(super) fn order(&self) -> (i64, Timestamp, Timestamp, WorkItemId) {
-        (self.turn, self.run_after, self.created_at, self.id)
+        (self.sort_key, self.run_after, self.created_at, self.id)
     }
 }
 
@@ -132,7 +132,7 @@ impl FromColumns for Candidate {
             scope: columns.next()?,
             class: columns.next()?,
             state: columns.next()?,
-            turn: columns.next()?,
+            sort_key: columns.next()?,
             run_after: columns.next()?,
             created_at: columns.next()?,
             epoch: columns.next()?,

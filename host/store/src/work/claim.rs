@@ -80,7 +80,7 @@ pub struct Renewal {
 }
 
 /// Returns `true` if a lease has expired. Times are in milliseconds, and a lease is valid through its last one. Must
-/// agree with `turn < now` in SQL.
+/// agree with `sort_key < now` in SQL.
 pub(crate) const fn lease_expired(until: i64, now: i64) -> bool {
     until < now
 }
@@ -138,20 +138,20 @@ const PROCESSING_ROWS: &str = sql!(
     "SELECT coalesce(sum(count), 0), (SELECT coalesce(sum((SELECT count(*) FROM work_item \
     WHERE work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
     AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = {processing} \
-    AND work_item.queue_class = class.code AND work_item.ready_tenant = '' AND work_item.turn < ?)), 0) \
+    AND work_item.queue_class = class.code AND work_item.ready_tenant = '' AND work_item.sort_key < ?)), 0) \
     FROM (SELECT pack, work_type, generation FROM work_item_counter WHERE pack = ? AND state = {processing} \
     GROUP BY pack, work_type, generation) AS scope \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) \
     FROM work_item_counter WHERE pack = ? AND state = ?"
 );
 
-/// Finds the earliest `turn` from a given time among delayed and processing rows. Takes one index seek per counter row
+/// Finds the earliest `sort_key` from a given time among delayed and processing rows. Takes one index seek per counter row
 /// and queue class.
 const NEXT_CLAIMABLE: &str = sql!(
-    "SELECT min((SELECT {min}(work_item.turn) FROM work_item WHERE work_item.pack = counter.pack \
+    "SELECT min((SELECT {min}(work_item.sort_key) FROM work_item WHERE work_item.pack = counter.pack \
     AND work_item.work_type = counter.work_type AND work_item.generation = counter.generation \
     AND work_item.state = counter.state AND work_item.state IN ({claimable}) AND work_item.queue_class = class.code \
-    AND work_item.ready_tenant = '' AND work_item.turn >= ? {min_end})) FROM work_item_counter AS counter \
+    AND work_item.ready_tenant = '' AND work_item.sort_key >= ? {min_end})) FROM work_item_counter AS counter \
     CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class WHERE counter.pack = ? AND counter.state IN ({delayed}, {processing})"
 );
 

@@ -1,14 +1,12 @@
 //! The claim transaction. A compare-and-swap decides which caller owns a WorkItem.
 //!
 //! A claim reads short ranges of the `work_item_claim` index for each generation, work type and queue class: expired
-//! leases first, then ready rows, ordered by turn. The ranges only contain lane heads, so the cost is independent of
+//! leases first, then ready rows, ordered by sort_key. The ranges only contain lane heads, so the cost is independent of
 //! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between tenants.
 //!
 //! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
 //! tenants add round trips only when there are some.
-//!
-//! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
 use std::time::Duration;
 
@@ -36,9 +34,9 @@ const DUE_ROWS_MAX: u32 = 2 * CLAIM_ROWS_MAX;
 
 /// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
 pub(crate) const BOUNDS: &str = sql!(concat!(
-    "SELECT (SELECT {min}(turn)",
+    "SELECT (SELECT {min}(sort_key)",
     from_range!("{processing}"),
-    " AND ready_tenant = '' {min_end}), (SELECT {min}(turn)",
+    " AND ready_tenant = '' {min_end}), (SELECT {min}(sort_key)",
     from_range!("{delayed}"),
     " AND ready_tenant = '' {min_end}), (SELECT {max}(ready_tenant)",
     from_range!("{ready}"),
@@ -47,8 +45,8 @@ pub(crate) const BOUNDS: &str = sql!(concat!(
 
 pub(crate) const READY: &str = lock_candidates!("{ready}", first by "ready_tenant");
 /// A lease is valid through its last millisecond.
-pub(crate) const STALE: &str = lock_candidates!("{processing}", where "ready_tenant = '' AND turn < ?");
-pub(crate) const DUE: &str = lock_candidates!("{delayed}", where "ready_tenant = '' AND turn <= ?");
+pub(crate) const STALE: &str = lock_candidates!("{processing}", where "ready_tenant = '' AND sort_key < ?");
+pub(crate) const DUE: &str = lock_candidates!("{delayed}", where "ready_tenant = '' AND sort_key <= ?");
 
 /// Locks one row in any state.
 const BY_ID: &str = sql!(concat!(
@@ -66,7 +64,7 @@ const PROCESSING_ROWS: &str =
 
 static MAKE_READY: Statement = Statement::update(
     "work_item {index:PRIMARY}",
-    sql!("state = {ready}, turn = lane_ordinal"),
+    sql!("state = {ready}, sort_key = lane_ordinal"),
     "due (ordinal, generation, epoch)",
     sql!(
         "work_item.ordinal = due.ordinal AND work_item.state = {delayed} AND work_item.generation = due.generation \
@@ -77,11 +75,11 @@ static MAKE_READY: Statement = Statement::update(
 pub(crate) static ACQUIRE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     sql!(
-        "state = {processing}, turn = taken.lease_until, lease_token = taken.lease_token, \
+        "state = {processing}, sort_key = taken.lease_until, lease_token = taken.lease_token, \
          epoch = work_item.epoch + 1, attempt = work_item.attempt + 1"
     ),
-    "taken (ordinal, lease_until, lease_token, state, turn, epoch, pack, work_type, generation, queue_class)",
-    "work_item.ordinal = taken.ordinal AND work_item.state = taken.state AND work_item.turn = taken.turn \
+    "taken (ordinal, lease_until, lease_token, state, sort_key, epoch, pack, work_type, generation, queue_class)",
+    "work_item.ordinal = taken.ordinal AND work_item.state = taken.state AND work_item.sort_key = taken.sort_key \
      AND work_item.epoch = taken.epoch AND work_item.pack = taken.pack AND work_item.work_type = taken.work_type \
      AND work_item.generation = taken.generation AND work_item.queue_class = taken.queue_class \
      AND (work_item.projection_key IS NULL OR work_item.projection_active_key IS NOT NULL)",
@@ -133,8 +131,8 @@ async fn find_by_id(
     candidate.is_followed = false;
     let now = tx.time(request.now).as_millis();
     let is_eligible = match candidate.state {
-        WorkState::Processing => lease_expired(candidate.turn, now),
-        WorkState::Delayed => candidate.turn <= now && fresh_max > 0,
+        WorkState::Processing => lease_expired(candidate.sort_key, now),
+        WorkState::Delayed => candidate.sort_key <= now && fresh_max > 0,
         WorkState::Ready => fresh_max > 0,
         WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => false,
     };
@@ -257,7 +255,7 @@ pub(crate) async fn acquire(
     ACQUIRE
         .write_exact(&mut tx.connection, candidates.iter().collect(), |values, row: &Candidate| {
             values.push(row.ordinal).push(lease_until).push(grant.lease);
-            values.push(row.state).push(row.turn).push(row.epoch);
+            values.push(row.state).push(row.sort_key).push(row.epoch);
             row.scope.bind(values);
             values.push(row.class);
         })

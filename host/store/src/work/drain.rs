@@ -20,13 +20,9 @@ use super::claim::lease_expired;
 use super::lane::LaneIds;
 use super::promotion;
 use crate::compat::ownership;
-use crate::engine::codes::sql;
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns, Sum};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Sum, columns, query, row_struct};
 use crate::flows::journal;
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
 /// Maximum number of rows drained per call, which takes a few seconds. The result reports how many remain.
@@ -116,25 +112,25 @@ impl Store {
         after: i64,
     ) -> Result<Vec<(i64, MessageId)>, StoreError> {
         let mut reader = self.reader().await?;
-        let values = values![pack, from, after, BATCH_ROWS];
-        Ok(reader.connection().read_all(PENDING_ACTIONS, values).await?)
+        let page = query!(PENDING_ACTIONS, pack, generation = from, after, limit = BATCH_ROWS);
+        Ok(reader.connection().query(page).await?.all(columns!(ordinal, id))?)
     }
 
     async fn count_actions(&self, pack: &PackName, from: GenerationNumber) -> Result<u64, StoreError> {
         let mut reader = self.reader().await?;
-        Ok(reader.connection().read_one(ACTIONS, values![pack, from]).await?)
+        Ok(reader.connection().query_one(query!(ACTIONS, pack, generation = from)).await?)
     }
 
     /// Counts a generation's non-terminal WorkItems.
-    async fn count_unfinished(&self, pack: &PackName, number: GenerationNumber) -> Result<u64, StoreError> {
+    async fn count_unfinished(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
         let mut reader = self.reader().await?;
-        Ok(reader.connection().read_one::<Sum>(UNFINISHED, values![pack, number]).await?.0)
+        Ok(reader.connection().query_one::<Sum>(query!(UNFINISHED, pack, generation)).await?.0)
     }
 
     /// Returns `true` if a generation has ready, delayed or processing WorkItems.
-    async fn has_claimable(&self, pack: &PackName, number: GenerationNumber) -> Result<bool, StoreError> {
+    async fn has_claimable(&self, pack: &PackName, generation: GenerationNumber) -> Result<bool, StoreError> {
         let mut reader = self.reader().await?;
-        Ok(reader.connection().read_one(HAS_CLAIMABLE, values![pack, number]).await?)
+        Ok(reader.connection().query_one(query!(HAS_CLAIMABLE, pack, generation)).await?)
     }
 
     /// Returns the next batch of a generation's non-terminal rows. Paging by ordinal makes the drain a single table
@@ -145,77 +141,57 @@ impl Store {
             return Ok(Vec::new());
         }
         let mut reader = self.reader().await?;
-        Ok(reader.connection().read_all(PENDING, values![after, pack, from, BATCH_ROWS]).await?)
+        Ok(reader.connection().query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await?)
     }
 }
 
-const UNFINISHED: &str =
-    sql!("SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND generation = ? AND state < {done}");
+const UNFINISHED: &str = "
+    SELECT coalesce(sum(count), 0) FROM work_item_counter
+    WHERE pack = :pack AND generation = :generation AND state < {done}";
 
-const HAS_CLAIMABLE: &str = sql!(
-    "SELECT EXISTS (SELECT 1 FROM work_item WHERE pack = ? AND work_type IN ({any_work_type}) AND generation = ? AND state IN ({claimable}))"
-);
+const HAS_CLAIMABLE: &str = "
+    SELECT EXISTS (
+        SELECT 1 FROM work_item
+        WHERE pack = :pack AND work_type IN ({any_work_type}) AND generation = :generation AND state IN ({claimable}))";
 
-const PENDING: &str = sql!(
-    "SELECT ordinal FROM work_item WHERE ordinal > ? AND pack = ? AND generation = ? AND state < {done} ORDER BY ordinal {limit}"
-);
+const PENDING: &str = "
+    SELECT ordinal FROM work_item
+    WHERE ordinal > :after AND pack = :pack AND generation = :generation AND state < {done}
+    ORDER BY ordinal LIMIT :limit";
 
 /// `open_action` is the generation of a non-terminal action, and NULL for all other messages.
-const ACTIONS: &str = "SELECT count(*) FROM message WHERE action_pack = ? AND open_action = ?";
+const ACTIONS: &str = "SELECT count(*) FROM message WHERE action_pack = :pack AND open_action = :generation";
 
-const PENDING_ACTIONS: &str = "\
-    SELECT ordinal, id FROM message WHERE action_pack = ? AND open_action = ? AND ordinal > ? ORDER BY ordinal {limit}";
+const PENDING_ACTIONS: &str = "
+    SELECT ordinal, id FROM message WHERE action_pack = :pack AND open_action = :generation AND ordinal > :after
+    ORDER BY ordinal LIMIT :limit";
 
-pub(crate) static LOAD: Statement = Statement::lock(
-    "(ordinal)",
-    "SELECT work_item.ordinal, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
-     work_item.turn, work_item.route_lane_id, work_item.source_lane_id, work_item.epoch, work_item.mirror FROM requested \
-     {join} work_item ON work_item.ordinal = requested.ordinal",
-    Lock::Update,
-);
+pub(crate) const LOAD: &str = "
+    SELECT ordinal, pack, work_type, generation, state, sort_key, route_lane_id, source_lane_id, epoch,
+        mirror AS is_mirror
+    FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
-pub(crate) static MOVE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    "generation = moved.new_generation",
-    "moved (ordinal, generation, state, epoch, new_generation)",
-    "work_item.ordinal = moved.ordinal AND work_item.generation = moved.generation AND work_item.state = moved.state \
-     AND work_item.epoch = moved.epoch",
-);
+pub(crate) const MOVE: &str = "
+    UPDATE work_item {index:PRIMARY} SET generation = :to
+    FROM {batch} WHERE ordinal = :ordinal AND generation = :generation AND state = :state AND epoch = :epoch";
 
-pub(crate) static MARK_DEAD: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    sql!(
-        "state = {dead}, turn = lane_ordinal, blockers = 0, route_lane_id = NULL, source_lane_id = NULL, \
-         lease_token = NULL, projection_active_key = NULL, finished_at = drained.finished_at, \
-         failure_class = drained.failure_class, failure_message = drained.failure_message"
-    ),
-    "drained (ordinal, generation, state, epoch, finished_at, failure_class, failure_message)",
-    "work_item.ordinal = drained.ordinal AND work_item.generation = drained.generation AND work_item.state = drained.state \
-     AND work_item.epoch = drained.epoch",
-);
+pub(crate) const MARK_DEAD: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET state = {dead}, sort_key = lane_ordinal, pending_steps = 0, blockers = 0, route_lane_id = NULL,
+        source_lane_id = NULL, lease_token = NULL, projection_active_key = NULL, finished_at = :now,
+        failure_class = :class, failure_message = :message
+    FROM {batch} WHERE ordinal = :ordinal AND generation = :generation AND state = :state AND epoch = :epoch";
 
-/// A locked row to be drained.
-struct DrainedItem {
-    ordinal: i64,
-    scope: Scope,
-    state: WorkState,
-    turn: i64,
-    lanes: LaneIds,
-    epoch: u32,
-    is_mirror: bool,
-}
-
-impl FromColumns for DrainedItem {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            ordinal: columns.next()?,
-            scope: columns.next()?,
-            state: columns.next()?,
-            turn: columns.next()?,
-            lanes: columns.next()?,
-            epoch: columns.next()?,
-            is_mirror: columns.next()?,
-        })
+row_struct! {
+    /// A locked row to be drained.
+    struct DrainedItem {
+        ordinal: i64,
+        scope: Scope,
+        state: WorkState,
+        sort_key: i64,
+        lanes: LaneIds,
+        epoch: u32,
+        is_mirror: bool,
     }
 }
 
@@ -224,7 +200,7 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Erro
     let rows = load(tx, &drain).await?;
     let count = rows.len() as u64;
     match drain.target {
-        DrainTarget::Generation(to) => move_to(tx, rows, to).await?,
+        DrainTarget::Generation(to) => move_to(tx, rows, to),
         DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
     }
     Ok(count)
@@ -232,10 +208,11 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Erro
 
 /// Locks the batch and returns the rows that are still drainable.
 async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem>, sqlx::Error> {
-    let mut rows = LOAD.fetch(&mut tx.connection, drain.rows.clone(), Values::bind_one, DrainedItem::read).await?;
+    let lock = drain.rows.iter().map(|&ordinal| query!(LOAD, ordinal));
+    let mut rows: Vec<DrainedItem> = tx.connection.query_all(lock).await?;
     let now = tx.time(drain.now).as_millis();
     rows.retain(|row| {
-        row.scope.pack == drain.pack && row.scope.generation == drain.from && is_drainable(row.state, row.turn, now)
+        row.scope.pack == drain.pack && row.scope.generation == drain.from && is_drainable(row.state, row.sort_key, now)
     });
     if drain.target == DrainTarget::DeadLetter {
         let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.ordinal, row.epoch)).collect();
@@ -247,36 +224,23 @@ async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem
 }
 
 /// Returns `true` if the row is neither terminal nor under a valid lease at `now`.
-fn is_drainable(state: WorkState, turn: i64, now: i64) -> bool {
+fn is_drainable(state: WorkState, sort_key: i64, now: i64) -> bool {
     match state {
         WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Waiting => true,
-        // For a processing row, `turn` is the lease expiry.
-        WorkState::Processing => lease_expired(turn, now),
+        WorkState::Processing => lease_expired(sort_key, now),
         WorkState::Done | WorkState::Dead => false,
     }
 }
 
-impl DrainedItem {
-    /// Binds the columns that the compare-and-swap checks.
-    fn bind(&self, values: &mut Values) {
-        values.push(self.ordinal).push(self.scope.generation).push(self.state).push(self.epoch);
-    }
-}
-
-async fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumber) -> Result<(), sqlx::Error> {
+fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumber) {
     for row in &rows {
         tx.uncount_work_item(&row.scope, row.state);
         tx.count_work_items(&Scope { generation: to, ..row.scope.clone() }, None, row.state, 1);
     }
     tx.work_changed |= !rows.is_empty();
-    let expected = rows.len();
-    let matched = MOVE
-        .execute(&mut tx.connection, rows, |values, row| {
-            row.bind(values);
-            values.push(to);
-        })
-        .await?;
-    check_row_count(matched, expected)
+    tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
+        query!(MOVE, ordinal, generation = scope.generation, state, epoch, to)
+    }));
 }
 
 async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<(), sqlx::Error> {
@@ -286,14 +250,18 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
     let waiting = rows.iter().filter(|row| row.state == WorkState::Waiting).map(|row| row.ordinal).collect();
     journal::abandon(tx, waiting, now).await?;
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
-    let expected = rows.len();
-    let matched = MARK_DEAD
-        .execute(&mut tx.connection, rows, |values, row| {
-            row.bind(values);
-            let message = format!("dead-lettered when an operator drained generation {}", row.scope.generation);
-            values.push(now).push(FailureClass::Host).push(message);
-        })
-        .await?;
-    check_row_count(matched, expected)?;
+    tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
+        let message = format!("dead-lettered when an operator drained generation {}", scope.generation);
+        query!(
+            MARK_DEAD,
+            ordinal,
+            generation = scope.generation,
+            state,
+            epoch,
+            now,
+            class = FailureClass::Host,
+            message
+        )
+    }));
     promotion::leave(tx, removed).await
 }

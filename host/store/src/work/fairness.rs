@@ -1,6 +1,6 @@
 //! Divides the ready rows of a claim between tenants (CLM-10).
 //!
-//! The claim index sorts each range of ready rows by tenant, then by turn. A claim starts with the first page of
+//! The claim index sorts each range of ready rows by tenant, then by sort_key. A claim starts with the first page of
 //! every range. If each range fits its page or has a single tenant, nothing else is read. Otherwise the tier is
 //! *contended*, and the claim
 //!

@@ -5,8 +5,6 @@
 //! items before it have left its lanes.
 //!
 //! A group takes three round trips: lock the items, lock their lanes and read the successors, then write and commit.
-//!
-//! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
 use std::collections::{HashMap, HashSet};
 
@@ -53,7 +51,7 @@ pub(crate) static LOAD: Statement = Statement::lock(
 pub(crate) static FINALIZE: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     sql!(
-        "state = updated.state, turn = updated.turn, source_lane_id = updated.source_lane_id, \
+        "state = updated.state, sort_key = updated.sort_key, pending_steps = updated.pending_steps, source_lane_id = updated.source_lane_id, \
          route_lane_id = updated.route_lane_id, run_after = updated.run_after, attempt = updated.attempt, \
          failures = updated.failures, finished_at = updated.finished_at, ignored = updated.ignored, note = updated.note, \
          failure_class = coalesce(updated.failure_class, work_item.failure_class), \
@@ -63,7 +61,7 @@ pub(crate) static FINALIZE: Statement = Statement::update(
          epoch = CASE WHEN updated.old_state = {blocked} THEN updated.epoch + 1 ELSE updated.epoch END, \
          projection_active_key = CASE WHEN updated.state = {done} OR updated.source_lane_id IS NULL THEN NULL ELSE projection_active_key END"
     ),
-    "updated (ordinal, old_state, lease_token, epoch, state, turn, source_lane_id, run_after, attempt, failures, finished_at, \
+    "updated (ordinal, old_state, lease_token, epoch, state, sort_key, pending_steps, source_lane_id, run_after, attempt, failures, finished_at, \
      ignored, note, failure_class, failure_message, route_lane_id, output_digest, journal_bytes)",
     sql!(
         "work_item.ordinal = updated.ordinal AND work_item.state = updated.old_state \
@@ -73,8 +71,8 @@ pub(crate) static FINALIZE: Statement = Statement::update(
 
 pub(crate) static RENEW: Statement = Statement::update(
     "work_item {index:work_item_id}",
-    "turn = renewed.turn",
-    "renewed (id, lease_token, epoch, turn)",
+    "sort_key = renewed.sort_key",
+    "renewed (id, lease_token, epoch, sort_key)",
     sql!(
         "work_item.id = renewed.id AND work_item.state = {processing} \
          AND work_item.lease_token = renewed.lease_token AND work_item.epoch = renewed.epoch"
@@ -145,7 +143,8 @@ impl FromColumns for LockedItem {
 struct ItemUpdate {
     row: LockedItem,
     state: WorkState,
-    turn: i64,
+    sort_key: i64,
+    pending_steps: usize,
     leaves_lanes: bool,
     run_after: Timestamp,
     attempt: u32,
@@ -323,7 +322,8 @@ impl ItemUpdate {
     fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
         let mut update = Self {
             state: WorkState::Ready,
-            turn: row.lane_ordinal,
+            sort_key: row.lane_ordinal,
+            pending_steps: 0,
             leaves_lanes: false,
             run_after: row.run_after,
             attempt: row.attempt,
@@ -353,13 +353,13 @@ impl ItemUpdate {
                 update.changes = Some(RunChanges { work_item: update.row.id, changes, now });
                 match messages.len() {
                     0 => update.attempt = update.attempt.saturating_sub(1),
-                    outstanding => (update.state, update.turn) = (WorkState::Waiting, outstanding as i64),
+                    steps => (update.state, update.pending_steps) = (WorkState::Waiting, steps),
                 }
                 return (update, messages);
             }
             Disposition::Retry { failure, run_after, leaves_lane } => {
                 update.state = WorkState::Delayed;
-                update.turn = run_after.as_millis();
+                update.sort_key = run_after.as_millis();
                 update.run_after = run_after;
                 // A projection's active item stays at the head, so that its successor waits until it is terminal.
                 update.leaves_lanes = leaves_lane && !update.row.is_projected;
@@ -392,7 +392,7 @@ impl ItemUpdate {
 
     fn bind(values: &mut Values, update: Self) {
         values.push(update.row.ordinal).push(update.row.state).push(update.row.lease).push(update.row.epoch);
-        values.push(update.state).push(update.turn);
+        values.push(update.state).push(update.sort_key).push(update.pending_steps);
         let lanes = if update.leaves_lanes { LaneIds::default() } else { update.row.lanes };
         values.push(lanes.source).push(update.run_after);
         values.push(update.attempt).push(update.failures).push(update.finished_at);

@@ -6,8 +6,6 @@
 //! - Only a contiguous run of items with the same route and generation is superseded. The first different item ends the
 //!   run and keeps its position.
 //! - Under strict webhook order, the run is contiguous in the route lane too, so it overtakes no other source.
-//!
-//! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
 use forebay_core::model::lane::count_superseded;
 use forebay_core::model::queue::QueueClass;
@@ -140,7 +138,7 @@ impl FromColumns for WaitingItem {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (position, coalesces, route_lane, mut candidate): (i64, _, _, Candidate) = columns.next()?;
         // The state in which the claim will find the row, once its lane has advanced.
-        (candidate.state, candidate.turn) = (WorkState::Ready, position);
+        (candidate.state, candidate.sort_key) = (WorkState::Ready, position);
         Ok(Self { candidate, coalesces, route_lane })
     }
 }

@@ -30,7 +30,7 @@ use crate::transaction::{Transaction, check_row_count};
 const BY_KEY: &str = sql!(
     "SELECT event.tenant, event.route, event.dedup_key, event.ordinal, event.id, receipt.id, receipt.pack, \
      receipt.generation, event.payload_digest, event.source_key, event.event_type, work_item.ordinal IS NOT NULL, \
-     receipt.route_lane \
+     receipt.in_route_lane \
      FROM requested {join} event {index:event_webhook} \
      ON event.tenant = requested.tenant AND event.route = requested.route \
      AND event.dedup_key = requested.dedup_key {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt \

@@ -204,7 +204,7 @@ impl Lanes {
             let row = self.id(&key).and_then(|id| self.locked.get(&id)).ok_or_else(|| corrupt("lane", "no row"))?;
             (lanes, last) = (lanes.with(key.kind, row.id), last.max(row.lane.last));
         }
-        let (ordinal, mut blockers) = (tx.sequences.turn(last, now), Blockers::NONE);
+        let (ordinal, mut blockers) = (tx.sequences.lane_ordinal(last, now), Blockers::NONE);
         for id in lanes.ids() {
             self.locked.entry(id).and_modify(|row| blockers += row.lane.append(item, ordinal));
         }
@@ -256,6 +256,8 @@ impl FromColumns for LaneRow {
         Ok(Self { id, lane, stored: lane })
     }
 }
+
+crate::engine::from_row!(|row| LaneIds { route: row.get("route_lane_id")?, source: row.get("source_lane_id")? });
 
 impl FromColumns for LaneIds {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {

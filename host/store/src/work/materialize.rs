@@ -7,8 +7,6 @@
 //! 3. Write everything else and commit.
 //!
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
-//!
-//! The `turn` column is the claim sort key: lane ordinal if ready, due time if delayed, lease expiry if processing.
 
 use std::collections::BTreeMap;
 
@@ -47,12 +45,12 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
 }
 
 static INSERT_RECEIPTS: Statement = Statement::insert(
-    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, route_lane, traceparent)",
+    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane, traceparent)",
     Conflict::Fail,
 );
 
 static INSERT_WORK_ITEMS: Statement = Statement::insert(
-    "work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, source_lane_id, \
+    "work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, \
      route_lane_id, blockers, lane_ordinal, run_after, created_at, epoch, attempt, failures, ignored, replay_of, \
      replay_event, queue_class, coalesces, action, projection_key, projection_active_key, mirror)",
     Conflict::Fail,

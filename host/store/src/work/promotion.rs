@@ -44,7 +44,7 @@ pub(crate) static SOURCE_SUCCESSORS: Statement =
 pub(crate) static SET_BLOCKERS: Statement = Statement::update(
     "work_item {index:PRIMARY}",
     sql!(
-        "blockers = waiting.blockers, state = waiting.state, turn = lane_ordinal, \
+        "blockers = waiting.blockers, state = waiting.state, sort_key = lane_ordinal, \
          projection_active_key = CASE WHEN waiting.state = {ready} THEN projection_key END"
     ),
     "waiting (ordinal, generation, old_blockers, blockers, state)",

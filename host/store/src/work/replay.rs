@@ -80,7 +80,7 @@ static SELECT_EVENTS: Statement = Statement::select(
 
 static LOCK_EVENTS: Statement = Statement::lock(
     "(id)",
-    "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.route_lane FROM requested \
+    "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.in_route_lane FROM requested \
      {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt",
     Lock::Share,
 );

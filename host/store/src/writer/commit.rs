@@ -206,7 +206,7 @@ impl Task {
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
-        connection.begin().await?;
+        connection.begin();
         let database_clock = connection.engine().is_server() && lease_clock == LeaseClock::Database;
         if database_clock {
             connection.request_time();

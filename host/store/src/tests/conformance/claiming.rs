@@ -130,9 +130,9 @@ async fn busy_lane_does_not_starve_new_lane() {
         fixture.deliver(&format!("busy-{n}"), Some("busy")).await;
     }
     // With a single worker, the new lane is served right after the ten items that arrived earlier.
-    for turn in 0..11 {
+    for round in 0..11 {
         let item = fixture.claim(1).await.pop().unwrap();
-        assert_eq!(item.id == new, turn == 10, "{turn}");
+        assert_eq!(item.id == new, round == 10, "{round}");
         fixture.finish(&item, done(vec![])).await;
     }
 }
@@ -276,10 +276,10 @@ async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
     let fixture = start().await;
     let queue = fixture.enqueue_for("acme", QueueClass::Default, 4).await;
     let mut raw = RawConnection::open(&fixture).await;
-    let first = raw.count("SELECT min(turn) FROM work_item").await;
-    for (turn, (run_after, created_at)) in (first..).zip([(2, 0), (1, 2), (1, 1), (1, 1)]) {
-        let set = format!("turn = 1, lane_ordinal = 1, run_after = {run_after}, created_at = {created_at}");
-        raw.execute(&format!("UPDATE work_item SET {set} WHERE turn = {turn}")).await;
+    let first = raw.count("SELECT min(sort_key) FROM work_item").await;
+    for (sort_key, (run_after, created_at)) in (first..).zip([(2, 0), (1, 2), (1, 1), (1, 1)]) {
+        let set = format!("sort_key = 1, lane_ordinal = 1, run_after = {run_after}, created_at = {created_at}");
+        raw.execute(&format!("UPDATE work_item SET {set} WHERE sort_key = {sort_key}")).await;
     }
     let expected = [queue[2], queue[3], queue[1], queue[0]];
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap().next;

@@ -123,7 +123,7 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
-         route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",
+         in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",
     ] {
         let sql = format!("INSERT INTO {insert} FROM event WHERE tenant = 'NAME' AND dedup_key = 'a'");
         raw.execute(&sql.replace("NAME", tenant.as_str())).await;

@@ -20,7 +20,7 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
     let first = start().await;
     let second = first.peer(-60_000).await;
     let mut holder = RawConnection::open(&first).await;
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.execute("UPDATE shard SET epoch = epoch + 1").await;
     let mut emitted = Vec::new();
     for host in [&first, &second].repeat(3) {

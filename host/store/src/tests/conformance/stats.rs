@@ -422,9 +422,9 @@ async fn stats_ignore_unknown_work_types() {
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute(
-        "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, turn, lane_ordinal, \
+        "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, lane_ordinal, \
              run_after, epoch, attempt, failures, created_at, ignored, blockers) SELECT ordinal + 2, \
-             event_id, event_id, 3, tenant, pack, generation, state, turn, lane_ordinal, run_after, \
+             event_id, event_id, 3, tenant, pack, generation, state, sort_key, lane_ordinal, run_after, \
              epoch, attempt, failures, created_at, ignored, blockers FROM work_item",
     )
     .await;

@@ -64,7 +64,7 @@ async fn second_finish_commits_while_the_first_is_blocked() {
     fixture.deliver("d-2", None).await;
     let items = fixture.claim(2).await;
     let mut holder = RawConnection::open(&fixture).await;
-    holder.connection().begin().await.unwrap();
+    holder.connection().begin();
     holder.connection().execute("UPDATE work_item SET note = '' WHERE id = ?", values![items[0].id]).await.unwrap();
     let before = fixture.store.attempts_and_conflicts().0;
     let second = async {
@@ -110,7 +110,7 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
     let mut frozen = RawConnection::open(&fixture).await;
     let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
-    tx.connection.begin().await.unwrap();
+    tx.connection.begin();
     let mut shards = ShardSet::default();
     shards.load_with(&mut tx, |_| ()).await.unwrap();
     assert!(shards.fence(&lease).is_some());
@@ -135,7 +135,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
     let context = TxContext { shard_count: fixture.store.shard_count(), stripe: 0, database_clock: false };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
-    tx.connection.begin().await.unwrap();
+    tx.connection.begin();
     Box::pin(group.apply(&mut tx, RetryMode::Once)).await.unwrap();
 
     fixture.advance(2 * LEASE);

@@ -1,0 +1,412 @@
+//! Translates a statement into the SQL of one engine. The [module above](super) describes the source language.
+//!
+//! | | SQLite | MySQL family | PostgreSQL |
+//! |---|---|---|---|
+//! | batch | `VALUES` | `SELECT .. UNION ALL ..` (TiDB has no table constructor) | `VALUES` |
+//! | batched update | `UPDATE .. FROM` | `UPDATE batch STRAIGHT_JOIN table` | `UPDATE .. FROM` |
+//! | batched delete | `key IN (batch)` | `DELETE table FROM batch STRAIGHT_JOIN table` | `key IN (list)` |
+//! | upsert | `ON CONFLICT` | `ON DUPLICATE KEY UPDATE` | `ON CONFLICT` |
+//! | lock order | single writer | `STRAIGHT_JOIN` | `LATERAL` |
+//!
+//! The columns of a batch are called `column1`, `column2` and so on. They cannot clash with those of a table, and
+//! SQLite streams a `VALUES` list only if it keeps these default names.
+
+use std::ops::Range;
+
+use super::codes;
+use super::dialect::{Engine, Lock};
+use super::syntax::{self, BATCH};
+
+/// A statement in one engine's SQL, with gaps for the values.
+#[derive(Default)]
+pub(super) struct Template(Vec<Piece>);
+
+enum Piece {
+    Text(String),
+    /// The value of the parameter with this index.
+    Value(usize),
+    /// Repeated for each row of a batch after the first.
+    OtherRows(Template),
+    /// A locking clause, and the table that it is restricted to.
+    Lock(Lock, Option<String>),
+}
+
+/// What varies between executions of a [`Template`].
+#[derive(Clone, Copy)]
+pub(super) struct Execution {
+    pub(super) engine: Engine,
+    pub(super) rows: usize,
+    /// Replaces the lock that the statement asks for.
+    pub(super) lock: Option<Lock>,
+}
+
+impl Template {
+    /// Appends the SQL. `value` is called with the row and the parameter index of each gap.
+    pub(super) fn render(
+        &self,
+        sql: &mut String,
+        execution: Execution,
+        value: &mut impl FnMut(&mut String, usize, usize),
+    ) {
+        self.render_row(sql, execution, 0, value);
+    }
+
+    fn render_row(
+        &self,
+        sql: &mut String,
+        execution: Execution,
+        row: usize,
+        value: &mut impl FnMut(&mut String, usize, usize),
+    ) {
+        for piece in &self.0 {
+            match piece {
+                Piece::Text(text) => sql.push_str(text),
+                Piece::Value(index) => value(sql, row, *index),
+                Piece::OtherRows(other) => {
+                    (1..execution.rows).for_each(|row| other.render_row(sql, execution, row, value))
+                }
+                Piece::Lock(lock, table) => {
+                    execution.lock.unwrap_or(*lock).render(sql, execution.engine, table.as_deref())
+                }
+            }
+        }
+    }
+
+    /// Returns `true` if one execution takes several rows of values.
+    pub(super) fn is_batched(&self) -> bool {
+        self.0.iter().any(|piece| matches!(piece, Piece::OtherRows(_)))
+    }
+}
+
+/// Translates `text`, whose parameters are `names`.
+///
+/// # Panics
+///
+/// Panics if a batched statement has none of the documented forms.
+pub(super) fn translate(engine: Engine, text: &str, names: &[&str]) -> Template {
+    let (mut tokens, mut is_spaced, mut rest) = (Vec::new(), Vec::new(), text);
+    while let (token, after) = syntax::next_token(rest)
+        && !token.is_empty()
+    {
+        tokens.push(token);
+        is_spaced.push(token.len() + after.len() < rest.len());
+        rest = after;
+    }
+    let output = Template::default();
+    let mut translator =
+        Translator { engine, tokens: &tokens, is_spaced: &is_spaced, names, joins_batch: false, output };
+    translator.statement().unwrap_or_else(|| panic!("unsupported form of batched statement: {text}"));
+    translator.output
+}
+
+/// Returns the SQLite statement for `text`, with a batch of 32 rows and unbound parameters, for `EXPLAIN QUERY PLAN`.
+#[cfg(test)]
+pub(crate) fn explainable(text: &str) -> &'static str {
+    let words = text.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
+    let names: std::collections::BTreeSet<_> = words.filter_map(syntax::parameter).collect();
+    let (mut sql, execution) = (String::new(), Execution { engine: Engine::Sqlite, rows: 32, lock: None });
+    translate(Engine::Sqlite, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _, _| sql.push('?'));
+    sql.leak()
+}
+
+struct Translator<'a> {
+    engine: Engine,
+    tokens: &'a [&'a str],
+    /// Whether white space precedes each token.
+    is_spaced: &'a [bool],
+    names: &'a [&'a str],
+    /// Whether parameters are columns of the table `batch`.
+    joins_batch: bool,
+    output: Template,
+}
+
+impl Translator<'_> {
+    fn statement(&mut self) -> Option<()> {
+        let (tokens, end) = (self.tokens, self.tokens.len());
+        let batch = tokens.iter().position(|token| *token == BATCH);
+        match (tokens, batch) {
+            ([.., "{union_all}"], None) => self.rows("", " UNION ALL ", |this| {
+                this.text("SELECT * FROM (").copy(0..end - 1).text(") AS part");
+            }),
+            (_, None) => _ = self.copy(0..end),
+            (["SELECT", ..], Some(_)) => self.select(),
+            (["INSERT", ..], Some(batch)) => self.insert(batch)?,
+            (["UPDATE", ..], Some(batch)) => self.update(batch)?,
+            (["DELETE", "FROM", table, "WHERE", key, "IN", BATCH], _) => self.delete(table, key),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn select(&mut self) {
+        let all = 0..self.tokens.len();
+        self.joins_batch = true;
+        if self.engine == Engine::Postgres {
+            // A lateral subquery runs once per row, in order, whatever the planner believes about the tables.
+            self.text("SELECT found.* FROM (").batch().text(") AS input, LATERAL (WITH batch AS (SELECT input.*) ");
+            self.copy(all).text(" OFFSET 0) AS found");
+        } else {
+            let columns: Vec<_> = (0..self.names.len()).map(column).collect();
+            self.text(&format!("WITH batch ({}) AS (", columns.join(", "))).batch().text(") ").copy(all);
+        }
+    }
+
+    fn insert(&mut self, batch: usize) -> Option<()> {
+        let ["INSERT", "INTO", _, "(", columns @ .., ")", "VALUES"] = &self.tokens[..batch] else { return None };
+        let parameter = |column: &&str| syntax::position(self.names, syntax::unquote(column));
+        let row: Vec<_> = columns.iter().step_by(2).map(parameter).collect();
+        self.copy(0..batch - 1);
+        if self.engine == Engine::Sqlite {
+            // Filter out the padding rows.
+            self.text(" SELECT * FROM (").values(&row).text(") WHERE column1 IS NOT NULL");
+        } else {
+            self.text(" ").values(&row);
+        }
+        self.copy(batch + 1..self.tokens.len());
+        Some(())
+    }
+
+    fn update(&mut self, batch: usize) -> Option<()> {
+        let ["FROM", BATCH, "WHERE", key, "=", key_value, ..] = self.tokens[batch - 1..] else { return None };
+        let key_column = column(syntax::position(self.names, syntax::parameter(key_value)?));
+        let set = self.tokens.iter().position(|token| *token == "SET")?;
+        let condition = batch + 2..self.tokens.len();
+        self.joins_batch = true;
+        match self.engine {
+            Engine::Sqlite => self.copy(0..batch).text(" (").batch().text(") AS batch WHERE").copy(condition),
+            Engine::MySql { .. } => {
+                self.text("UPDATE (").batch().text(") AS batch STRAIGHT_JOIN").copy(1..set);
+                self.text(" ON").copy(condition).copy(set..batch - 1)
+            }
+            // With outdated statistics, the planner would scan an index that it believes to be empty. `IS TRUE` hides
+            // all columns but the key from it, and `ANY` keeps it from starting with the table.
+            Engine::Postgres => {
+                self.copy(0..batch).text(" (").batch().text(") AS batch WHERE ");
+                self.text(&format!("{key} = ANY (ARRAY[batch.{key_column}]) AND (")).copy(condition).text(") IS TRUE")
+            }
+        };
+        Some(())
+    }
+
+    fn delete(&mut self, table: &str, key: &str) {
+        match self.engine {
+            Engine::Sqlite => self.text(&format!("DELETE FROM {table} WHERE {key} IN (")).batch().text(")"),
+            // With an `IN` list, the planner may choose to scan and lock the whole table.
+            Engine::MySql { .. } => {
+                self.text(&format!("DELETE {table} FROM (")).batch();
+                self.text(&format!(") AS batch STRAIGHT_JOIN {table} ON {table}.{key} = batch.column1"))
+            }
+            Engine::Postgres => {
+                self.rows(&format!("DELETE FROM {table} WHERE {key} IN ("), ", ", |this| this.list(&[0]));
+                self.text(")")
+            }
+        };
+    }
+
+    /// Appends a query that returns the batch, with one column for each parameter.
+    fn batch(&mut self) -> &mut Self {
+        let row: Vec<_> = (0..self.names.len()).collect();
+        if !matches!(self.engine, Engine::MySql { .. }) {
+            return self.values(&row);
+        }
+        for &index in &row {
+            self.text(if index == 0 { "SELECT " } else { ", " }).list(&[index]);
+            self.text(" AS ").text(&column(index));
+        }
+        self.other_rows(|this| this.text(" UNION ALL SELECT ").list(&row));
+        self
+    }
+
+    /// Appends a `VALUES` list in which each row consists of the parameters with the indexes `row`.
+    fn values(&mut self, row: &[usize]) -> &mut Self {
+        self.rows("VALUES ", ", ", |this| {
+            this.text("(").list(row);
+            this.text(")");
+        });
+        self
+    }
+
+    fn list(&mut self, parameters: &[usize]) {
+        for (position, index) in parameters.iter().enumerate() {
+            self.text(if position == 0 { "" } else { ", " }).output.0.push(Piece::Value(*index));
+        }
+    }
+
+    /// Appends `prefix`, and then `row` once for each row of the batch.
+    fn rows(&mut self, prefix: &str, separator: &str, row: impl Fn(&mut Self)) {
+        row(self.text(prefix));
+        self.other_rows(|this| row(this.text(separator)));
+    }
+
+    fn other_rows(&mut self, row: impl FnOnce(&mut Self)) {
+        let outer = std::mem::take(&mut self.output);
+        row(self);
+        let row = std::mem::replace(&mut self.output, outer);
+        self.output.0.push(Piece::OtherRows(row));
+    }
+
+    fn text(&mut self, text: &str) -> &mut Self {
+        match self.output.0.last_mut() {
+            Some(Piece::Text(last)) => last.push_str(text),
+            _ => self.output.0.push(Piece::Text(text.to_owned())),
+        }
+        self
+    }
+
+    /// Appends the translation of a range of tokens.
+    fn copy(&mut self, Range { mut start, end }: Range<usize>) -> &mut Self {
+        // The clause to add at the end of each enclosing pair of parentheses.
+        let mut suffixes = vec![""];
+        while start < end {
+            let tokens = &self.tokens[start..end];
+            self.text(if self.is_spaced[start] { " " } else { "" });
+            match (tokens[0], suffixes.last_mut(), self.engine) {
+                ("(", ..) => suffixes.push(""),
+                (")", ..) => _ = self.text(suffixes.pop().unwrap_or_default()),
+                ("{min}", Some(suffix), Engine::Postgres) => *suffix = " ORDER BY 1 LIMIT 1",
+                ("{max}", Some(suffix), Engine::Postgres) => *suffix = " ORDER BY 1 DESC LIMIT 1",
+                _ => {}
+            }
+            start += self.clause(tokens).unwrap_or_else(|| {
+                self.token(tokens[0]);
+                1
+            });
+        }
+        self.text(suffixes.pop().unwrap_or_default())
+    }
+
+    /// Translates the clause at the start of `tokens`, if it differs between engines. Returns its number of tokens.
+    fn clause(&mut self, tokens: &[&str]) -> Option<usize> {
+        let rest = match (tokens, self.engine) {
+            (["FOR", strength @ ("UPDATE" | "SHARE"), rest @ ..], _) => {
+                let (table, rest) = match rest {
+                    ["OF", table, rest @ ..] => (Some(table.to_string()), rest),
+                    _ => (None, rest),
+                };
+                let (lock, rest) = match (*strength, rest) {
+                    ("UPDATE", ["SKIP", "LOCKED", rest @ ..]) => (Lock::SkipLocked, rest),
+                    ("UPDATE", _) => (Lock::Update, rest),
+                    _ => (Lock::Share, rest),
+                };
+                self.output.0.push(Piece::Lock(lock, table));
+                rest
+            }
+            (["ON", "CONFLICT", "(", key, rest @ ..], Engine::MySql { .. }) => {
+                self.text("ON DUPLICATE KEY UPDATE");
+                match &rest[rest.iter().position(|token| *token == "DO")?..] {
+                    ["DO", "UPDATE", "SET", rest @ ..] => rest,
+                    rest => {
+                        self.text(&format!(" {key} = {key}"));
+                        rest.strip_prefix(&["DO", "NOTHING"])?
+                    }
+                }
+            }
+            // MySQL deprecates `VALUES()` in favour of a row alias, which MariaDB and TiDB lack.
+            (["excluded", ".", column, rest @ ..], Engine::MySql { .. }) => {
+                self.text(&format!("VALUES({column})"));
+                rest
+            }
+            // SQLite replans a statement whenever a value is bound to a bare `LIMIT ?`. A padding row's limit is NULL.
+            (["LIMIT", limit, rest @ ..], Engine::Sqlite) if syntax::parameter(limit).is_some() => {
+                self.text("LIMIT coalesce(").token(limit);
+                self.text(", 0)");
+                rest
+            }
+            _ => return None,
+        };
+        Some(tokens.len() - rest.len())
+    }
+
+    fn token(&mut self, token: &str) {
+        let (engine, name) = (self.engine, syntax::unquote(token));
+        if let Some(name) = syntax::parameter(token) {
+            let index = syntax::position(self.names, name);
+            return if self.joins_batch { _ = self.text("batch.").text(&column(index)) } else { self.list(&[index]) };
+        }
+        match (token, engine) {
+            ("greatest", Engine::Sqlite) => self.text("max"),
+            ("least", Engine::Sqlite) => self.text("min"),
+            (_, Engine::Postgres) if token.starts_with('`') => self.text(&format!("\"{name}\"")),
+            _ if token.starts_with('{') => self.text(&placeholder(engine, name)),
+            _ => self.text(token),
+        };
+    }
+}
+
+fn column(index: usize) -> String {
+    format!("column{}", index + 1)
+}
+
+fn placeholder(engine: Engine, name: &str) -> String {
+    let text = match (name.split_once(':').unwrap_or((name, "")), engine) {
+        (("index" | "indexed_by", index), Engine::MySql { .. }) => return format!("FORCE INDEX ({index})"),
+        (("indexed_by", "PRIMARY"), Engine::Sqlite) => "NOT INDEXED",
+        (("indexed_by", index), Engine::Sqlite) => return format!("INDEXED BY {index}"),
+        (("index" | "indexed_by", _), _) => "",
+        (("batch", _), _) => "batch",
+        (("join", _), _) => engine.select("CROSS JOIN", "STRAIGHT_JOIN", "JOIN"),
+        // PostgreSQL computes an aggregate by reading the whole range if it believes the range to be small.
+        (("min" | "max", _), _) => engine.select(name, name, ""),
+        (("div", _), _) => engine.select("/", "DIV", "/"),
+        (("int", _), _) => engine.select("", "", "int4"),
+        (("now", _), _) => engine.select(
+            "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
+            "CAST(UNIX_TIMESTAMP(NOW(3)) * 1000 AS SIGNED)",
+            // The subquery is evaluated once, so its result can bound an index scan.
+            "(SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8)",
+        ),
+        _ => codes::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}")),
+    };
+    text.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+
+    /// Renders two rows for each engine. A value is shown as its parameter's name and its row.
+    fn rendered(text: &str, names: &[&str]) -> String {
+        let mut sql = String::new();
+        for engine in [Engine::Sqlite, Engine::MySql { shared_locks: true, skip_locked: true }, Engine::Postgres] {
+            let execution = Execution { engine, rows: 2, lock: None };
+            translate(engine, text, names).render(&mut sql, execution, &mut |sql, row, index| {
+                sql.push_str(&format!("${}{row}", names[index]));
+            });
+            sql.push('\n');
+        }
+        sql.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n").collect()
+    }
+
+    #[test]
+    fn plain_statement() {
+        let text = "SELECT (SELECT {min}(a) FROM t WHERE a > :a), ':a {now}' FROM t {index:i} WHERE `key` = :a \
+                    LIMIT :n FOR UPDATE SKIP LOCKED";
+        expect![[""]].assert_eq(&rendered(text, &["n", "a"]));
+    }
+
+    #[test]
+    fn batched_select() {
+        expect![[""]].assert_eq(&rendered("SELECT b FROM {batch} {join} t ON a = :a FOR SHARE OF t", &["a"]));
+        expect![[""]].assert_eq(&rendered("SELECT b FROM t LIMIT :n {union_all}", &["n"]));
+    }
+
+    #[test]
+    fn batched_insert() {
+        let upsert = "INSERT INTO t (a, b) VALUES {batch} ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)";
+        expect![[""]].assert_eq(&rendered(upsert, &["b", "a"]));
+        expect![[""]].assert_eq(&rendered("INSERT INTO t (a) VALUES {batch} ON CONFLICT (a, b) DO NOTHING", &["a"]));
+    }
+
+    #[test]
+    fn batched_update() {
+        let text = "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b";
+        expect![[""]].assert_eq(&rendered(text, &["a", "b"]));
+    }
+
+    #[test]
+    fn batched_delete() {
+        expect![[""]].assert_eq(&rendered("DELETE FROM t WHERE a IN {batch}", &["a"]));
+    }
+}
