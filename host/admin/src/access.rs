@@ -7,6 +7,8 @@ use std::time::Duration;
 use axum::extract::{Extension, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use forebay_platform::listener::Connection;
+use forebay_platform::quota::Quota;
 use forebay_platform::secrets::Secret;
 use forebay_tenants::PresentedToken;
 use http::{HeaderMap, HeaderValue, header};
@@ -14,10 +16,9 @@ use metrics::counter;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
-use super::connections::{ConnectionSlot, Traffic};
 use super::error::ApiError;
 use super::scope::Caller;
-use super::{AdminDeps, console, tokens};
+use super::{AdminDeps, AdminOptions, console, tokens};
 
 /// Health probe paths. They require no token, and need no concurrency limit because the store probe is cached.
 const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
@@ -34,11 +35,20 @@ pub(super) struct AccessControl {
     admin_token: Option<Secret>,
     deps: AdminDeps,
     lookups: Semaphore,
+    admin_connections: Arc<Quota>,
+    /// Connections whose first authenticated request was a send. They are apart so that they cannot lock out operators.
+    send_connections: Arc<Quota>,
 }
 
 impl AccessControl {
-    pub(super) fn new(admin_token: Option<Secret>, deps: AdminDeps) -> Self {
-        Self { admin_token, deps, lookups: Semaphore::new(LOOKUPS_MAX) }
+    pub(super) fn new(options: AdminOptions, deps: AdminDeps) -> Self {
+        Self {
+            admin_token: options.token,
+            deps,
+            lookups: Semaphore::new(LOOKUPS_MAX),
+            admin_connections: Quota::with_reserve(options.connections_max),
+            send_connections: Quota::with_reserve(options.connections_max),
+        }
     }
 
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
@@ -86,7 +96,7 @@ pub(super) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &Header
 /// Middleware that adds the [`Caller`] to a request. Only requests to public paths proceed without one.
 pub(super) async fn guard(
     State(access): State<Arc<AccessControl>>,
-    Extension(slot): Extension<Arc<ConnectionSlot>>,
+    Extension(connection): Extension<Arc<Connection>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
@@ -95,9 +105,9 @@ pub(super) async fn guard(
     if access.admin_token.is_none() {
         check_local(request.headers(), is_public)?;
     }
-    let traffic = if super::send::is_send(&request) { Traffic::Send } else { Traffic::Admin };
+    let quota = if super::send::is_send(&request) { &access.send_connections } else { &access.admin_connections };
     match access.authenticate(request.headers()).await {
-        Ok(caller) if is_public || slot.try_promote(traffic, caller.tenant.as_ref()) => {
+        Ok(caller) if is_public || connection.transfer(quota, caller.tenant.as_ref()).is_ok() => {
             request.extensions_mut().insert(caller);
         }
         Ok(_) => return Err(denied(ApiError::Busy)),

@@ -8,12 +8,12 @@ use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
+use forebay_platform::quota::Quota;
 
 use super::access::{denied, reauthenticate};
 use super::audit::Audit;
 use super::error::ApiError;
 use super::operations::{Content, Operation};
-use super::quota::Quota;
 use super::scope::{self, Caller, Role};
 use super::{AdminDeps, REQUEST_BYTES_MAX};
 
@@ -34,7 +34,7 @@ struct Endpoint {
 
 /// Returns the path and the guarded handler of every operation.
 pub(super) fn routes(deps: &AdminDeps) -> impl Iterator<Item = (&'static str, MethodRouter<AdminDeps>)> {
-    let (requests, sends) = (Quota::new(REQUESTS_MAX), Quota::new(SEND_REQUESTS_MAX));
+    let (requests, sends) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(SEND_REQUESTS_MAX));
     super::routes::operations().into_iter().map(move |operation| {
         let (path, handler) = (operation.path, operation.handler.clone());
         if operation.is_public {
@@ -58,7 +58,7 @@ async fn limit(
         scope::authorize(&endpoint.deps, &endpoint.operation, &caller, &mut parts).await.map_err(denied)?;
         return Ok(next.run(Request::from_parts(parts, body)).await);
     }
-    let _permit = endpoint.quota.try_acquire(caller.tenant.as_ref()).ok_or_else(|| denied(ApiError::Busy))?;
+    let _permit = endpoint.quota.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
     let path = endpoint.operation.path;
     let timeout = if path.starts_with("/api/v1/packs") || path.ends_with("/verify") { PACK_TIMEOUT } else { TIMEOUT };
     tokio::time::timeout(timeout, endpoint.call(&caller, request, next)).await.map_err(|_| ApiError::Timeout)?

@@ -15,14 +15,13 @@
 //! - Stored secrets are never returned. Payloads are truncated to [`BODY_DISPLAY_BYTES_MAX`].
 //! - Connections, concurrent requests, request duration and page sizes are bounded, so admin traffic cannot starve
 //!   intake or delivery.
-//! - The probes respond under any load, even while other clients hold idle connections (see `connections`).
+//! - The probes respond under any load, even while other clients hold idle connections (see `listener`).
 //! - JSON types are defined in [`wire`], separately from the domain model.
 
 mod access;
 mod audit;
 mod batch;
 mod compat;
-mod connections;
 mod console;
 mod credentials;
 mod destinations;
@@ -42,7 +41,6 @@ mod operations;
 mod packs;
 mod parameters;
 mod queue;
-mod quota;
 mod rejections;
 mod retention;
 mod routes;
@@ -67,7 +65,7 @@ use forebay_delivery::publish::Publisher;
 use forebay_delivery::timeline::Timeline;
 use forebay_inbound::intake::RejectionLog;
 use forebay_platform::env::Env;
-use forebay_platform::listener::Listener;
+use forebay_platform::listener::{ConnectionMetrics, Listener};
 use forebay_platform::secrets::Secret;
 use forebay_store::Store;
 pub use health::describe;
@@ -138,12 +136,18 @@ pub enum Stage {
 /// Serves the admin API until `stop` is cancelled, then completes in-flight requests and returns.
 pub async fn serve(listener: Listener, options: AdminOptions, deps: AdminDeps, stop: CancellationToken) {
     let connections_max = options.connections_max;
-    listener::serve(listener, router(options, deps), connections_max, listener::ANONYMOUS_TIMEOUT, stop).await;
+    let handler = Arc::new(listener::RouterHandler(router(options, deps)));
+    forebay_platform::listener::serve(listener, handler, connections_max, ConnectionMetrics::noop(), stop).await;
+}
+
+/// Returns the most file descriptors that [`serve`] uses with the given [`AdminOptions::connections_max`].
+pub fn descriptors(connections_max: usize) -> usize {
+    forebay_platform::listener::descriptors(connections_max) + 2 * connections_max
 }
 
 fn router(options: AdminOptions, deps: AdminDeps) -> Router {
     let console = Arc::new(console::Console::new(options.token.is_some()));
-    let access_control = Arc::new(access::AccessControl::new(options.token, deps.clone()));
+    let access_control = Arc::new(access::AccessControl::new(options, deps.clone()));
     endpoint::routes(&deps)
         .chain(console::routes())
         .fold(Router::new(), |router, (path, handler)| router.route(path, handler))

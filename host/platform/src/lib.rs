@@ -1,8 +1,9 @@
-//! Clock, randomness, tasks, secrets, spans, listeners and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans, listeners, quotas and outbound HTTP.
 
 pub mod env;
 pub mod listener;
 pub mod outbound;
+pub mod quota;
 pub mod rate_limited_log;
 pub mod recorder;
 pub mod secrets;

@@ -6,7 +6,7 @@
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
 use forebay_delivery::publish;
 use forebay_delivery::timeline;
-use forebay_inbound::intake;
+use forebay_platform::listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::StartError;
@@ -16,9 +16,7 @@ use forebay_config::{Config, PublishConfig};
 const RESERVED_CHANNELS: usize = 32;
 /// Allowance for listeners, tokio internals and standard streams.
 const OVERHEAD: usize = 24;
-/// The admin listener limits anonymous, admin and send connections separately.
-const ADMIN_KINDS: usize = 3;
-/// Range of the limit for each of these kinds.
+/// Range of the limit for each kind of admin connection: anonymous, admin and send.
 const ADMIN_CONNECTIONS_MIN: usize = 16;
 const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 
@@ -121,12 +119,13 @@ impl ConnectionLimits {
     }
 
     /// Each kind of admin connection gets up to a sixteenth of `limit`. Beyond its minimum, intake gets half of what
-    /// publishing then leaves spare. A connection flood therefore cannot starve destinations or readers.
+    /// publishing then leaves spare. A connection flood therefore cannot starve destinations.
     fn within(config: &Config, limit: Option<u64>) -> Self {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let mut limits = Self::minimum(config);
         let spare = limit.saturating_sub(limits.required(config));
-        limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, limits.admin + spare / ADMIN_KINDS);
+        let affordable = limits.admin + spare / forebay_admin::descriptors(1);
+        limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, affordable);
         let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
         limits.intake = config.intake.connections_max.clamp(limits.intake, limits.intake + spare / 2);
         limits
@@ -136,8 +135,8 @@ impl ConnectionLimits {
     fn required(self, config: &Config) -> usize {
         internal_descriptors(config)
             + publish_reserve(config)
-            + intake::descriptors(self.intake)
-            + ADMIN_KINDS * self.admin
+            + listener::descriptors(self.intake)
+            + forebay_admin::descriptors(self.admin)
     }
 }
 
@@ -171,7 +170,7 @@ mod tests {
         assert!(check(&defaults, Some(1_024)).is_ok(), "defaults should fit the common limit");
 
         let large = config(&[("intake.requests_max", "1000")]);
-        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 48;
+        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 64;
         assert!(check(&large, Some(needed as u64)).is_ok());
         let error = check(&large, Some(1_024)).unwrap_err().to_string();
         let expected = format!(

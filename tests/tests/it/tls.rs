@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 /// Creates two self-signed certificates, and installs the first.
 const CERTIFICATES: &str = "\
-    new() { name=$1; shift; openssl req -x509 -hosts -newkey \"$@\" -subj /CN=$name -keyout $name.key -out $name.pem \
+    new() { name=$1; shift; openssl req -x509 -nodes -newkey \"$@\" -subj /CN=$name -keyout $name.key -out $name.pem \
         -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE; }; \
     new first ec -pkeyopt ec_paramgen_curve:P-256; new second rsa:2048; \
     ln -s first.pem tls.pem; ln -s first.key tls.key";

@@ -1,17 +1,20 @@
 //! Tests that the health probes stay responsive while other clients exhaust the listener's limits.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
 use forebay_platform::env;
+use forebay_platform::listener::{self, ConnectionMetrics};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+use super::super::Stage;
 use super::super::endpoint::REQUESTS_MAX;
-use super::super::{Stage, listener};
+use super::super::listener::RouterHandler;
 use super::{CONNECTIONS_MAX, TestServer, format_response};
 
 const TOKEN: &str = "a-token-of-20-letters";
@@ -76,50 +79,29 @@ async fn readiness_reasons_require_token() {
 }
 
 #[tokio::test]
-async fn anonymous_connection_times_out_and_gets_one_response() {
-    let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let address = socket.local_addr().unwrap();
-    let stop = CancellationToken::new();
-    let router = Router::new().fallback(async || "");
-    let server_task = env::spawn(
-        "admin",
-        listener::serve(socket.into(), router, CONNECTIONS_MAX, Duration::from_millis(500), stop.clone()),
-    );
-    let mut slow = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\n").await;
-    let bytes_read = tokio::time::timeout(RESPONSE_TIMEOUT, slow.read(&mut [0; 1]))
-        .await
-        .expect("the slow connection should be closed");
-    assert_eq!(bytes_read.unwrap(), 0);
-    let mut client = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-    let mut response = String::new();
-    client.read_to_string(&mut response).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
-    stop.cancel();
-    server_task.await.unwrap();
-}
-
-#[tokio::test]
-async fn anonymous_client_that_never_reads_is_evicted() {
+async fn anonymous_client_that_stops_reading_is_evicted() {
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     let stop = CancellationToken::new();
     // The response must exceed the socket's send buffer.
     let router = Router::new().route("/large", get(async || vec![b'x'; 64 << 20])).fallback(async || "");
-    let server_task = env::spawn(
-        "admin",
-        listener::serve(socket.into(), router, CONNECTIONS_MAX, Duration::from_millis(500), stop.clone()),
-    );
+    let server =
+        listener::serve(socket.into(), Arc::new(RouterHandler(router)), 4, ConnectionMetrics::noop(), stop.clone());
+    let server_task = env::spawn("admin", server);
     let mut idle = Vec::new();
-    for _ in 0..CONNECTIONS_MAX {
-        idle.push(connect(address, "GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n").await);
+    for _ in 0..2 * listener::descriptors(4) {
+        let mut stream = connect(address, "GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+        stream.read_exact(&mut [0]).await.unwrap();
+        idle.push(stream);
     }
-    let mut client = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+    let mut client = connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await;
     let mut response = String::new();
     tokio::time::timeout(RESPONSE_TIMEOUT, client.read_to_string(&mut response))
         .await
         .expect("stalled clients should be evicted")
         .unwrap();
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    drop(idle);
     stop.cancel();
     server_task.await.unwrap();
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::SecretName;
 use forebay_platform::env::{self, Env};
+use forebay_platform::listener::{self, Connection, Handler, Listener};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_platform::trace::{self, Span, SpanKind};
@@ -27,7 +28,6 @@ use tokio_util::task::TaskTracker;
 
 use super::body;
 use super::budget::{Budget, RequestPermit};
-use super::connections::ConnectionSlot;
 use super::handshake;
 use super::metrics::IntakeMetrics;
 use super::rejections::RejectionLog;
@@ -48,7 +48,7 @@ const DRAIN_SLACK: Duration = Duration::from_secs(5);
 /// State shared by all intake connections.
 pub(super) struct Intake {
     options: IntakeOptions,
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Budget,
     uploads: Arc<Uploads>,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
@@ -59,7 +59,7 @@ pub(super) struct Intake {
     routes: RouteTable,
     secrets: Secrets,
     env: Env,
-    pub(super) metrics: IntakeMetrics,
+    metrics: IntakeMetrics,
     store_log: RateLimitedLog,
     secret_log: RateLimitedLog,
 }
@@ -95,58 +95,35 @@ impl Intake {
         })
     }
 
-    /// Handles one request.
-    pub(super) async fn handle(&self, request: Request<Incoming>, slot: &ConnectionSlot) -> Response<Full<Bytes>> {
-        let started = self.env.clock.monotonic();
-        let (parts, mut body) = request.into_parts();
-        let expects_continue = parts.headers.contains_key(EXPECT);
-        let response = match self.admit(&parts, &mut body, slot, started).await {
-            Ok(Outcome::Accepted(accepted, entry)) => {
-                let ack = &entry.route.response;
-                self.metrics.record_accepted(accepted.dedup, response::accepted_status(ack));
-                response::accepted(&accepted, ack)
-            }
-            Ok(Outcome::Handshake(reply)) => {
-                self.metrics.handshakes.increment(1);
-                response::handshake(reply)
-            }
-            Err(rejection) => {
-                // A client that is waiting for `100 Continue` has no body in transit to discard.
-                if !expects_continue {
-                    discard_rest(body);
-                }
-                self.metrics.record_rejection(rejection);
-                self.rejections.record(rejection, &parts, &self.routes, self.env.now());
-                response::rejected(rejection, &*self.env.entropy)
-            }
-        };
-        self.metrics.record_duration(self.env.clock.monotonic().saturating_sub(started));
-        response
-    }
-
-    /// Returns the raw response for a connection that is evicted between requests.
-    pub(super) fn eviction_notice(&self) -> Vec<u8> {
-        response::eviction_notice(&*self.env.entropy)
-    }
-
-    /// Stops admitting requests and waits for those in flight. Returns `false` on timeout.
+    /// Serves until `stop` is cancelled, then drains and returns.
     ///
-    /// Requests whose body is still incomplete after `body_grace` are rejected.
-    pub(super) async fn drain(&self, body_grace: Duration) -> bool {
+    /// During the drain every request gets a response. Complete requests are processed normally. New requests, and
+    /// those still incomplete after `body_grace`, get a `503`.
+    pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
+        let drained = CancellationToken::new();
+        let metrics = self.metrics.connections.clone();
+        let server = listener::serve(listener, self.clone(), self.options.connections_max, metrics, drained.clone());
+        let drain = async {
+            stop.cancelled().await;
+            self.drain(body_grace).await;
+            drained.cancel();
+        };
+        tokio::join!(server, drain);
+    }
+
+    /// Stops admitting requests and waits for those in flight.
+    async fn drain(&self, body_grace: Duration) {
         self.unfinished.close();
         if timeout_at(env::deadline(body_grace), self.unfinished.wait()).await.is_err() {
             self.abort_bodies.cancel();
         }
-        timeout_at(env::deadline(self.options.deadline + DRAIN_SLACK), self.unfinished.wait()).await.is_ok()
-    }
-
-    /// Returns the time limit for one request.
-    pub(super) fn deadline(&self) -> Duration {
-        self.options.deadline
+        if timeout_at(env::deadline(self.options.deadline + DRAIN_SLACK), self.unfinished.wait()).await.is_err() {
+            tracing::warn!("intake drain timed out with webhooks still being written");
+        }
     }
 
     /// Returns the current monotonic time.
-    pub(super) fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         self.env.clock.monotonic()
     }
 
@@ -154,7 +131,7 @@ impl Intake {
         &self,
         parts: &Parts,
         body: &mut Incoming,
-        slot: &ConnectionSlot,
+        connection: &Connection,
         started: Duration,
     ) -> Result<Outcome, Rejection> {
         // Register before checking, so that a concurrent drain cannot miss this request.
@@ -178,7 +155,7 @@ impl Intake {
         let entry = entry.ok_or(Rejection::NoRoute)?;
 
         let deadline = env::deadline(self.options.deadline);
-        let (bytes, upload) = self.receive(body, &entry, slot, deadline).await?;
+        let (bytes, upload) = self.receive(body, &entry, connection, deadline).await?;
         let (body_bytes, received) = (bytes.len(), self.monotonic());
 
         let submission = Submission {
@@ -193,7 +170,7 @@ impl Intake {
         match validate(submission, upload).await? {
             ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
             ValidatedRequest::Webhook(webhook) => {
-                slot.authenticate();
+                connection.authenticate();
                 let mut span = self.start_span(parts, &webhook, started, received);
                 let permit = self
                     .budget
@@ -224,7 +201,7 @@ impl Intake {
         &self,
         body: &mut Incoming,
         entry: &RouteEntry,
-        slot: &ConnectionSlot,
+        connection: &Connection,
         deadline: Instant,
     ) -> Result<(Bytes, Upload), Rejection> {
         let eviction = CancellationToken::new();
@@ -235,7 +212,7 @@ impl Intake {
             biased;
             result = read => result.map_err(|_| Rejection::BodyTimeout)?,
             () = eviction.cancelled() => Err(Rejection::UploadsFull),
-            () = slot.eviction.cancelled() => Err(Rejection::ConnectionsFull),
+            () = connection.evicted() => Err(Rejection::ConnectionsFull),
             () = self.abort_bodies.cancelled() => Err(Rejection::Stopping),
         }?;
         Ok((bytes, upload))
@@ -335,6 +312,44 @@ impl Intake {
         let mut entropy = IdEntropy::default();
         self.env.entropy.fill(entropy.as_flattened_mut());
         entropy
+    }
+}
+
+impl Handler for Intake {
+    const HALF_CLOSE: bool = true;
+
+    type Body = Full<Bytes>;
+
+    async fn handle(&self, request: Request<Incoming>, connection: &Arc<Connection>) -> Response<Full<Bytes>> {
+        let started = self.env.clock.monotonic();
+        let (parts, mut body) = request.into_parts();
+        let expects_continue = parts.headers.contains_key(EXPECT);
+        let response = match self.admit(&parts, &mut body, connection, started).await {
+            Ok(Outcome::Accepted(accepted, entry)) => {
+                let ack = &entry.route.response;
+                self.metrics.record_accepted(accepted.dedup, response::accepted_status(ack));
+                response::accepted(&accepted, ack)
+            }
+            Ok(Outcome::Handshake(reply)) => {
+                self.metrics.handshakes.increment(1);
+                response::handshake(reply)
+            }
+            Err(rejection) => {
+                // A client that is waiting for `100 Continue` has no body in transit to discard.
+                if !expects_continue {
+                    discard_rest(body);
+                }
+                self.metrics.record_rejection(rejection);
+                self.rejections.record(rejection, &parts, &self.routes, self.env.now());
+                response::rejected(rejection, &*self.env.entropy)
+            }
+        };
+        self.metrics.record_duration(self.env.clock.monotonic().saturating_sub(started));
+        response
+    }
+
+    fn eviction_notice(&self) -> Vec<u8> {
+        response::eviction_notice(&*self.env.entropy)
     }
 }
 

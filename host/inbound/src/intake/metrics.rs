@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::anomaly::Anomaly;
+use forebay_platform::listener::ConnectionMetrics;
 use forebay_store::EnqueueCounts;
 use http::StatusCode;
 use metrics::{
@@ -53,14 +54,12 @@ pub(super) struct IntakeMetrics {
     pub(super) in_flight: Gauge,
     pub(super) bytes_in_flight: Gauge,
     pub(super) upload_bytes: Gauge,
-    pub(super) connections: Gauge,
-    pub(super) evicted: Counter,
+    pub(super) connections: ConnectionMetrics,
     duration: Histogram,
     anomalies: [Counter; Anomaly::ALL.len()],
     exact_duplicates: Counter,
     variants: Counter,
     pub(super) handshakes: Counter,
-    pub(super) malformed: Counter,
 }
 
 impl IntakeMetrics {
@@ -74,14 +73,16 @@ impl IntakeMetrics {
             in_flight: gauge!(IN_FLIGHT),
             bytes_in_flight: gauge!(BYTES_IN_FLIGHT),
             upload_bytes: gauge!(UPLOAD_BYTES),
-            connections: gauge!(CONNECTIONS),
-            evicted: counter!(EVICTED),
+            connections: ConnectionMetrics {
+                open: gauge!(CONNECTIONS),
+                evicted: counter!(EVICTED),
+                malformed: counter!(MALFORMED),
+            },
             duration: histogram!(DURATION),
             anomalies: Anomaly::ALL.map(|anomaly| counter!(ANOMALIES, "anomaly" => anomaly.as_str())),
             exact_duplicates: counter!(DUPLICATES, "kind" => "exact"),
             variants: counter!(DUPLICATES, "kind" => "variant"),
             handshakes: counter!(HANDSHAKES),
-            malformed: counter!(MALFORMED),
         }
     }
 

@@ -3,7 +3,7 @@
 //! No guest code runs on this path, so responses take milliseconds even while a pack is compiling.
 //!
 //! ```text
-//! server ──► admit ──► routes     look up the pack and generation, or 404
+//! listener ► admit ──► routes     look up the pack and generation, or 404
 //!                      handshake  respond to a provider's URL verification
 //!                      body       read the raw bytes within the upload pool, or 413, 408, 400, 503
 //!                      validate ─► verify   check the signature over the raw bytes, or 401
@@ -18,7 +18,7 @@
 //! - `202` is sent only after the commit.
 //! - Signatures are verified over the raw body or its form payload, and the same bytes are stored.
 //! - The content of an authenticated request is never a reason to reject it.
-//! - Whatever a client holds before it is authenticated can be taken back: see `connections` and `uploads`.
+//! - Whatever a client holds before it is authenticated can be taken back: see `uploads` and the listener.
 //! - A rejected request never touches the store. Metrics and the [`RejectionLog`] have the exact reason, while the
 //!   response reveals only as much as a legitimate sender needs.
 //! - The only `5xx` status is `503`.
@@ -26,7 +26,6 @@
 mod admit;
 mod body;
 mod budget;
-mod connections;
 mod form;
 mod handshake;
 mod keys;
@@ -37,7 +36,6 @@ mod response;
 mod routes;
 mod sample;
 mod send;
-mod server;
 mod split;
 mod uploads;
 mod validate;
@@ -58,9 +56,11 @@ pub use response::retry_after;
 pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteSecret, RouteTable};
 pub use sample::Sample;
 pub use send::{SendAdmission, SendPermit, SendRejection};
-use server::ServerLimits;
 use tokio_util::sync::CancellationToken;
 pub use verify::{keyed_hash, signed_form};
+
+/// Time allowed for incomplete bodies at shutdown. Nearly finished uploads succeed, but slow ones cannot stall it.
+const SHUTDOWN_BODY_GRACE: Duration = Duration::from_secs(1);
 
 /// Intake limits and settings.
 #[derive(Debug, Clone)]
@@ -104,13 +104,7 @@ pub struct IntakeDeps {
 ///
 /// The metrics recorder must already be installed, because metric handles are created once, here.
 pub async fn serve(listener: Listener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {
-    let limits = ServerLimits::new(options.connections_max);
-    server::run(listener, Intake::new(options, deps), limits, stop).await;
-}
-
-/// Returns the maximum number of file descriptors that intake uses for the given connection limit.
-pub fn descriptors(connections_max: usize) -> usize {
-    connections_max + server::EVICTING_MAX
+    Intake::new(options, deps).serve(listener, SHUTDOWN_BODY_GRACE, stop).await;
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@
 //! - The sender is authenticated before its body arrives, so the upload already counts against its tenant.
 //! - A permit is held until the store responds, even if the client disconnects.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use forebay_core::model::message::MESSAGE_BYTES_MAX;
 use forebay_core::model::names::TenantName;
@@ -26,7 +24,7 @@ use super::{IntakeOptions, body};
 pub struct SendAdmission {
     options: IntakeOptions,
     backlog_max: u64,
-    budget: Arc<Budget>,
+    budget: Budget,
     store: Store,
 }
 

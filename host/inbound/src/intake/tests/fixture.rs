@@ -29,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::client::{Connection, Reply, request};
 use crate::intake::admit::Intake;
-use crate::intake::server::{self, ServerLimits};
 use crate::intake::{ActiveGeneration, IntakeDeps, IntakeOptions, RejectionLog, RouteTable};
 
 /// The time on the harness's manual clock.
@@ -107,7 +106,7 @@ pub(super) struct Setup {
     pub(super) routes: Vec<Route>,
     pub(super) secret: String,
     pub(super) options: IntakeOptions,
-    pub(super) limits: ServerLimits,
+    pub(super) body_grace: Duration,
 }
 
 impl Default for Setup {
@@ -116,7 +115,7 @@ impl Default for Setup {
             routes: vec![github_route("github"), plain_route("plain")],
             secret: SECRET.to_owned(),
             options: options(),
-            limits: ServerLimits::new(options().connections_max),
+            body_grace: crate::intake::SHUTDOWN_BODY_GRACE,
         }
     }
 }
@@ -161,8 +160,7 @@ impl Harness {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let server_task =
-            env::spawn("intake", server::run(listener.into(), intake.clone(), setup.limits, stop.clone()));
+        let server_task = env::spawn("intake", intake.clone().serve(listener.into(), setup.body_grace, stop.clone()));
         Self { address, store, stop, intake, server_task, metrics, fixture }
     }
 

@@ -1,11 +1,11 @@
 //! Tests of slow and hostile clients that share an address with honest senders.
 
+use forebay_platform::listener::{self, UNAUTHENTICATED_REQUESTS_MAX};
+
 use super::client::{head, request};
 use super::fixture::{Harness, Setup, options, webhook};
 use super::overload::assert_unavailable;
 use crate::intake::IntakeOptions;
-use crate::intake::connections::UNAUTHENTICATED_REQUESTS_MAX;
-use crate::intake::server::{EVICTING_MAX, ServerLimits};
 
 const PATH: &str = "/in/acme/github";
 
@@ -14,8 +14,8 @@ fn incomplete(path: &str, declared: usize, sent: usize) -> Vec<u8> {
 }
 
 async fn start(connections_max: usize) -> Harness {
-    let options = IntakeOptions { requests_max: 1, ..options() };
-    Harness::start(Setup { options, limits: ServerLimits::new(connections_max), ..Setup::default() }).await
+    let options = IntakeOptions { connections_max, requests_max: 1, ..options() };
+    Harness::start(Setup { options, ..Setup::default() }).await
 }
 
 // ADM-8
@@ -36,7 +36,7 @@ async fn stalling_at_any_stage_does_not_block_webhooks() {
         kept_alive.send(&webhook("before", b"1")).await;
         assert_eq!(kept_alive.reply().await.status, 202);
         let mut stalled = Vec::new();
-        for _ in 0..2 * EVICTING_MAX {
+        for _ in 0..8 * listener::descriptors(8) {
             let mut connection = harness.connect().await;
             connection.send(&bytes).await;
             stalled.push(connection);

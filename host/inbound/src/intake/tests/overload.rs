@@ -8,7 +8,6 @@ use forebay_store::testing::tenant;
 use super::client::{Connection, Reply, head, request};
 use super::fixture::{Harness, Setup, plain_route, webhook};
 use crate::intake::IntakeOptions;
-use crate::intake::server::ServerLimits;
 
 const BODY: &[u8] = b"0123456789";
 
@@ -130,8 +129,7 @@ async fn verified_webhook_survives_client_disconnect() {
 #[tokio::test]
 async fn shutdown_finishes_admitted_requests_and_rejects_new() {
     // Use a long grace period so that the late body is always accepted.
-    let limits = ServerLimits { body_grace: Duration::from_secs(60), ..Setup::default().limits };
-    let mut harness = Harness::start(Setup { limits, ..Setup::default() }).await;
+    let mut harness = Harness::start(Setup { body_grace: Duration::from_secs(60), ..Setup::default() }).await;
     let mut in_flight = begin_request(&harness).await;
     let mut idle = harness.connect().await;
     idle.send(&post(BODY)).await;
@@ -160,8 +158,7 @@ async fn shutdown_finishes_admitted_requests_and_rejects_new() {
 // ADM-2
 #[tokio::test]
 async fn shutdown_rejects_body_after_grace_period() {
-    let limits = ServerLimits { body_grace: Duration::from_millis(10), ..Setup::default().limits };
-    let mut harness = Harness::start(Setup { limits, ..Setup::default() }).await;
+    let mut harness = Harness::start(Setup { body_grace: Duration::from_millis(10), ..Setup::default() }).await;
     let mut slow = begin_request(&harness).await;
     slow.send(&BODY[..1]).await;
     harness.stop.cancel();

@@ -1,9 +1,10 @@
 //! Protocol-level tests with chunked, malformed and hostile HTTP.
 
+use forebay_platform::listener::HEAD_BYTES_MAX;
+
 use super::client::{head, request};
 use super::fixture::{Harness, Setup, signature, webhook};
 use crate::intake::IntakeOptions;
-use crate::intake::server::HEAD_BYTES_MAX;
 
 const PLAIN: &str = "/in/acme/plain";
 

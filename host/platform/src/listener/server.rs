@@ -1,0 +1,211 @@
+//! The HTTP/1.1 accept loop, with timeouts and graceful shutdown.
+//!
+//! Invariants:
+//! - A new connection is always served. At the limit, an old one is evicted (ADM-8).
+//! - On eviction, a request that is being handled gets its normal response, and any other client is sent the handler's
+//!   notice (ADM-2). Eviction never waits for the peer.
+//! - Every wait on a peer has a timeout: slow headers, idle connections and unread responses. Handlers limit the time
+//!   that they take themselves, including the time for reading a body.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use http::header::CONNECTION;
+use http::{HeaderValue, Request, Response};
+use hyper::body::{Body, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use metrics::{Counter, Gauge};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::connections::{Connection, Connections};
+use super::socket::{Listener, Stream};
+use crate::env::{self, Clock, SystemClock};
+use crate::rate_limited_log::RateLimitedLog;
+
+/// Maximum size of a request head. Also caps each connection's buffer.
+pub const HEAD_BYTES_MAX: usize = 32 * 1024;
+
+/// Timeout for reading a request head. Also acts as the idle timeout.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Age at which a connection is closed gracefully.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// Maximum evicted connections that have yet to close. Beyond it, new connections wait in the listen backlog.
+const EVICTING_MAX: usize = 64;
+
+/// Time allowed for a closing connection to write its final response.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Delay after an accept error, such as file descriptor exhaustion.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// Responds to the requests of a listener.
+pub trait Handler: Send + Sync + 'static {
+    /// Whether a client may shut down its write side after a request and still read the response. If not, the end of
+    /// the stream counts as a disconnect, which cancels [`handle`](Self::handle).
+    const HALF_CLOSE: bool;
+
+    /// The body of a response.
+    type Body: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static;
+
+    /// Handles one request, within a time limit of its own.
+    fn handle(
+        &self,
+        request: Request<Incoming>,
+        connection: &Arc<Connection>,
+    ) -> impl Future<Output = Response<Self::Body>> + Send;
+
+    /// Returns the raw response for a connection that is evicted between requests.
+    fn eviction_notice(&self) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+/// The metrics of one listener.
+#[derive(Clone)]
+pub struct ConnectionMetrics {
+    /// Open connections.
+    pub open: Gauge,
+    /// Connections closed to make room for newer ones.
+    pub evicted: Counter,
+    /// Connections closed because of invalid HTTP or oversized headers.
+    pub malformed: Counter,
+}
+
+impl ConnectionMetrics {
+    /// Returns metrics that are not recorded.
+    pub fn noop() -> Self {
+        Self { open: Gauge::noop(), evicted: Counter::noop(), malformed: Counter::noop() }
+    }
+}
+
+/// Returns the most file descriptors that [`serve`] uses, apart from those of transferred connections.
+pub fn descriptors(connections_max: usize) -> usize {
+    connections_max + connections_max.min(EVICTING_MAX)
+}
+
+/// Serves until `stop` is cancelled, then completes the requests in flight and closes all connections.
+pub async fn serve<H: Handler>(
+    listener: Listener,
+    handler: Arc<H>,
+    connections_max: usize,
+    metrics: ConnectionMetrics,
+    stop: CancellationToken,
+) {
+    let descriptors = Arc::new(Semaphore::new(descriptors(connections_max)));
+    let connections = Connections::new(connections_max, metrics.open, metrics.evicted);
+    let server = Arc::new(Server { handler, malformed: metrics.malformed, stop: stop.clone() });
+    let tasks = TaskTracker::new();
+    let clock = SystemClock::new();
+    let accept_log = RateLimitedLog::default();
+    let accept = async {
+        loop {
+            let descriptor = descriptors.clone().acquire_owned().await.expect("the semaphore is never closed");
+            match listener.accept().await {
+                Ok((stream, peer)) => {
+                    let task = server.clone().serve_connection(stream, connections.insert(peer, descriptor));
+                    drop(env::spawn("connection", tasks.track_future(task)));
+                }
+                Err(error) if is_connection_error(&error) => {}
+                Err(error) => {
+                    if accept_log.should_log(clock.monotonic()) {
+                        tracing::warn!(%error, "failed to accept connection; retrying");
+                    }
+                    env::sleep(ACCEPT_BACKOFF).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = accept => {}
+    }
+    drop(listener);
+    tasks.close();
+    tasks.wait().await;
+}
+
+/// Returns whether an accept error affects only the incoming connection rather than the listener.
+fn is_connection_error(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionRefused
+    )
+}
+
+/// The state that the tasks of all connections share.
+struct Server<H> {
+    handler: Arc<H>,
+    malformed: Counter,
+    stop: CancellationToken,
+}
+
+impl<H: Handler> Server<H> {
+    async fn serve_connection(self: Arc<Self>, mut stream: Stream, connection: Arc<Connection>) {
+        match self.serve_requests(&mut stream, &connection).await {
+            // A request may be on its way. The write fails if the peer has stopped reading or is in its TLS handshake.
+            None => drop(stream.write(&self.handler.eviction_notice()).now_or_never()),
+            Some(Err(error)) if error.is_parse() => self.malformed.increment(1),
+            // Other errors are ordinary client behavior: disconnects and timeouts.
+            Some(_) => {}
+        }
+    }
+
+    /// Serves HTTP until the connection ends. Returns `None` if it was evicted with no request to respond to.
+    async fn serve_requests(&self, stream: &mut Stream, connection: &Arc<Connection>) -> Option<hyper::Result<()>> {
+        let service = service_fn(move |request| async move {
+            connection.begin_request();
+            let mut response = self.handler.handle(request, connection).await;
+            if !connection.end_request() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        });
+        let http = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_READ_TIMEOUT)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .half_close(H::HALF_CLOSE)
+            .serve_connection(TokioIo::new(stream), service);
+        let mut http = pin!(http);
+        tokio::select! {
+            biased;
+            () = connection.evicted() => if !connection.is_handling() {
+                return None;
+            },
+            () = env::sleep(CONNECTION_AGE_MAX) => {}
+            result = http.as_mut() => return Some(result),
+            () = self.stop.cancelled() => {}
+        }
+        http.as_mut().graceful_shutdown();
+        let mut eviction = pin!(connection.evicted());
+        let mut close = poll_fn(|context| match http.as_mut().poll(context) {
+            // The response has been offered to the socket, so the connection is only waiting for the peer.
+            Poll::Pending if !connection.is_handling() => eviction.as_mut().poll(context).map(Ok),
+            poll => poll,
+        });
+        // Only time spent waiting for the peer counts towards the timeout. At most one request remains to be handled.
+        loop {
+            let was_handling = connection.is_handling();
+            match timeout_at(env::deadline(CLOSE_TIMEOUT), &mut close).await {
+                Ok(result) => return Some(result),
+                Err(_) if was_handling || connection.is_handling() => {}
+                Err(_) => return Some(Ok(())),
+            }
+        }
+    }
+}
