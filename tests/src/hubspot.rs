@@ -91,10 +91,11 @@ impl HubSpot {
         Ok(Self { address, state, accept_task })
     }
 
-    /// Returns the host configuration that points the pack's reader at this server.
+    /// Returns the host configuration that points the destination of the pack's reader at this server.
     pub fn settings(&self) -> String {
         format!(
-            "[intake]\npublic_url = \"{PUBLIC_URL}\"\n[readers.hubspot]\npack = \"hubspot\"\norigin = \"http://{}/api\"\n",
+            "[intake]\npublic_url = \"{PUBLIC_URL}\"\n\
+             [destinations.hubspot]\nurl = \"http://{}/api\"\ncredential = \"hubspot\"\n",
             self.address
         )
     }

@@ -115,7 +115,7 @@ pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Resu
 }
 
 /// Converts a stub to the response type that readers consume.
-pub(super) fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
+fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
     let status = StatusCode::from_u16(response.status.context("a response needs a `status`")?)?;
     Ok(ReadResponse {
         status,

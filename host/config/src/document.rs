@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::reading::ReaderOrigin;
+use forebay_core::model::url;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_delivery::destinations::{InFlightMax, RawDestination};
@@ -23,7 +23,6 @@ use super::admin::{AdminConfig, RawAdmin, check_admin};
 use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
 use super::forward::{RawForward, check_destinations};
 use super::operational_events::RawOperationalEvents;
-use super::origins::{self, RawReader};
 use super::sections::{
     FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, SendConfig,
     ShutdownConfig, StoreConfig, TimelineConfig,
@@ -66,7 +65,6 @@ pub(super) struct RawConfig {
     shutdown: ShutdownConfig,
     forward: BTreeMap<String, RawForward>,
     destinations: BTreeMap<String, RawDestination>,
-    readers: BTreeMap<String, RawReader>,
 }
 
 fn default_tenants() -> Vec<String> {
@@ -141,8 +139,6 @@ pub struct Config {
     pub forwards: Vec<PackFile>,
     /// Destinations defined in the configuration file.
     pub destinations: Destinations,
-    /// Overrides for the reader hosts declared in pack manifests.
-    pub readers: Vec<ReaderOrigin>,
     /// Problems that do not prevent startup, such as unknown environment variables.
     pub warnings: Vec<String>,
     /// Source location of each setting, for error messages.
@@ -196,11 +192,19 @@ pub struct ConfigError {
     pub(super) problems: Vec<String>,
 }
 
+/// Validates `intake.public_url` and strips trailing slashes, so that a request path can be appended.
+fn parse_public_url(text: &str) -> Result<String, String> {
+    if url::parse(text).map_err(|error| error.to_string())?.query().is_some() {
+        return Err("must not contain a query".to_owned());
+    }
+    Ok(text.trim_end_matches('/').to_owned())
+}
+
 /// Builds a [`Config`] from a document whose types and ranges have already been checked.
 fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> Result<Config, ConfigError> {
     check_constraints(&raw, &mut report);
     if let Some(url) = raw.intake.public_url.take() {
-        match origins::parse_public_url(&url) {
+        match parse_public_url(&url) {
             Ok(url) => raw.intake.public_url = Some(url),
             Err(reason) => report.reject("intake.public_url", reason),
         }
@@ -229,7 +233,6 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     let forwards: Vec<PackFile> =
         raw.forward.into_iter().filter_map(|(name, forward)| forward.check(&name, &raw.intake, &mut report)).collect();
     warnings.extend(forwards.iter().flat_map(|pack| check_destinations(pack, &destinations)));
-    let readers = raw.readers.into_iter().filter_map(|(name, reader)| reader.check(&name, &mut report)).collect();
     if !report.is_ok() {
         // A misspelled variable may be the reason why a setting is missing.
         return Err(ConfigError { problems: [report.into_messages(), warnings].concat() });
@@ -256,7 +259,6 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         operational_events,
         shutdown: raw.shutdown,
         destinations,
-        readers,
         warnings,
         report,
     })

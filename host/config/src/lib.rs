@@ -15,7 +15,6 @@ mod checkpoints;
 mod document;
 mod forward;
 mod operational_events;
-mod origins;
 mod reference;
 mod sections;
 mod sources;

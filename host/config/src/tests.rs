@@ -41,7 +41,7 @@ fn empty_file_uses_defaults() {
 #[test]
 fn invalid_urls_are_reported_with_line() {
     let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\
-                [destinations.c]\nurl = 'http://c.example:0/'\n[readers.d]\npack = 'd'\norigin = 'http://256.1.1.1'\n\
+                [destinations.c]\nurl = 'http://c.example:0/'\n[destinations.d]\nurl = 'http://256.1.1.1'\n\
                 [checkpoints]\nbucket = 'b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
                 secret_access_key = 's'\n";
     assert_rejected(
@@ -52,8 +52,8 @@ fn invalid_urls_are_reported_with_line() {
               forebay.toml line 2: `destinations.a.url` has the host `127.1`, which is neither a canonical IP address nor a DNS name
               forebay.toml line 4: `destinations.b.url` must have a port between 1 and 65535
               forebay.toml line 6: `destinations.c.url` must have a port between 1 and 65535
-              forebay.toml line 9: `readers.d.origin` has the host `256.1.1.1`, which is neither a canonical IP address nor a DNS name
-              forebay.toml line 12: `checkpoints.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 8: `destinations.d.url` has the host `256.1.1.1`, which is neither a canonical IP address nor a DNS name
+              forebay.toml line 11: `checkpoints.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
     );
 }
 
@@ -130,7 +130,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, tenant_weights, tenants, operational_events, proxy, publish, readers, retention, send, shutdown, store, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, tenant_weights, tenants, operational_events, proxy, publish, retention, send, shutdown, store, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],
@@ -160,7 +160,6 @@ fn no_key_echoes_a_credential() {
     for (section, schema) in sections {
         let required = match section.as_str() {
             "destinations.a" => "url = 'https://a.example'",
-            "readers.a" => "origin = 'https://a.example'",
             _ => "",
         };
         for (key, _) in properties(schema) {
@@ -178,8 +177,7 @@ fn no_key_echoes_a_credential() {
 fn debug_output_omits_credentials() {
     let file = "admin.token = 'hunter2-hunter2-hunter2'\ndatabase.url = 'mysql://u:hunter2@db/a'\n\
                 checkpoints = { bucket = 'b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
-                destinations.a.url = 'https://a.example/hunter2?key=hunter2'\n\
-                readers.a = { pack = 'a', origin = 'https://a.example/hunter2' }";
+                destinations.a.url = 'https://a.example/hunter2?key=hunter2'";
     let config = format!("{:?}", load(file, &[("FOREBAY_ADMIN_TOKNE", "hunter2")]).unwrap());
     assert!(!config.contains("hunter2"), "{config}");
 }
@@ -445,26 +443,13 @@ fn reference_is_up_to_date() {
 }
 
 #[test]
-fn validates_public_url_and_reader_origins() {
-    assert_rejected(
-        "[intake]\npublic_url = 'hooks.example.com'\n[readers.a]\nreader = 'contacts'\norigin = 'https://user@a.example'\n\
-         [readers.b]\npack = 'Bad'\norigin = 'https://a.example/?x=1'\n[readers.c]\npack = 'hubspot'\nhost = 'a'\n",
-        &[],
-        expect![[r#"
-            invalid configuration:
-              forebay.toml line 2: `intake.public_url` must begin with http:// or https://
-              forebay.toml line 3: `readers.a.pack` is missing: add e.g. `pack = "hubspot"`
-              forebay.toml line 5: `readers.a.origin` must not contain a user or a password
-              forebay.toml line 7: `readers.b.pack` is invalid: `Bad` is not a valid pack name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
-              forebay.toml line 8: `readers.b.origin` must not contain a query
-              forebay.toml line 9: `readers.c.origin` is missing: add e.g. `origin = "https://proxy.example.com"`
-              forebay.toml line 11: `readers.c.host` is not a known key; expected one of origin, pack, reader"#]],
-    );
-    let text = "[intake]\npublic_url = 'https://hooks.example.com/'\n[readers.eu]\npack = 'hubspot'\norigin = 'https://eu.example/v1'\n";
-    let config = load(text, &[]).unwrap();
-    assert_eq!(config.intake.public_url.as_deref(), Some("https://hooks.example.com"));
-    assert_eq!((config.readers[0].pack.as_str(), config.readers[0].reader.is_none()), ("hubspot", true));
-    assert_eq!(config.readers[0].origin.to_string(), "https://eu.example/v1");
+fn validates_public_url() {
+    let load_url = |url: &str| load(&format!("[intake]\npublic_url = '{url}'\n"), &[]);
+    for (url, reason) in [("a.example", "must begin with http://"), ("https://a.example/?x=1", "must not contain a query")] {
+        let error = load_url(url).unwrap_err().to_string();
+        assert!(error.contains(&format!("line 2: `intake.public_url` {reason}")), "{error}");
+    }
+    assert_eq!(load_url("https://a.example/").unwrap().intake.public_url.as_deref(), Some("https://a.example"));
 }
 
 // DRR-1

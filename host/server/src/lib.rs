@@ -35,11 +35,10 @@ pub use check::{check, check_environment};
 pub use directories::DERIVED_DIRECTORIES;
 pub use doctor::{Finding, Health, diagnose};
 use forebay_core::model::ids::HostId;
-use forebay_core::model::pack::Manifest;
 use forebay_delivery::publish::{self, PublishError};
 use forebay_delivery::timeline::{self, TimelineError};
 use forebay_inbound::claim;
-use forebay_inbound::execute::{self, DestinationTransport, HttpReadTransport};
+use forebay_inbound::execute::{self, DestinationTransport};
 use forebay_inbound::intake::{self, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::listener::{self, Certificate, Listener};
@@ -239,9 +238,7 @@ async fn start_services(
     running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
     running.start_timeline(options::timeline(config, &directory, directories), host_id).await?;
     let routes = RouteTable::empty();
-    let manifests: Vec<Manifest> = packs.iter().map(|pack| pack.manifest.clone()).collect();
-    let http = HttpReadTransport::new(client, secrets.clone(), config.readers.clone());
-    let transport = Arc::new(DestinationTransport { http, destinations, tenants });
+    let transport = Arc::new(DestinationTransport { client, destinations, tenants });
     running
         .start_supervisor(
             options::supervise(config, &directory, directories, &guests),
@@ -251,7 +248,7 @@ async fn start_services(
             routes.clone(),
         )
         .await?;
-    required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &manifests, &secrets));
+    required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &secrets));
     running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
     running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {

@@ -1,4 +1,4 @@
-//! Checks that the secrets referenced by routes, readers and destinations are available.
+//! Checks that the secrets referenced by routes and destinations are available.
 //!
 //! A missing secret does not stop the host: work that needs it is rejected or delayed. Startup and the doctor use this
 //! module to report the problem early.
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
+use forebay_core::model::pack::GenerationNumber;
 use forebay_delivery::publish;
 use forebay_inbound::intake::{ActiveGeneration, RouteTable};
 use forebay_platform::secrets::Secrets;
@@ -18,7 +18,7 @@ use forebay_config::Config;
 /// A reference to a secret, checked in every tenant that it applies to.
 #[derive(Debug)]
 pub(super) struct SecretRequirement {
-    /// Description of the route, reader or destination that uses the secret.
+    /// Description of the route or destination that uses the secret.
     pub(super) consumer: String,
     /// Number of tenants checked.
     pub(super) tenant_count: usize,
@@ -26,11 +26,10 @@ pub(super) struct SecretRequirement {
     pub(super) failures: Vec<(TenantName, String)>,
 }
 
-/// Checks the secrets of all open routes, the readers of `packs`, and the configured destinations.
+/// Checks the secrets of all open routes and the configured destinations.
 pub(super) fn check_all(
     config: &Config,
     routes: &RouteTable,
-    packs: &[Manifest],
     secrets: &Secrets,
 ) -> Vec<SecretRequirement> {
     let mut requirements: Vec<SecretRequirement> = Vec::new();
@@ -52,12 +51,6 @@ pub(super) fn check_all(
             }),
         }
     }
-    for (pack, reader) in packs.iter().flat_map(|pack| pack.readers.iter().map(move |reader| (pack, reader))) {
-        if !reader.secret_headers.is_empty() {
-            let consumer = format!("reader `{}` of pack `{}`", reader.name, pack.name);
-            requirements.push(check_tenants(config, consumer, |tenant| check_reader(pack, reader, tenant, secrets)));
-        }
-    }
     requirements
         .extend(config.destinations.values().filter_map(|destination| check_destination(config, destination, secrets)));
     requirements
@@ -70,8 +63,12 @@ pub(super) fn check_destination(
     secrets: &Secrets,
 ) -> Option<SecretRequirement> {
     destination.secret.as_ref()?;
-    let consumer = format!("destination `{}`", destination.name);
-    Some(check_tenants(config, consumer, |tenant| publish::check_secret(destination, tenant, secrets)))
+    let failure = |tenant: &TenantName| Some((tenant.clone(), publish::check_secret(destination, tenant, secrets).err()?));
+    Some(SecretRequirement {
+        consumer: format!("destination `{}`", destination.name),
+        tenant_count: config.tenants.len(),
+        failures: config.tenants.iter().filter_map(failure).collect(),
+    })
 }
 
 /// Logs a warning for each missing or invalid secret.
@@ -103,23 +100,4 @@ pub(super) fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteT
     let routes = RouteTable::empty();
     routes.replace(&super::options::tenant_directory(config), &active).map_err(|conflict| conflict.to_string())?;
     Ok(routes)
-}
-
-fn check_tenants(
-    config: &Config,
-    consumer: String,
-    check: impl Fn(&TenantName) -> Result<(), String>,
-) -> SecretRequirement {
-    let failure = |tenant: &TenantName| Some((tenant.clone(), check(tenant).err()?));
-    SecretRequirement {
-        consumer,
-        tenant_count: config.tenants.len(),
-        failures: config.tenants.iter().filter_map(failure).collect(),
-    }
-}
-
-fn check_reader(pack: &Manifest, reader: &Reader, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
-    reader.secret_headers.iter().try_for_each(|header| {
-        secrets.get_for_pack(tenant, &pack.name, &header.secret).map(drop).map_err(|error| error.to_string())
-    })
 }

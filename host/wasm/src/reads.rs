@@ -12,14 +12,16 @@ use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use http::uri::{Authority, PathAndQuery};
+use http::uri::PathAndQuery;
 use http::{Method, header};
 
 use super::contract::raw::{self, GuestResult};
 use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
-/// Headers that a guest may not set, in addition to the reader's secret headers.
-const RESERVED_HEADERS: [HeaderName; 8] = [
+/// Headers that a guest may not set. The destination supplies the origin and the credential.
+const RESERVED_HEADERS: [HeaderName; 10] = [
+    header::HOST,
+    header::AUTHORIZATION,
     header::CONTENT_LENGTH,
     header::TRANSFER_ENCODING,
     header::CONNECTION,
@@ -46,16 +48,14 @@ impl ReadContext {
     }
 }
 
-/// A validated batch read request to a host that the manifest declares.
+/// A validated batch read request.
 #[derive(Debug, Clone)]
 pub struct ReadRequest {
     /// HTTP method.
     pub method: Method,
-    /// One of the reader's hosts, or `None` if it reads from a destination.
-    pub host: Option<Authority>,
     /// Path and query.
     pub path: PathAndQuery,
-    /// Headers set by the guest. Contains no reserved or secret headers.
+    /// Headers set by the guest. Contains no reserved headers.
     pub headers: HeaderMap,
     /// Request body.
     pub body: Bytes,
@@ -90,35 +90,18 @@ pub(super) fn validate_request(
     if request.headers.len() > HEADERS_MAX {
         return Err(invalid(&format!("has {} headers (maximum {HEADERS_MAX})", request.headers.len())));
     }
-    let mut host = reader.hosts.first().cloned();
     let mut headers = HeaderMap::new();
     for guest_header in request.headers {
         let name =
             HeaderName::from_bytes(guest_header.name.as_bytes()).map_err(|_| invalid("has an invalid header name"))?;
         let value = HeaderValue::from_bytes(&guest_header.value)
             .map_err(|_| invalid(&format!("has an invalid value for header `{name}`")))?;
-        if name == header::HOST {
-            host = Some(validate_host(&value, reader)?);
-        } else if RESERVED_HEADERS.contains(&name) || reader.secret_headers.iter().any(|secret| secret.name == name) {
+        if RESERVED_HEADERS.contains(&name) {
             return Err(invalid(&format!("sets the reserved header `{name}`")));
-        } else {
-            headers.append(name, value);
         }
+        headers.append(name, value);
     }
-    Ok(ReadRequest { method, host, path, headers, body: Bytes::from(request.body) })
-}
-
-fn validate_host(requested: &HeaderValue, reader: &Reader) -> Result<Authority, Failure> {
-    let found = reader.hosts.iter().find(|host| host.as_str().as_bytes() == requested.as_bytes());
-    found.cloned().ok_or_else(|| {
-        let declared: Vec<&str> = reader.hosts.iter().map(Authority::as_str).collect();
-        let truncated: String = String::from_utf8_lossy(requested.as_bytes()).chars().take(80).collect();
-        bad_output(format!(
-            "reader `{}` requested the host `{truncated}`, which is not among its `hosts` [{}]",
-            reader.name,
-            declared.join(", ")
-        ))
-    })
+    Ok(ReadRequest { method, path, headers, body: Bytes::from(request.body) })
 }
 
 /// Validates the result of `decode-read`, dropping unrequested and ambiguous records.

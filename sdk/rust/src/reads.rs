@@ -48,7 +48,7 @@ pub struct HttpRequest {
     pub method: String,
     /// Path and query, beginning with `/`. The operator sets origin and credentials.
     pub path: String,
-    /// Request headers. An optional `host` header selects one of the reader's hosts.
+    /// Request headers. The host adds the destination's credential.
     pub headers: Vec<Header>,
     /// Request body. May be empty.
     pub body: Vec<u8>,

@@ -8,15 +8,15 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::Context;
-use forebay_testkit::deployment::destination;
+use forebay_testkit::deployment::{TENANT, destination};
+use forebay_testkit::http::Connection;
 use forebay_testkit::sink::Sink;
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::hubspot::{self, Faults, HubSpot, PUBLIC_URL, contact_change};
 use forebay_tests::{paths, wait};
 use http::StatusCode;
-use serde_json::Value;
-use sqlx::Connection;
+use serde_json::{Value, json};
+use sqlx::Connection as _;
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -39,11 +39,14 @@ impl TestEnv {
         let settings = format!("{crm}{}", provider.settings());
         let mut harness = Harness::prepare_with_sink(sink, &["hubspot", "hostile"], &settings)?;
         write_secret(&harness.deployment.host.secrets.join("hubspot"), hubspot::SECRET)?;
-        write_secret(&harness.deployment.host.secrets.join("hubspot.pack/token"), hubspot::TOKEN)?;
         let config = std::fs::read_to_string(&harness.deployment.host.config)?;
         assert!(config.contains("failures_max = 3"), "{config}");
         std::fs::write(&harness.deployment.host.config, config.replace("failures_max = 3", failures_max))?;
         harness.restart().await?;
+        let path = format!("/api/v1/credentials/hubspot?tenant={TENANT}");
+        let credential = json!({ "type": "bearer", "token": hubspot::TOKEN });
+        let response = Connection::open(harness.deployment.host.admin).await?.call("PUT", &path, &credential).await?;
+        anyhow::ensure!(response.status.is_success(), "{}: {:?}", response.status, response.body);
         Ok(Self { harness, provider })
     }
 
@@ -80,7 +83,6 @@ impl TestEnv {
 }
 
 fn write_secret(file: &Path, text: &str) -> anyhow::Result<()> {
-    std::fs::create_dir_all(file.parent().context("path has no parent")?)?;
     Ok(File::options().write(true).create_new(true).mode(0o600).open(file)?.write_all(text.as_bytes())?)
 }
 

@@ -11,7 +11,6 @@ use forebay_core::model::pack::Manifest;
 use forebay_platform::env::{self, Env};
 use forebay_wasm::PackFile;
 
-use super::provider::MockProvider;
 use super::sign;
 use crate::client::{Client, http_client};
 use crate::exit::CliError;
@@ -32,8 +31,8 @@ pub(super) struct FixtureSender {
     /// The host's public URL, for signatures that cover it.
     pub(super) public_url: Option<String>,
     pub(super) tenant: String,
-    /// Mock provider for the packs' readers. `None` with `--config`.
-    pub(super) provider: Option<Arc<MockProvider>>,
+    /// Whether fixtures may be simulated instead of sent. False with `--config`.
+    pub(super) may_simulate: bool,
     pub(super) env: Env,
 }
 
@@ -47,15 +46,12 @@ impl FixtureSender {
         manifest: &Manifest,
     ) -> anyhow::Result<String> {
         let file = fixture::read(&dir.join(fixture::DIR), name)?;
-        if self.provider.is_some() && needs_simulation(&file, manifest)? {
+        if self.may_simulate && needs_simulation(&file, manifest)? {
             let flow = scenario::load(PackFile::parse(&std::fs::read(built)?)?, &built.with_extension("cache")).await?;
             return Ok(format!("> {name}: simulated\n{}", scenario::play(&flow, &file).await?.text));
         }
         let mut text = String::new();
         for entry in &file.scenario.scenario {
-            if let Some(provider) = &self.provider {
-                provider.set_responses(manifest.name.as_str(), entry.responses.clone().unwrap_or_default())?;
-            }
             text += &match fixture::webhook(entry, manifest)? {
                 Some(webhook) => self.send_webhook(name, webhook).await?,
                 None => format!("> {name}: skipped an entry; with --config, only webhooks are sent\n"),
@@ -156,11 +152,10 @@ impl FixtureSender {
 /// Returns `true` if the fixture needs fresh state, a simulated clock or stubbed destinations to be repeatable.
 fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<bool> {
     let entry = &file.scenario.scenario[0];
-    let is_mocked = |name: &str| manifest.reader(name).is_some_and(|reader| reader.destination.is_none());
     Ok(!file.is_short_form
         || manifest.state.is_some()
         || entry.records.is_some()
-        || entry.responses.iter().flatten().any(|(name, _)| !is_mocked(name))
+        || entry.responses.is_some()
         || fixture::webhook(entry, manifest)?.is_none())
 }
 

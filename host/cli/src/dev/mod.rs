@@ -7,7 +7,6 @@
 mod build;
 mod deliver;
 mod keypair;
-mod provider;
 mod server;
 mod setup;
 mod sign;
@@ -33,9 +32,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use self::build::{ActivePack, Builder};
 use self::deliver::FixtureSender;
-use self::provider::MockProvider;
 use self::server::LocalServer;
-use self::setup::ReaderName;
 use self::state::{Action, DevEvent, DevState, FixtureName, PackIndex};
 use self::watcher::Watcher;
 use super::client::Client;
@@ -46,9 +43,9 @@ use super::serve::ShutdownSignals;
 
 const HELP: &str = "\
 Runs an in-process host, in a temporary data directory unless --data is given. Without --config, it generates secrets \
-to sign fixtures with, serves each fixture's \"responses\" to readers, and prints emitted messages as they reach a \
-local receiver. Scenarios, stubbed steps and packs with state are simulated afresh each time, as in `pack test`. With \
---config, steps call the real destinations.
+to sign fixtures with, and prints emitted messages as they reach a local receiver. Scenarios, fixtures with stubbed \
+\"responses\" and packs with state are simulated afresh each time, as in `pack test`. With --config, steps and readers \
+call the real destinations.
 
 Interactive commands (followed by Enter):
   NAME or number   send that fixture
@@ -118,11 +115,10 @@ struct BuildResult {
     outcome: Result<ActivePack, String>,
 }
 
-/// The watched packs and the clients and mock servers attached to the dev host.
+/// The watched packs and the clients and the receiver attached to the dev host.
 struct DevSession {
     packs: Vec<WatchedPack>,
     destinations: BTreeSet<String>,
-    readers: BTreeSet<ReaderName>,
     sender: FixtureSender,
     builder: Builder,
     /// Serializes sends, so that the output of two fixtures does not interleave.
@@ -156,17 +152,14 @@ impl DevSession {
         let data = args.data.clone().unwrap_or_else(|| dir.path().join("data"));
         let secrets = args.secrets.clone().unwrap_or_else(|| dir.path().join("secrets"));
         let manifests = || packs.iter().filter_map(|pack| pack.manifest.as_ref());
-        let declared = manifests().flat_map(|manifest| &manifest.destinations);
-        let destinations: BTreeSet<String> = declared.map(ToString::to_string).collect();
-        let readers: BTreeSet<ReaderName> = manifests().flat_map(|manifest| setup::readers(manifest)).collect();
-        let (file, receiver, provider) = match &args.config {
-            Some(file) => (file.clone(), None, None),
+        let destinations = manifests().flat_map(|manifest| setup::destinations(manifest)).collect();
+        let (file, receiver) = match &args.config {
+            Some(file) => (file.clone(), None),
             None => {
-                let (receiver, provider) = (LocalServer::start(print_delivery).await?, MockProvider::start().await?);
+                let receiver = LocalServer::start(print_delivery).await?;
                 let file = dir.path().join("forebay.toml");
-                let text = setup::render_config(&destinations, receiver.address, &readers, provider.address());
-                std::fs::write(&file, text)?;
-                (file, Some(receiver), Some(Arc::new(provider)))
+                std::fs::write(&file, setup::render_config(&destinations, receiver.address))?;
+                (file, Some(receiver))
             }
         };
         if args.secrets.is_none() {
@@ -188,14 +181,13 @@ impl DevSession {
             running.admin_addr()
         ));
         let sender =
-            FixtureSender { intake, client: client.clone(), secrets, public_url, tenant, provider, env: env.clone() };
+            FixtureSender { intake, client: client.clone(), secrets, public_url, tenant, may_simulate: args.config.is_none(), env: env.clone() };
         let builder = Builder { client, target_directory: args.target_directory.clone(), env };
         let generates_secrets = args.secrets.is_none();
         let send_lock = Arc::new(Mutex::new(()));
         let session = Self {
             packs,
             destinations,
-            readers,
             sender,
             builder,
             send_lock,
@@ -323,14 +315,8 @@ impl DevSession {
         {
             print_line(&format!("failed to create the pack's secrets: {error}"));
         }
-        for name in manifest.destinations.iter().filter(|name| !self.destinations.contains(name.as_str())) {
-            print_line(&format!("new destination `{name}`: restart forebay dev to deliver its messages"));
-        }
-        let mocks_readers = self.sender.provider.is_some();
-        for (_, name) in setup::readers(&manifest).filter(|reader| mocks_readers && !self.readers.contains(reader)) {
-            print_line(&format!(
-                "new reader `{name}` calls its real host: restart forebay dev to serve it from fixtures"
-            ));
+        for name in setup::destinations(&manifest).filter(|name| !self.destinations.contains(name)) {
+            print_line(&format!("new destination `{name}`: restart forebay dev to use it"));
         }
         self.packs[index].manifest = Some(manifest);
         self.packs[index].active = true;

@@ -1,4 +1,4 @@
-//! Loopback HTTP server that stands in for destinations and provider APIs.
+//! Loopback HTTP server that stands in for destinations.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

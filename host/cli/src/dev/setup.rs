@@ -1,38 +1,30 @@
 //! Generates the configuration and secrets for a dev host.
 
 use std::collections::BTreeSet;
-use std::fs::{DirBuilder, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::Env;
-use forebay_platform::secrets::pack_secrets_dir;
 
 use super::keypair;
 
 /// The tenant in the generated configuration.
 pub(super) const TENANT: &str = "default";
 
-/// A `(pack, reader)` name pair.
-pub(super) type ReaderName = (String, String);
-
-/// Returns the readers that a manifest declares.
-pub(super) fn readers(manifest: &Manifest) -> impl Iterator<Item = ReaderName> {
-    manifest.readers.iter().map(|reader| (manifest.name.to_string(), reader.name.to_string()))
+/// Returns the destinations that a pack sends to or reads from.
+pub(super) fn destinations(manifest: &Manifest) -> impl Iterator<Item = String> {
+    let read = manifest.readers.iter().map(|reader| &reader.destination);
+    manifest.destinations.iter().chain(read).map(ToString::to_string)
 }
 
-/// Renders a configuration that points all destinations at `receiver` and all readers at `provider`.
-pub(super) fn render_config(
-    destinations: &BTreeSet<String>,
-    receiver: SocketAddr,
-    readers: &BTreeSet<ReaderName>,
-    provider: SocketAddr,
-) -> String {
+/// Renders a configuration that points all destinations at `receiver`.
+pub(super) fn render_config(destinations: &BTreeSet<String>, receiver: SocketAddr) -> String {
     let mut text = format!(
         "tenants = [\"{TENANT}\"]\n[intake]\npublic_url = \"https://dev.localhost\"\n\
          [publish]\nallow_networks = [\"127.0.0.0/8\"]\n"
@@ -40,31 +32,19 @@ pub(super) fn render_config(
     for name in destinations {
         text.push_str(&format!("[destinations.{name}]\nurl = \"http://{receiver}/{name}\"\n"));
     }
-    for (index, (pack, reader)) in readers.iter().enumerate() {
-        let origin = format!("http://{provider}/{pack}/{reader}");
-        text.push_str(&format!(
-            "[readers.reader-{index}]\npack = \"{pack}\"\nreader = \"{reader}\"\norigin = \"{origin}\"\n"
-        ));
-    }
     text
 }
 
-/// Generates any missing secrets for the pack's routes and readers. Returns the names of the new files.
+/// Generates any missing secrets for the pack's routes. Returns the names of the new files.
 pub(super) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {
-    let pack_dir = pack_secrets_dir(&manifest.name);
     let route_secrets = manifest.routes.iter().flat_map(|route| {
         let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));
         let token =
             route.handshake.as_ref().and_then(|handshake| handshake.secret()).map(|name| (name.to_string(), None));
         signing_secret.into_iter().chain(token)
     });
-    let reader_secrets = manifest.readers.iter().flat_map(|reader| &reader.secret_headers);
-    let reader_secrets: Vec<_> = reader_secrets.map(|header| (format!("{pack_dir}/{}", header.secret), None)).collect();
-    if !reader_secrets.is_empty() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir.join(&pack_dir))?;
-    }
     let mut created = Vec::new();
-    for (name, verification) in route_secrets.chain(reader_secrets) {
+    for (name, verification) in route_secrets {
         if dir.join(TENANT).join(&name).exists() {
             continue;
         }
@@ -105,25 +85,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("forebay.toml");
         let destinations = ["ledger", "ware-house"].map(str::to_owned).into();
-        let readers = ["contacts", "deal_s"].map(|reader| ("hub-spot".to_owned(), reader.to_owned())).into();
-        let [receiver, provider] = ["127.0.0.1:9", "127.0.0.1:10"].map(|address| address.parse().unwrap());
-        std::fs::write(&file, render_config(&destinations, receiver, &readers, provider)).unwrap();
+        std::fs::write(&file, render_config(&destinations, "127.0.0.1:9".parse().unwrap())).unwrap();
         let config = Config::load(&Sources { file: Some(&file), ..Sources::default() }).unwrap();
         assert_eq!(config.tenants[0].as_str(), TENANT);
-        let origins: Vec<String> = config.readers.iter().map(|reader| reader.origin.to_string()).collect();
-        assert_eq!(origins, ["http://127.0.0.1:10/hub-spot/contacts", "http://127.0.0.1:10/hub-spot/deal_s"]);
+        assert_eq!(config.destinations.len(), 2);
     }
 
     #[test]
     fn existing_secrets_are_not_overwritten() {
         let text = "name = \"p\"\nversion = \"1\"\n[[routes]]\npath = \"a\"\nverify = \"github\"\nsecret = \"one\"\n\
-                    [[routes]]\npath = \"b\"\nverify = \"stripe\"\nsecret = \"one\"\n\
-                    [[readers]]\nname = \"r\"\nhosts = [\"a.example\"]\nmax_keys = 1\n\
-                    secret_headers = [{ header = \"authorization\", secret = \"token\" }]\n";
+                    [[routes]]\npath = \"b\"\nverify = \"stripe\"\nsecret = \"one\"\n";
         let manifest = parse_manifest(text).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let env = Env::system();
-        assert_eq!(generate_secrets(&manifest, dir.path(), &env).unwrap(), ["one", "p.pack/token"]);
+        assert_eq!(generate_secrets(&manifest, dir.path(), &env).unwrap(), ["one"]);
         let secret = std::fs::read(dir.path().join("one")).unwrap();
         assert!(generate_secrets(&manifest, dir.path(), &env).unwrap().is_empty());
         assert_eq!(std::fs::read(dir.path().join("one")).unwrap(), secret);

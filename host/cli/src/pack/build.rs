@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forebay_core::model::pack::Reader;
 use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack, check_pack_file};
 use serde::Serialize;
 
@@ -104,7 +103,7 @@ impl Report {
             sha256: data_encoding::HEXLOWER.encode(&report.digest),
             routes: manifest.routes.iter().map(|route| route.path.to_string()).collect(),
             destinations: manifest.destinations.iter().map(ToString::to_string).collect(),
-            readers: manifest.readers.iter().map(format_reader).collect(),
+            readers: manifest.readers.iter().map(|reader| format!("{} from {}", reader.name, reader.destination)).collect(),
             schedules: manifest
                 .schedules
                 .iter()
@@ -115,17 +114,6 @@ impl Report {
             exports: report.interfaces.exports.clone(),
         }
     }
-}
-
-/// Formats a reader as `contacts from api.example.com with secret api-token`.
-fn format_reader(reader: &Reader) -> String {
-    if let Some(destination) = &reader.destination {
-        return format!("{} from destination {destination}", reader.name);
-    }
-    let hosts: Vec<&str> = reader.hosts.iter().map(|host| host.as_str()).collect();
-    let secrets: Vec<&str> = reader.secret_headers.iter().map(|header| header.secret.as_str()).collect();
-    let suffix = if secrets.is_empty() { String::new() } else { format!(" with secret {}", secrets.join(", ")) };
-    format!("{} from {}{suffix}", reader.name, hosts.join(", "))
 }
 
 fn print_report(report: Report, json: bool) -> Result<(), CliError> {

@@ -5,11 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use http::HeaderName;
-use http::uri::Authority;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::handshake::Handshake;
-use super::names::{DestinationName, PackName, ReaderName, RouteName, SecretName, TypePattern};
+use super::names::{DestinationName, PackName, ReaderName, RouteName, TypePattern};
 use super::queue::{QueueClass, QueueClasses};
 use super::verification::Verification;
 
@@ -114,9 +113,7 @@ pub struct Reader {
     /// Name that the guest uses to select the reader.
     pub name: ReaderName,
     /// Destination that supplies the base URL, credential and rate limits.
-    pub destination: Option<DestinationName>,
-    /// Allowed hosts, with a port unless it is 443. The first is the default. Empty if there is a destination.
-    pub hosts: Vec<Authority>,
+    pub destination: DestinationName,
     /// Maximum number of keys per call; at least 1.
     pub keys_max: u32,
     /// Maximum response size in bytes.
@@ -125,19 +122,6 @@ pub struct Reader {
     pub timeout: Option<Duration>,
     /// Non-2xx statuses whose responses are passed to the guest for decoding.
     pub decoded_statuses: Vec<u16>,
-    /// Credential headers added by the host.
-    pub secret_headers: Vec<SecretHeader>,
-}
-
-/// A request header whose value contains a secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SecretHeader {
-    /// Header name.
-    pub name: HeaderName,
-    /// Prefix before the secret, such as `Bearer `.
-    pub prefix: String,
-    /// Name of the secret. The newest value is sent.
-    pub secret: SecretName,
 }
 
 impl Manifest {

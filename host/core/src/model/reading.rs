@@ -2,28 +2,7 @@
 
 use bytes::Bytes;
 
-use super::names::{PackName, ReaderName};
-
-/// Operator override of the hosts that a pack's readers call.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ReaderOrigin {
-    /// Pack that the override applies to.
-    pub pack: PackName,
-    /// Reader that the override applies to, or `None` for all readers of the pack.
-    pub reader: Option<ReaderName>,
-    /// Scheme, host, port and optional path prefix.
-    pub origin: http::Uri,
-}
-
-/// Omits the URL's path and query, which may contain a token.
-impl std::fmt::Debug for ReaderOrigin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReaderOrigin")
-            .field("pack", &self.pack)
-            .field("host", &self.origin.host())
-            .finish_non_exhaustive()
-    }
-}
+use super::names::ReaderName;
 
 /// Keys that an event requests from one reader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -55,7 +55,7 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
 pub use reads::{
-    CallOutcome, DestinationTransport, DisabledTransport, HttpReadTransport, ReadCallError, ReadTransport, ReaderCall,
+    CallOutcome, DestinationTransport, DisabledTransport, ReadCallError, ReadTransport, ReaderCall,
     SuspectedCause, read_all,
 };
 pub use row::ClaimTimes;

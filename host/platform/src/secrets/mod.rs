@@ -5,12 +5,8 @@
 //!
 //! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence.
 //!
-//! Credentials for a pack's readers are in `DIR/{tenant}/{pack}.pack/{name}` or `DIR/{pack}.pack/{name}`. A manifest
-//! chooses both the secret and the host that receives it, so a pack can access only its own directory.
-//!
 //! Invariants:
-//! - Neither names nor symlinks can escape the directory. Names contain no dots, so they cannot collide with a pack
-//!   directory.
+//! - Neither names nor symlinks can escape the directory.
 //! - Secret values never appear in errors, logs or `Debug` output. Files are reported by relative path.
 //! - Secrets are never empty, since anyone could sign with an empty key.
 //! - Deleting a file revokes its secrets within [`RECHECK_AFTER`]. There is no fallback to cached values.
@@ -22,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cap_std::fs::{Dir, MetadataExt, OpenOptions, OpenOptionsExt};
-use forebay_core::model::names::{PackName, SecretName, TenantName};
+use forebay_core::model::names::{SecretName, TenantName};
 use parking_lot::Mutex;
 
 use crate::env::Env;
@@ -39,7 +35,7 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum number of secrets per file. Each adds one HMAC over the body to a failed verification.
 pub const SECRETS_PER_FILE_MAX: usize = 8;
 
-/// File with the keys that encrypt stored credentials. Its dot keeps it out of reach of routes, destinations and packs.
+/// File with the keys that encrypt stored credentials. Its dot keeps it out of reach of routes and destinations.
 pub const ENCRYPTION_KEY_FILE: &str = "credentials.key";
 
 /// The world-readable permission bit.
@@ -72,15 +68,13 @@ impl std::fmt::Debug for Secret {
 pub enum SecretError {
     /// Neither a tenant file nor a shared file exists.
     #[error(
-        "missing secret `{name}` for tenant `{tenant}`: write it to {tenant}/{file} or {file} in the secrets directory"
+        "missing secret `{name}` for tenant `{tenant}`: write it to {tenant}/{name} or {name} in the secrets directory"
     )]
     Missing {
         /// Tenant that needs the secret.
         tenant: TenantName,
         /// Name of the secret.
         name: SecretName,
-        /// Relative path of the shared file.
-        file: String,
     },
     /// The secret must be in the database, but is not.
     #[error("missing secret `{name}`: run `forebay secret set {name} --tenant {tenant}`")]
@@ -114,31 +108,14 @@ pub type StoredSecrets =
 struct Shared {
     directory: Dir,
     env: Env,
-    /// Keys come from tenants, routes, readers and destinations, never from request data.
+    /// Keys come from tenants, routes and destinations, never from request data.
     files: Mutex<HashMap<CacheKey, CachedFile>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CacheKey {
     tenant: TenantName,
-    /// Set for the credentials of a pack's readers.
-    pack: Option<PackName>,
     name: SecretName,
-}
-
-impl CacheKey {
-    /// Returns the relative path of the shared file.
-    fn shared_path(&self) -> String {
-        match &self.pack {
-            Some(pack) => format!("{}/{}", pack_secrets_dir(pack), self.name),
-            None => self.name.to_string(),
-        }
-    }
-}
-
-/// Returns the name of the directory that holds a pack's reader credentials.
-pub fn pack_secrets_dir(pack: &PackName) -> String {
-    format!("{pack}.pack")
 }
 
 /// Result of reading a secret. Errors are cached too, so that requests to a route with a missing secret cause no disk
@@ -191,17 +168,7 @@ impl Secrets {
     /// from async code.
     pub fn get(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
-        stored.unwrap_or_else(|| self.lookup(CacheKey { tenant: tenant.clone(), pack: None, name: name.clone() }))
-    }
-
-    /// Like [`Secrets::get`], but for the credentials of a pack's readers.
-    pub fn get_for_pack(
-        &self,
-        tenant: &TenantName,
-        pack: &PackName,
-        name: &SecretName,
-    ) -> Result<Arc<[Secret]>, SecretError> {
-        self.lookup(CacheKey { tenant: tenant.clone(), pack: Some(pack.clone()), name: name.clone() })
+        stored.unwrap_or_else(|| self.lookup(CacheKey { tenant: tenant.clone(), name: name.clone() }))
     }
 
     /// Reads [`ENCRYPTION_KEY_FILE`], without caching. Returns `None` if it does not exist.
@@ -231,7 +198,7 @@ impl Secrets {
         let warned = cached.is_some_and(|file| file.readable_by_others);
         let file = self.shared.read(&key, now);
         if file.readable_by_others && !warned {
-            let CacheKey { tenant, name, .. } = &key;
+            let CacheKey { tenant, name } = &key;
             tracing::warn!(%tenant, %name, "secret file is world-readable; set its mode to 0600");
         }
         let result = file.result.clone();
@@ -245,14 +212,12 @@ impl Secrets {
 
 impl Shared {
     fn read(&self, key: &CacheKey, now: Duration) -> CachedFile {
-        let CacheKey { tenant, name, .. } = key;
-        let shared_path = key.shared_path();
-        let result = self.read_file(&format!("{tenant}/{shared_path}")).and_then(|file| match file {
+        let CacheKey { tenant, name } = key;
+        let result = self.read_file(&format!("{tenant}/{name}")).and_then(|file| match file {
             Some(file) => Ok(file),
-            None => self.read_file(&shared_path)?.ok_or_else(|| SecretError::Missing {
+            None => self.read_file(name.as_str())?.ok_or_else(|| SecretError::Missing {
                 tenant: tenant.clone(),
                 name: name.clone(),
-                file: shared_path,
             }),
         });
         let readable_by_others = result.as_ref().is_ok_and(|file| file.readable_by_others);

@@ -34,34 +34,9 @@ impl Fixture {
         Ok(secrets.iter().map(|secret| secret.expose().to_vec()).collect())
     }
 
-    fn get_for_pack(&self, tenant: &str, pack: &str, name: &str) -> Result<Vec<Vec<u8>>, SecretError> {
-        let (tenant, pack, name) = (tenant.parse().unwrap(), pack.parse().unwrap(), name.parse().unwrap());
-        let secrets = self.secrets.get_for_pack(&tenant, &pack, &name)?;
-        Ok(secrets.iter().map(|secret| secret.expose().to_vec()).collect())
-    }
-
     fn reason(&self, tenant: &str, name: &str) -> String {
         self.get(tenant, name).unwrap_err().to_string()
     }
-}
-
-// GST-4: a manifest decides where a secret is sent, so it must not reach other secrets.
-#[test]
-fn pack_reads_only_its_own_directory() {
-    let fixture = Fixture::new();
-    fixture.write("token", "signs\n");
-    fixture.write("acme/token", "signs too\n");
-    fixture.write("crm.pack/token", "shared\n");
-    fixture.write("acme/crm.pack/token", "own\n");
-    fixture.write("crm/token", "tenant named like the pack\n");
-    assert_eq!(fixture.get_for_pack("acme", "crm", "token").unwrap(), [b"own".to_vec()]);
-    assert_eq!(fixture.get_for_pack("other", "crm", "token").unwrap(), [b"shared".to_vec()]);
-    assert_eq!(
-        fixture.get_for_pack("acme", "thief", "token").unwrap_err().to_string(),
-        "missing secret `token` for tenant `acme`: write it to acme/thief.pack/token or thief.pack/token in the \
-         secrets directory"
-    );
-    assert_eq!(fixture.get("acme", "token").unwrap(), [b"signs too".to_vec()]);
 }
 
 #[test]

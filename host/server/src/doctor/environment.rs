@@ -65,7 +65,6 @@ pub(super) fn check_secrets(config: &Config, launch: &LaunchOptions, env: &Env) 
         Ok(routes) => routes,
         Err(conflict) => return vec![Finding::failure("packs", conflict, "pass only one of the conflicting packs")],
     };
-    let manifests: Vec<_> = packs.into_iter().map(|pack| pack.manifest).collect();
     let will_create = will_create_secrets_dir(launch);
     let secrets = match open_secrets(launch, env) {
         Ok(secrets) => secrets,
@@ -73,7 +72,7 @@ pub(super) fn check_secrets(config: &Config, launch: &LaunchOptions, env: &Env) 
             return vec![Finding::failure(NAME, error, "create the directory, or pass another with --secrets")];
         }
     };
-    let requirements = required_secrets::check_all(config, &routes, &manifests, &secrets);
+    let requirements = required_secrets::check_all(config, &routes, &secrets);
     let mut findings: Vec<Finding> = requirements.iter().filter_map(secret_finding).collect();
     if findings.len() > FINDINGS_MAX {
         let omitted = findings.len() - FINDINGS_MAX;

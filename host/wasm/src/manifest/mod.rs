@@ -308,7 +308,7 @@ impl RawManifest {
         if let Some(name) = destinations.iter().find(|name| name.is_timer()) {
             return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
-        let read = self.readers.iter().filter_map(|reader| reader.destination.as_ref());
+        let read = self.readers.iter().map(|reader| &reader.destination);
         if let Some(name) = self.destinations.iter().chain(read).map(|name| &name.0).find(|name| name.is_owned()) {
             return invalid(
                 "destinations",

@@ -402,76 +402,49 @@ fn parses_source_projection() {
 #[test]
 fn parses_readers_with_defaults() {
     let text = format!(
-        "{MINIMAL}[[readers]]\nname = \"contacts\"\nhosts = [\"api.example.com\", \"eu.example.com:8443\"]\nmax_keys = 100\n\
+        "{MINIMAL}[[readers]]\nname = \"contacts\"\ndestination = 'crm'\nmax_keys = 100\n\
          timeout_ms = 500\nresponse_kib = 64\ndecoded_statuses = [404]\n\
-         secret_headers = [{{ header = \"Authorization\", prefix = \"Bearer \", secret = \"token\" }}]\n\
-         [[readers]]\nname = \"deals\"\nhosts = [\"api.example.com\"]\nmax_keys = 1\n"
+         [[readers]]\nname = \"deals\"\ndestination = 'crm'\nmax_keys = 1\n"
     );
     let manifest = parse_manifest(&text).unwrap();
     let contacts = manifest.reader("contacts").unwrap();
-    assert_eq!(
-        contacts.hosts.iter().map(|host| host.as_str()).collect::<Vec<_>>(),
-        ["api.example.com", "eu.example.com:8443"]
-    );
+    assert_eq!(contacts.destination.as_str(), "crm");
     assert_eq!((contacts.keys_max, contacts.response_bytes_max), (100, 64 * 1_024));
     assert_eq!((contacts.timeout, &contacts.decoded_statuses[..]), (Some(Duration::from_millis(500)), &[404][..]));
-    let secret = &contacts.secret_headers[0];
-    assert_eq!(
-        (secret.name.as_str(), secret.prefix.as_str(), secret.secret.as_str()),
-        ("authorization", "Bearer ", "token")
-    );
     let deals = manifest.reader("deals").unwrap();
     assert_eq!((deals.timeout, deals.response_bytes_max), (None, 1_024 * 1_024));
-    assert!(deals.secret_headers.is_empty() && manifest.reader("unknown").is_none());
+    assert!(manifest.reader("unknown").is_none());
 }
 
 // GST-4
 #[test]
 fn rejects_invalid_readers() {
     let reader = |rest: &str| format!("{MINIMAL}[[readers]]\nname = \"contacts\"\n{rest}");
-    let hosts = "hosts = [\"a.example\"]\n";
+    let destination = "destination = 'crm'\n";
     assert_rejected(
-        &reader(""),
-        expect!["pack.toml line 7: `readers[0].max_keys` is missing: add e.g. `max_keys = 100`"],
+        &reader("max_keys = 1\n"),
+        expect![[r#"pack.toml line 7: `readers[0].destination` is missing: add e.g. `destination = "crm"`"#]],
     );
-    for target in [String::new(), format!("{hosts}destination = 'api'")] {
-        let error = parse_manifest(&reader(&format!("max_keys = 1\n{target}"))).unwrap_err().to_string();
-        assert!(error.ends_with("`readers[0].destination` or `hosts` must be set, but not both"), "{error}");
-    }
     assert_rejected(
-        &reader("hosts = []\nmax_keys = 1\n"),
-        expect!["pack.toml line 9: `readers[0].hosts` must be an array of strings with 1 to 16 entries"],
-    );
-    for host in ["https://a.example", "user@a.example", "A.example", "a.example/v1", ""] {
-        let error = parse_manifest(&reader(&format!("hosts = [\"{host}\"]\nmax_keys = 1\n"))).unwrap_err().to_string();
-        assert!(
-            error.starts_with("pack.toml line 9: `readers[0].hosts` must contain lowercase host names like"),
-            "{error}"
-        );
-    }
-    assert_rejected(
-        &reader(hosts),
+        &reader(destination),
         expect!["pack.toml line 7: `readers[0].max_keys` is missing: add e.g. `max_keys = 100`"],
     );
     assert_rejected(
-        &reader(&format!("{hosts}max_key = 100\n")),
+        &reader(&format!("{destination}max_key = 100\n")),
         expect![[r#"
             pack.toml line 7: `readers[0].max_keys` is missing: add e.g. `max_keys = 100`
             pack.toml line 10: `readers[0].max_key` is not a known key; did you mean `readers[0].max_keys`?"#]],
     );
     assert_rejected(
-        &reader(&format!("{hosts}max_keys = 0\n")),
+        &reader(&format!("{destination}max_keys = 0\n")),
         expect!["pack.toml line 10: `readers[0].max_keys` must be an integer from 1 to 1000"],
     );
     assert_rejected(
-        &reader(&format!("{hosts}max_keys = 1\ndecoded_statuses = [302]\n")),
+        &reader(&format!("{destination}max_keys = 1\ndecoded_statuses = [302]\n")),
         expect!["pack.toml line 11: `readers[0].decoded_statuses[0]` must be an integer from 400 to 499"],
     );
-    let duplicate = reader(&format!("{hosts}max_keys = 1\n[[readers]]\nname = \"contacts\"\n{hosts}max_keys = 1\n"));
+    let duplicate = reader(&format!("{destination}max_keys = 1\n[[readers]]\nname = \"contacts\"\n{destination}max_keys = 1\n"));
     assert_rejected(&duplicate, expect!["pack.toml line 7: `readers` contains `contacts` twice"]);
-    let header = "secret_headers = [{ header = \"x-key\", secret = \"a b\" }]\n";
-    let error = parse_manifest(&reader(&format!("{hosts}max_keys = 1\n{header}"))).unwrap_err().to_string();
-    assert!(error.contains("line 11") && error.contains("is not a valid secret name"), "{error}");
 }
 
 #[test]

@@ -67,7 +67,7 @@ async fn batch_read_round_trip() {
 
     let request = encode(&generation, &["a", "b"]).await.unwrap();
     assert_eq!((request.method.as_str(), request.path.as_str()), ("POST", "/records"));
-    assert_eq!((request.host.as_ref().unwrap().as_str(), &request.body[..]), ("records.example", &br#"["a","b"]"#[..]));
+    assert_eq!(request.body, r#"["a","b"]"#);
     let decoded = decode(&generation, &["a", "b"], r#"{"a":"1"}"#).await.unwrap();
     assert_eq!(decoded.records["a"], "1");
 
@@ -107,7 +107,7 @@ async fn requested_reads_are_validated() {
     assert!(reads.is_empty(), "a read without keys should be dropped");
 }
 
-// GST-4: a guest cannot choose an undeclared host or its own credentials.
+// GST-4: a guest can choose neither the origin nor the credential.
 #[tokio::test]
 async fn encoded_request_is_validated() {
     let engine = TestEngine::start();
@@ -115,7 +115,7 @@ async fn encoded_request_is_validated() {
     assert_fails(
         encode(&generation, &["encode-host"]).await,
         expect![
-            "bad_output: reader `records` requested the host `elsewhere.example`, which is not among its `hosts` [records.example, records.example:8443]"
+            "bad_output: the request for reader `records` sets the reserved header `host`"
         ],
     );
     assert_fails(

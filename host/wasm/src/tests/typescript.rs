@@ -19,7 +19,7 @@ const MANIFEST: &str = r#"
     settings = { value = "set" }
     state = {}
     schedules = [{ name = "tick", every_seconds = 1 }]
-    readers = [{ name = "records", hosts = ["records.example"], max_keys = 1 }]
+    readers = [{ name = "records", destination = "sink", max_keys = 1 }]
 "#;
 
 fn build() -> PackFile {

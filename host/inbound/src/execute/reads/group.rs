@@ -137,7 +137,7 @@ impl BatchReader {
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
         let permit = timeout_at(deadline, semaphore.acquire(tenant)).await.map_err(|_| timeout_error())?;
         let _permit = permit.expect("the semaphore outlives its waiters");
-        let call = ReaderCall { pack: &self.metrics.pack, tenant, reader, request };
+        let call = ReaderCall { tenant, reader, request };
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response = self.transport.call(call, env::partial_deadline(deadline, numerator, denominator)).await?;
         check_status(reader, response.status, &response.headers, self.env.now())?;

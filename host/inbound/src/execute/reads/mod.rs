@@ -7,17 +7,16 @@
 //! ```
 //!
 //! Invariants:
-//! - Keys are deduplicated within a batch. Tenants never share a call, because their secrets differ.
+//! - Keys are deduplicated within a batch. Tenants never share a call, because their credentials differ.
 //! - A bad key fails only the events that requested it. If one key may have failed a whole call, the call is split and
 //!   retried a bounded number of times (see `bisect`).
 //! - An event waits only for its own readers, and never past its own deadline.
-//! - Keys, records, paths and secrets never appear in logs, metrics or failure messages.
+//! - Keys, records, paths and credentials never appear in logs, metrics or failure messages.
 
 mod batcher;
 mod bisect;
 mod destination;
 mod group;
-mod network;
 mod permits;
 #[cfg(test)]
 mod tests;
@@ -30,7 +29,6 @@ pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher};
 pub use self::bisect::SuspectedCause;
 pub use self::destination::DestinationTransport;
 pub(super) use self::group::BatchReader;
-pub use self::network::HttpReadTransport;
 pub use self::transport::{CallOutcome, DisabledTransport, ReadCallError, ReadTransport, ReaderCall};
 
 /// Registers the descriptions of the batch read metrics.

@@ -1,6 +1,6 @@
 //! Batch read tests with a real store, a scripted provider and a native flow that decodes `key=value` records.
 
-mod network;
+mod destination;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +37,11 @@ const BISECT_DEADLINE: Duration = Duration::from_secs(6);
 fn reader(keys_max: u32) -> Reader {
     Reader {
         name: "records".parse().unwrap(),
-        hosts: vec!["records.example".parse().unwrap()],
+        destination: "api".parse().unwrap(),
         keys_max,
         response_bytes_max: 1_024,
         timeout: None,
         decoded_statuses: vec![404],
-        secret_headers: Vec::new(),
-        destination: None,
     }
 }
 
@@ -93,14 +91,13 @@ impl Flow for ReadingFlow {
 
     fn encode_read<'a>(
         &'a self,
-        reader: &'a Reader,
+        _: &'a Reader,
         keys: &'a [String],
         _: &'a forebay_wasm::ReadContext,
         _: Instant,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         let request = ReadRequest {
             method: Method::POST,
-            host: reader.hosts.first().cloned(),
             path: "/records?of=all".parse().unwrap(),
             headers: HeaderMap::new(),
             body: Bytes::from(keys.join(",")),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::Reader;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::parse_retry_after;
@@ -30,9 +30,7 @@ pub trait ReadTransport: Send + Sync {
 /// A reader request and its context.
 #[derive(Debug)]
 pub struct ReaderCall<'a> {
-    /// The pack that declares the reader.
-    pub pack: &'a PackName,
-    /// The tenant whose secrets are used.
+    /// The tenant whose credential and rate limits are used.
     pub tenant: &'a TenantName,
     /// The reader's declaration.
     pub reader: &'a Reader,
@@ -60,8 +58,8 @@ pub enum CallOutcome {
     Redirected,
     /// The target URL is not allowed.
     Denied,
-    /// A required secret is missing or invalid.
-    NoSecret,
+    /// The tenant's credential or binding is missing or unusable.
+    NoCredential,
     /// The connection could not be established or was interrupted.
     ConnectionError,
     /// The call timed out.
@@ -173,11 +171,11 @@ pub(super) fn check_status(
         // A single record may have caused the error.
         500..=599 => ReadCallError::transient(CallOutcome::Unavailable, reader, None, summary)
             .with_cause(SuspectedCause::KeyOrProvider),
-        // Retryable, because the operator can fix the secret in the meantime. A 403 can also be caused by one forbidden
-        // record, which fails every batch that contains it.
+        // Retryable, because the operator can fix the credential in the meantime. A 403 can also be caused by one
+        // forbidden record, which fails every batch that contains it.
         401 | 403 | 407 => {
             let cause = if code == 403 { SuspectedCause::KeyOrProvider } else { SuspectedCause::Systemic };
-            let message = format!("{summary}: check that the secret named in the manifest is still valid");
+            let message = format!("{summary}: check that the destination's credential is still valid");
             ReadCallError::transient(CallOutcome::Unauthorized, reader, None, message).with_cause(cause)
         }
         300..=399 => ReadCallError::transient(
