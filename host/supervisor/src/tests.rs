@@ -5,7 +5,6 @@ mod preview;
 mod retention;
 mod rollout;
 mod verify;
-mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -18,7 +18,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::resources::{Entry, ResourceCache};
-use crate::{TenantError, credentials, random_token, secrets};
+use crate::{TenantError, random_token};
+
+/// The kinds of resources that are encrypted.
+pub(crate) const CREDENTIAL_KIND: &str = "credential";
+pub(crate) const SECRET_KIND: &str = "secret";
 
 const KEY_BYTES_MIN: usize = 32;
 
@@ -123,7 +127,7 @@ impl Keyring {
 
 /// Returns all encrypted resources.
 pub(crate) fn encrypted(resources: &ResourceCache) -> Vec<Arc<Entry>> {
-    [credentials::KIND, secrets::KIND].map(|kind| resources.list(kind)).concat()
+    [CREDENTIAL_KIND, SECRET_KIND].map(|kind| resources.list(kind)).concat()
 }
 
 /// Returns the ID of the key that encrypts a resource.

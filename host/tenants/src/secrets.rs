@@ -8,11 +8,10 @@ use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secre
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
-use crate::keyring::{encrypted, key_id};
+use crate::keyring::{SECRET_KIND, encrypted, key_id};
 use crate::resources::{Entry, not_found};
 use crate::{TenantError, Tenants};
 
-pub(crate) const KIND: &str = "secret";
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
 
@@ -41,7 +40,7 @@ pub struct RekeyProgress {
 }
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
-    ResourceKey::new(KIND, Some(tenant), name.as_str())
+    ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str())
 }
 
 impl Tenants {
@@ -59,7 +58,7 @@ impl Tenants {
 
     /// Describes the secrets of a tenant, in name order.
     pub fn secrets(&self, tenant: &TenantName) -> Vec<SecretStatus> {
-        self.resources.list_in(KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
+        self.resources.list_in(SECRET_KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
     }
 
     /// Describes one secret.

@@ -16,9 +16,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use wasmtime::{Engine, Store, UpdateDeadline};
 
-use super::contract::{Connector, LinkedComponent};
+use super::contract::Connector;
 use super::failure::{classify, deadline as deadline_failure};
-use super::imports::CallState;
+use super::imports::{CallState, LinkedComponent};
 use super::long_calls::LongCallLimiter;
 use super::ticker::{TICK, Ticker, TickerGuard};
 use super::waiting::WaitingCalls;
@@ -85,7 +85,7 @@ impl Call {
             })
         });
         let result = match store.set_fuel(limits.fuel) {
-            Ok(()) => with_deadline(deadline, linked.instantiate(&mut store)).await,
+            Ok(()) => with_deadline(deadline, linked.instantiate_async(&mut store)).await,
             Err(error) => Some(Err(error)),
         };
         match result {

@@ -1,4 +1,4 @@
-//! Detects a component's contract version and validates its imports and exports.
+//! Validates a component's imports and exports against the contract.
 //!
 //! Imports must be provided by the host and declared in the manifest. All required exports must be present. The engine
 //! compares function types later (`generation::link_and_validate`); this pass runs first because its errors can name
@@ -10,7 +10,7 @@ use wit_parser::decoding::{DecodedWasm, decode};
 use wit_parser::{InterfaceId, PackageName, Resolve, World, WorldId, WorldItem, WorldKey};
 
 use super::LoadError;
-use super::contract::ContractVersion;
+use super::contract::{PACKAGE, VERSION, WIT, WORLD};
 
 /// Maximum size of a component.
 pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -19,76 +19,53 @@ pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 const IMPLICIT_IMPORTS: [&str; 4] = ["types", "steps", "utf8", "diagnostics"];
 
 /// A component's imports and exports. The imports determine its capabilities.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ComponentInterfaces {
-    /// Contract version that the component targets.
-    pub contract: ContractVersion,
     /// Imported interfaces, with versions.
     pub imports: Vec<String>,
     /// Exported interfaces, with versions.
     pub exports: Vec<String>,
 }
 
-/// Validates a component against its contract version and the imports declared in its manifest.
+/// Validates a component against the contract and the imports declared in its manifest.
 pub(super) fn check(component: &[u8], declared: &[ImportName]) -> Result<ComponentInterfaces, LoadError> {
     let (resolve, world) = decode_world(component)?;
     let world = &resolve.worlds[world];
-    // If the component uses no contract interface, report errors against the current version.
-    let contract = detect_version(&resolve, world)?.unwrap_or(ContractVersion::CURRENT);
-    let host_contract = Contract::parse(contract)?;
+    let host_contract = Contract::parse()?;
+    check_versions(&host_contract, &resolve, world)?;
     for (key, item) in &world.imports {
         check_import(&host_contract, &resolve, key, item, declared)?;
     }
     check_exports(&host_contract, &resolve, world)?;
     let name = |key| resolve.name_world_key(key);
     Ok(ComponentInterfaces {
-        contract,
         imports: world.imports.keys().map(name).collect(),
         exports: world.exports.keys().map(name).collect(),
     })
 }
 
-/// Returns the contract version that a component targets, or `None` if it uses no contract interface.
-///
-/// Fails if the component mixes versions or uses an unsupported one.
-fn detect_version(resolve: &Resolve, world: &World) -> Result<Option<ContractVersion>, LoadError> {
-    let with_direction =
-        |direction: &'static str, item| Interface::from_item(resolve, item).map(|interface| (direction, interface));
-    let exports = world.exports.values().filter_map(|item| with_direction("exports", item));
-    let imports = world.imports.values().filter_map(|item| with_direction("imports", item));
-    let mut interfaces = exports.chain(imports).filter(|(_, interface)| interface.is_in_contract());
-    let Some((direction, first)) = interfaces.next() else { return Ok(None) };
-    if let Some((other_direction, other)) =
-        interfaces.find(|(_, other)| !versions_compatible(first.package, other.package))
-    {
-        return reject(format!(
-            "component mixes contract versions: it {direction} `{}` and {other_direction} `{}`. Rebuild it with a single SDK for {}",
-            first.full_name(),
-            other.full_name(),
-            ContractVersion::CURRENT
-        ));
+/// Fails if the component uses an interface of the contract in a version that this host does not support.
+fn check_versions(host_contract: &Contract, resolve: &Resolve, world: &World) -> Result<(), LoadError> {
+    for (direction, items) in [("exports", &world.exports), ("imports", &world.imports)] {
+        for interface in items.values().filter_map(|item| Interface::from_item(resolve, item)) {
+            if interface.is_in_contract() && !versions_compatible(interface.package, host_contract.package()) {
+                return reject(format!(
+                    "{direction} `{}`: unsupported version {}, expected {VERSION}. Build it with an SDK for \
+                     {PACKAGE}@{VERSION}",
+                    interface.full_name(),
+                    interface.version(),
+                ));
+            }
+        }
     }
-    match ContractVersion::ALL.iter().find(|version| version.supports(first.package)) {
-        Some(version) => Ok(Some(*version)),
-        None => reject(format!(
-            "{direction} `{}`: unsupported version {}, expected {}. Build it with an SDK for {}",
-            first.full_name(),
-            first.version(),
-            ContractVersion::ALL.iter().map(|version| version.number()).collect::<Vec<_>>().join(" or "),
-            ContractVersion::CURRENT
-        )),
-    }
+    Ok(())
 }
 
-/// Returns whether two package versions are semver-compatible, as in `ContractVersion::supports`.
+/// Returns whether two package versions are semver-compatible. Before 1.0, a different minor version is not.
 fn versions_compatible(left: &PackageName, right: &PackageName) -> bool {
-    match (&left.version, &right.version) {
-        (Some(left), Some(right)) => {
-            left.major == right.major && (left.major > 0 || left.minor == right.minor) && left.pre == right.pre
-        }
-        (None, None) => true,
-        (Some(_), None) | (None, Some(_)) => false,
-    }
+    left.version.as_ref().zip(right.version.as_ref()).is_some_and(|(left, right)| {
+        left.major == right.major && (left.major > 0 || left.minor == right.minor) && left.pre == right.pre
+    })
 }
 
 /// Validates the binary and decodes its WIT world.
@@ -118,7 +95,7 @@ fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
     }
 }
 
-/// Parsed WIT of one contract version.
+/// The parsed WIT of the contract.
 struct Contract {
     resolve: Resolve,
     world: WorldId,
@@ -142,9 +119,7 @@ impl<'r> Interface<'r> {
     }
 
     fn is_in_contract(&self) -> bool {
-        let contract_package = ContractVersion::CURRENT.name().split_once('@').map(|(package, _)| package);
-        contract_package.and_then(|contract_package| contract_package.split_once(':'))
-            == Some((&self.package.namespace, &self.package.name))
+        PACKAGE.split_once(':') == Some((&self.package.namespace, &self.package.name))
     }
 
     fn full_name(&self) -> String {
@@ -157,13 +132,18 @@ impl<'r> Interface<'r> {
 }
 
 impl Contract {
-    fn parse(version: ContractVersion) -> Result<Self, LoadError> {
+    fn parse() -> Result<Self, LoadError> {
         let mut resolve = Resolve::default();
         let world = resolve
-            .push_source("forebay-connector.wit", version.wit())
-            .and_then(|package| resolve.select_world(&[package], Some(ContractVersion::WORLD)))
+            .push_source("forebay-connector.wit", WIT)
+            .and_then(|package| resolve.select_world(&[package], Some(WORLD)))
             .map_err(|error| LoadError(format!("failed to parse the built-in WIT contract: {error:#}")))?;
         Ok(Self { resolve, world })
+    }
+
+    fn package(&self) -> &PackageName {
+        let package = self.resolve.worlds[self.world].package.expect("the world was selected from a package");
+        &self.resolve.packages[package].name
     }
 
     fn imports(&self) -> impl Iterator<Item = Interface<'_>> {

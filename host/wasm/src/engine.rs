@@ -45,16 +45,8 @@ pub(super) fn start(options: &GuestOptions) -> Result<Engine, LoadError> {
             error = format!("{error:#}"),
             "failed to reserve the guest instance pool; falling back to on-demand allocation"
         );
-        on_demand()
+        Engine::new(&self::config()).map_err(engine_error)
     })
-}
-
-/// Creates a pooling engine without fuel or epoch interruption, as a benchmark baseline.
-pub(super) fn unmetered(options: &GuestOptions) -> Result<Engine, LoadError> {
-    let mut config = config();
-    config.consume_fuel(false).epoch_interruption(false);
-    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(options)?));
-    Engine::new(&config).map_err(engine_error)
 }
 
 /// Creates an engine for offline pack validation. It has no pool and compiles on all cores.
@@ -62,10 +54,6 @@ pub(super) fn for_validation() -> Result<Engine, LoadError> {
     let mut config = config();
     config.parallel_compilation(true);
     Engine::new(&config).map_err(engine_error)
-}
-
-fn on_demand() -> Result<Engine, LoadError> {
-    Engine::new(&config()).map_err(engine_error)
 }
 
 fn engine_error(error: wasmtime::Error) -> LoadError {

@@ -15,13 +15,13 @@ use wasmtime::{Engine, Store, Trap, WasmBacktrace};
 
 use super::cache::ArtifactCache;
 use super::call::{Call, FuelMeter, InstancePool, with_deadline};
-use super::contract::{ContractVersion, LinkedComponent, ReadResponse};
+use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_readings, lower_response};
 use super::dry_run::{DryRunResult, DryRunStep, PendingDryRun};
 use super::failure::describe_denial;
-use super::imports::{CallState, EntryPoint};
+use super::imports::{CallState, EntryPoint, LinkedComponent, link};
 use super::journal::Stop;
 use super::long_calls::LongCallLimiter;
-use super::output::{validate_output, validate_reads};
+use super::output::validate_reads;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
@@ -121,9 +121,9 @@ impl GuestHost {
         let task_abandoned = Arc::clone(&abandoned);
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            let version = check::check(&component, &manifest.imports)?.contract;
+            check::check(&component, &manifest.imports)?;
             let compiled = shared.cache.get_or_compile(&shared.pool.engine, &component, &task_abandoned)?;
-            let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled, version)?;
+            let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled)?;
             Ok(LoadedGeneration::new(shared, number, manifest, Some(linked)))
         });
         match tokio::time::timeout(self.shared.compilation_timeout, task).await {
@@ -175,10 +175,8 @@ pub(super) fn link_and_validate(
     engine: &Engine,
     manifest: &Arc<Manifest>,
     component: &Component,
-    version: ContractVersion,
 ) -> Result<LinkedComponent, LoadError> {
-    let mismatch_error = |error: wasmtime::Error| mismatch_error(version, &error);
-    let linked = LinkedComponent::link(version, engine, &manifest.imports, component).map_err(mismatch_error)?;
+    let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
     let mut store = Store::new(engine, CallState::for_trial(manifest));
     store.limiter(|state| &mut state.memory);
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
@@ -187,20 +185,19 @@ pub(super) fn link_and_validate(
     let instance = linked
         .instance_pre()
         .instantiate(&mut store)
-        .map_err(|error| instantiation_error(version, &error, store.data(), &manifest.limits))?;
-    linked.check_export_types(&mut store, &instance).map_err(mismatch_error)?;
+        .map_err(|error| instantiation_error(error, store.data(), &manifest.limits))?;
+    Connector::new(&mut store, &instance).map_err(mismatch_error)?;
     Ok(linked)
 }
 
-fn mismatch_error(version: ContractVersion, error: &wasmtime::Error) -> LoadError {
+fn mismatch_error(error: wasmtime::Error) -> LoadError {
     LoadError(format!(
-        "the component is incompatible with {version}: {error:#}. Rebuild it against a supported contract version"
+        "the component is incompatible with {PACKAGE}@{VERSION}: {error:#}. Rebuild it against that version"
     ))
 }
 
 fn instantiation_error(
-    version: ContractVersion,
-    error: &wasmtime::Error,
+    error: wasmtime::Error,
     state: &CallState,
     limits: &GuestLimits,
 ) -> LoadError {
@@ -210,7 +207,7 @@ fn instantiation_error(
             "out of fuel during initialization: reduce the work or raise `limits.fuel`".to_owned()
         }
         (None, Some(trap)) => format!("trapped during initialization: {trap}"),
-        (None, None) => return mismatch_error(version, error),
+        (None, None) => return mismatch_error(error),
     };
     LoadError(format!("failed to instantiate component: {reason}"))
 }
@@ -265,7 +262,9 @@ impl LoadedGeneration {
         let mut call =
             self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare), deadline).await?;
         call.configure_logging(meter);
-        let result = with_deadline(deadline, call.connector.prepare(&mut call.store, invocation)).await;
+        let event = lower_event(invocation, &self.manifest);
+        let flow = call.connector.forebay_connector_flow();
+        let result = with_deadline(deadline, flow.call_prepare(&mut call.store, &event, invocation.state)).await;
         call.record_fuel(&self.manifest.limits, meter);
         validate_reads(call.finish(&self.manifest.limits, result)?, &self.manifest)
     }
@@ -294,11 +293,14 @@ impl LoadedGeneration {
             self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Run), deadline).await?;
         call.configure_logging(meter);
         call.store.data_mut().empty_backtrace = Some(WasmBacktrace::capture(&call.store));
-        let result = with_deadline(deadline, call.connector.run(&mut call.store, invocation, readings)).await;
+        let event = lower_event(invocation, &self.manifest);
+        let readings = lower_readings(readings);
+        let flow = call.connector.forebay_connector_flow();
+        let result = with_deadline(deadline, flow.call_run(&mut call.store, &event, invocation.state, &readings)).await;
         call.record_fuel(&self.manifest.limits, meter);
         let journal = call.store.data_mut().journal.take().unwrap_or_default();
         let result = result.map(|returned| match returned {
-            Ok(output) => Ok(validate_output(output, &self.manifest, invocation, &journal)),
+            Ok(output) => Ok(journal.conclude(output, &self.manifest, invocation)),
             Err(error) => error.downcast::<Stop>().map(|Stop(outcome)| outcome),
         });
         call.finish(&self.manifest.limits, result)?
@@ -314,7 +316,8 @@ impl LoadedGeneration {
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
         let mut call = self.start_call(state, deadline).await?;
-        let result = with_deadline(deadline, call.connector.encode_read(&mut call.store, reader, keys)).await;
+        let flow = call.connector.forebay_connector_flow();
+        let result = with_deadline(deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
         validate_request(call.finish(&self.manifest.limits, result)?, reader, self.manifest())
     }
 
@@ -331,8 +334,9 @@ impl LoadedGeneration {
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
         let mut call = self.start_call(state, deadline).await?;
-        let result =
-            with_deadline(deadline, call.connector.decode_read(&mut call.store, reader, keys, &response)).await;
+        let response = lower_response(&response);
+        let flow = call.connector.forebay_connector_flow();
+        let result = with_deadline(deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response)).await;
         validate_records(call.finish(&self.manifest.limits, result)?, keys, self.manifest())
     }
 

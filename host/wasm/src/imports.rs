@@ -1,4 +1,4 @@
-//! Version-independent implementation of the host functions that guests import.
+//! The host functions that guests import.
 //!
 //! Invariants:
 //! - Imports perform no I/O and return the same values on every attempt of an event (GST-5).
@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX;
-use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
-use forebay_core::model::step::JournalEntry;
+use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
-use wasmtime::WasmBacktrace;
+use wasmtime::component::{Component, HasSelf, Linker};
+use wasmtime::{Engine, WasmBacktrace};
 
 use super::Invocation;
-use super::contract::raw;
+use super::contract::{ConnectorPre, clock, config, diagnostics, log, lower_step_result, random, steps, types, utf8};
 use super::journal::{JournalCursor, Stop};
 use super::limits::MemoryLimiter;
 use super::output::bad_output;
@@ -52,7 +52,7 @@ pub(super) struct CallState {
     pub(super) journal: Option<JournalCursor>,
     /// Attached to a [`Stop`]. Wasmtime walks and symbolicates the stack for any error that has no backtrace.
     pub(super) empty_backtrace: Option<WasmBacktrace>,
-    pub(super) manifest: Arc<Manifest>,
+    manifest: Arc<Manifest>,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
     now: Timestamp,
@@ -146,20 +146,32 @@ impl CallState {
     }
 }
 
-/// Severity of a guest log line.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LogLevel {
-    Trace,
-    Debug,
-    Info,
-    Warn,
-    Error,
+/// A component with resolved imports, ready to be instantiated.
+pub(super) type LinkedComponent = ConnectorPre<CallState>;
+
+/// Links a component, providing only the implicit imports and those that its manifest declares.
+pub(super) fn link(engine: &Engine, declared: &[ImportName], component: &Component) -> wasmtime::Result<LinkedComponent> {
+    let linker = &mut Linker::new(engine);
+    types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    steps::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    utf8::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    for import in declared {
+        match import {
+            ImportName::Log => log::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Config => config::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Clock => clock::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Random => random::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+        }
+    }
+    ConnectorPre::new(linker.instantiate_pre(component)?)
 }
 
-/// Host functions, called by each version's bindings.
-impl CallState {
+impl types::Host for CallState {}
+
+impl steps::Host for CallState {
     /// Returns the recorded results of `steps` and advances the clock past them, or stops the guest.
-    pub(super) fn perform_steps(&mut self, steps: Vec<raw::Step>) -> wasmtime::Result<&[JournalEntry]> {
+    fn perform(&mut self, steps: Vec<steps::Step>) -> wasmtime::Result<Vec<Result<types::HttpResponse, steps::StepError>>> {
         let journal =
             self.journal.as_mut().ok_or_else(|| Stop::from(bad_output("steps are available only in `run`")))?;
         let entries = journal.advance(steps, &self.manifest).map_err(|stop| match self.empty_backtrace.take() {
@@ -167,43 +179,60 @@ impl CallState {
             None => stop.into(),
         })?;
         self.now = entries.iter().map(|entry| entry.finished_at).fold(self.now, Timestamp::max);
-        Ok(entries)
+        Ok(entries.iter().map(lower_step_result).collect())
     }
+}
 
+impl log::Host for CallState {
     /// Writes a line to the host's log, truncated to the remaining budget.
-    pub(super) fn write_log(&mut self, level: LogLevel, message: &str) {
+    fn write(&mut self, level: log::Level, message: String) {
         if self.muted || self.journal.as_ref().is_some_and(JournalCursor::is_replaying) {
             return;
         }
-        let Some(line) = self.log.admit(message) else { return };
+        let Some(line) = self.log.admit(&message) else { return };
         let LogOrigin { generation, event, call } = &self.origin;
         match level {
-            LogLevel::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),
-            LogLevel::Debug => tracing::debug!(target: "guest", generation, event, call, "{line}"),
-            LogLevel::Info => tracing::info!(target: "guest", generation, event, call, "{line}"),
-            LogLevel::Warn => tracing::warn!(target: "guest", generation, event, call, "{line}"),
-            LogLevel::Error => tracing::error!(target: "guest", generation, event, call, "{line}"),
+            log::Level::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),
+            log::Level::Debug => tracing::debug!(target: "guest", generation, event, call, "{line}"),
+            log::Level::Info => tracing::info!(target: "guest", generation, event, call, "{line}"),
+            log::Level::Warn => tracing::warn!(target: "guest", generation, event, call, "{line}"),
+            log::Level::Error => tracing::error!(target: "guest", generation, event, call, "{line}"),
         }
     }
+}
 
-    /// Returns the value of a pack setting.
-    pub(super) fn setting(&self, name: &str) -> Option<String> {
-        let overridden = self.setting_overrides.as_ref().and_then(|settings| settings.get(name));
-        overridden.or_else(|| self.manifest.settings.get(name)).cloned()
+impl config::Host for CallState {
+    fn get(&mut self, name: String) -> Option<String> {
+        let overridden = self.setting_overrides.as_ref().and_then(|settings| settings.get(&name));
+        overridden.or_else(|| self.manifest.settings.get(&name)).cloned()
     }
+}
 
-    /// Returns the time on the guest's clock.
-    pub(super) fn time(&self) -> Timestamp {
-        self.now
+impl clock::Host for CallState {
+    fn now(&mut self) -> i64 {
+        self.now.as_millis()
     }
+}
 
-    /// Returns the next deterministic random number.
-    pub(super) fn next_random(&mut self) -> u64 {
+impl random::Host for CallState {
+    fn next(&mut self) -> u64 {
         self.random.next()
     }
+}
 
+impl utf8::Host for CallState {
+    fn decode(&mut self, bytes: Vec<u8>) -> String {
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    fn encode(&mut self, text: String) -> Vec<u8> {
+        text.into_bytes()
+    }
+}
+
+impl diagnostics::Host for CallState {
     /// Records the panic message that a guest reports before it traps.
-    pub(super) fn record_panic(&mut self, mut message: String) {
+    fn panicked(&mut self, mut message: String) {
         message.truncate(message.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX));
         self.panic = Some(message);
     }

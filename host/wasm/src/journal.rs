@@ -13,9 +13,9 @@ use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{JournalEntry, StepRequest};
 use sha2::{Digest, Sha256};
 
-use crate::RunOutcome;
-use crate::contract::raw;
-use crate::output::{bad_output, validate_step};
+use crate::contract::{GuestResult, steps, types};
+use crate::output::{bad_output, convert_failure, validate_output, validate_step};
+use crate::{Invocation, RunOutcome};
 
 /// Longest delay for which a guest can throttle a destination.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(86_400);
@@ -57,7 +57,7 @@ impl JournalCursor {
     }
 
     /// Returns the entries for `steps`, or stops the guest.
-    pub(super) fn advance(&mut self, steps: Vec<raw::Step>, manifest: &Manifest) -> Result<&[JournalEntry], Stop> {
+    pub(super) fn advance(&mut self, steps: Vec<steps::Step>, manifest: &Manifest) -> Result<&[JournalEntry], Stop> {
         let (start, limits) = (self.latest.end, &manifest.limits);
         let end = start + steps.len();
         if end > limits.steps as usize {
@@ -92,8 +92,22 @@ impl JournalCursor {
         }
     }
 
+    /// Validates the result that `run` returned at this position.
+    pub(super) fn conclude(
+        &self,
+        result: GuestResult<types::Output>,
+        manifest: &Manifest,
+        invocation: Invocation<'_>,
+    ) -> Result<RunOutcome, Failure> {
+        match result {
+            Ok(output) => validate_output(output, self.finish()?, manifest, invocation),
+            Err(types::Failure::RetryStep((index, retry))) => self.retry(index, retry),
+            Err(failure) => Err(convert_failure(failure)),
+        }
+    }
+
     /// Checks that a finished flow used all of its own entries, and returns the number of its steps.
-    pub(super) fn finish(&self) -> Result<u32, Failure> {
+    fn finish(&self) -> Result<u32, Failure> {
         if self.is_replaying() {
             return Err(self.divergence(self.latest.end, "finishes without it"));
         }
@@ -101,15 +115,15 @@ impl JournalCursor {
     }
 
     /// Validates a request to repeat a step. Earlier steps are final, because later ones may depend on their responses.
-    pub(super) fn retry(&self, index: u32, delay_ms: Option<u64>, reason: String) -> Result<RunOutcome, Failure> {
+    fn retry(&self, index: u32, retry: types::Retry) -> Result<RunOutcome, Failure> {
         self.finish()?;
         if !self.latest.contains(&(index as usize)) {
             return Err(bad_output(format!(
                 "cannot retry step {index}: check a response before awaiting another step"
             )));
         }
-        let delay = delay_ms.map(|millis| Duration::from_millis(millis).min(RETRY_DELAY_MAX));
-        Ok(RunOutcome::RetryStep { index, delay, reason: truncate_message(reason) })
+        let delay = retry.delay.map(|millis| Duration::from_millis(millis).min(RETRY_DELAY_MAX));
+        Ok(RunOutcome::RetryStep { index, delay, reason: truncate_message(retry.reason) })
     }
 
     fn divergence(&self, index: usize, actual: &str) -> Failure {

@@ -7,7 +7,6 @@
 //! - The same event, state, journal and generation always produce the same output.
 
 mod artifact;
-mod baseline;
 mod build;
 mod cache;
 mod call;
@@ -46,13 +45,12 @@ use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_core::model::time::Timestamp;
 
-pub use self::baseline::BaselineGuest;
 pub use self::build::{
     BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, check_pack_file,
     read_pack_file,
 };
 pub use self::check::ComponentInterfaces;
-pub use self::contract::{ContractVersion, ReadResponse};
+pub use self::contract::ReadResponse;
 pub use self::dry_run::{DryRunResult, DryRunStep, Outcome, PendingDryRun, ignored_digest};
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};

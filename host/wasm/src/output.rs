@@ -18,8 +18,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::check_path;
 use http::Method;
 
-use super::contract::raw::{self, GuestResult};
-use super::journal::JournalCursor;
+use super::contract::{GuestResult, steps, types};
 use super::{Due, EmittedMessage, FlowOutput, Invocation, RunOutcome, StateChange, TimerChange};
 use forebay_core::model::reading::RequestedRead;
 
@@ -37,19 +36,20 @@ const READ_KEY_BYTES_MAX: usize = 512;
 /// Scheduling horizon of ten years.
 const FUTURE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// Validates the result of `run`.
+/// Validates the output of a flow that finished after `steps` steps.
 pub(super) fn validate_output(
-    result: GuestResult<raw::Output>,
+    output: types::Output,
+    steps: u32,
     manifest: &Manifest,
     invocation: Invocation<'_>,
-    journal: &JournalCursor,
 ) -> Result<RunOutcome, Failure> {
-    let raw::Output { note, messages, timers, state, ignored } = match result {
-        Ok(output) => output,
-        Err(raw::Failure::RetryStep { index, delay_ms, reason }) => return journal.retry(index, delay_ms, reason),
-        Err(failure) => return Err(convert_failure(failure)),
+    let types::Output { note, messages, timers, state, ignored } = output;
+    let note = note.map(truncate_note);
+    let state = match state {
+        types::StateChange::Keep => StateChange::Keep,
+        types::StateChange::Set(state) => StateChange::Set(state.into()),
+        types::StateChange::Delete => StateChange::Delete,
     };
-    let (steps, note) = (journal.finish()?, note.map(truncate_note));
     let (count, limit) = (messages.len() + timers.len(), manifest.limits.messages);
     if ignored {
         if count > 0 || state != StateChange::Keep {
@@ -84,8 +84,8 @@ fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure>
 }
 
 /// Validates an argument of `steps.perform`.
-pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<StepRequest, Failure> {
-    let raw::HttpRequest { method, path, mut headers, body } = step.request;
+pub(super) fn validate_step(step: steps::Step, manifest: &Manifest) -> Result<StepRequest, Failure> {
+    let types::HttpRequest { method, path, mut headers, body } = step.request;
     let destination = validate_destination(&step.destination, manifest)?;
     let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
     let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
@@ -107,14 +107,14 @@ pub(super) fn validate_step(step: raw::Step, manifest: &Manifest) -> Result<Step
     Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
 }
 
-pub(super) fn convert_failure(failure: raw::Failure) -> Failure {
+pub(super) fn convert_failure(failure: types::Failure) -> Failure {
     let (class, reason) = match failure {
-        raw::Failure::Retry { delay_ms, reason } | raw::Failure::RetryStep { delay_ms, reason, .. } => {
-            (FailureClass::Retry { delay: delay_ms.map(Duration::from_millis) }, reason)
+        types::Failure::Retry(retry) | types::Failure::RetryStep((_, retry)) => {
+            (FailureClass::Retry { delay: retry.delay.map(Duration::from_millis) }, retry.reason)
         }
-        raw::Failure::Reject(reason) => (FailureClass::Rejected, reason),
-        raw::Failure::InvalidInput(reason) => (FailureClass::InvalidInput, reason),
-        raw::Failure::Other(reason) => (FailureClass::Retry { delay: None }, reason),
+        types::Failure::Reject(reason) => (FailureClass::Rejected, reason),
+        types::Failure::InvalidInput(reason) => (FailureClass::InvalidInput, reason),
+        types::Failure::Other(reason) => (FailureClass::Retry { delay: None }, reason),
     };
     Failure::new(class, if reason.is_empty() { "the guest gave no reason".to_owned() } else { reason })
 }
@@ -127,14 +127,14 @@ pub(super) fn check_output_size(bytes: usize, manifest: &Manifest) -> Result<(),
     Ok(())
 }
 
-fn message_size(message: &raw::Message) -> usize {
+fn message_size(message: &types::Message) -> usize {
     let headers: usize = message.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let keys = [&message.ordering_key, &message.idempotency_key].into_iter().flatten().map(String::len).sum::<usize>();
     message.destination.len() + message.body.len() + message.content_type.len() + headers + keys
 }
 
-fn validate_timer(timer: raw::Timer, since: Timestamp) -> Result<TimerChange, Failure> {
-    let raw::Timer { name, body, due } = timer;
+fn validate_timer(timer: types::Timer, since: Timestamp) -> Result<TimerChange, Failure> {
+    let types::Timer { name, body, due } = timer;
     if !(1..=TIMER_NAME_BYTES_MAX).contains(&name.len()) {
         let bytes = name.len();
         return Err(bad_output(format!("timer name is {bytes} bytes long (expected 1 to {TIMER_NAME_BYTES_MAX})")));
@@ -145,25 +145,25 @@ fn validate_timer(timer: raw::Timer, since: Timestamp) -> Result<TimerChange, Fa
     })
 }
 
-fn validate_due(due: raw::Due, since: Timestamp) -> Result<Due, Failure> {
+fn validate_due(due: types::Due, since: Timestamp) -> Result<Due, Failure> {
     match due {
-        raw::Due::Now => Ok(Due::Now),
-        raw::Due::After(millis) if u128::from(millis) <= FUTURE_MAX.as_millis() => {
+        types::Due::Now => Ok(Due::Now),
+        types::Due::After(millis) if u128::from(millis) <= FUTURE_MAX.as_millis() => {
             Ok(Due::After(Duration::from_millis(millis)))
         }
-        raw::Due::After(_) => Err(bad_output("delay exceeds ten years")),
-        raw::Due::At(millis) => Ok(Due::At(validate_timestamp(millis, since)?)),
+        types::Due::After(_) => Err(bad_output("delay exceeds ten years")),
+        types::Due::At(millis) => Ok(Due::At(validate_timestamp(millis, since)?)),
     }
 }
 
-fn validate_headers(headers: Vec<raw::Header>) -> Result<Vec<Header>, Failure> {
+fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header>, Failure> {
     if headers.len() > HEADERS_MAX {
         return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
     }
     headers.into_iter().map(|header| check_header(&header.name, header.value.into()).map_err(bad_output)).collect()
 }
 
-fn validate_message(message: raw::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
+fn validate_message(message: types::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
     let due = validate_due(message.due, since)?;
     Ok(EmittedMessage {
         destination: match DestinationName::parse_subscribers(&message.destination) {
@@ -213,7 +213,7 @@ pub(super) fn bad_output(message: impl Into<String>) -> Failure {
 
 /// Validates the reads requested by `prepare`, merging them per reader and removing duplicate keys.
 pub(super) fn validate_reads(
-    result: GuestResult<Vec<raw::Read>>,
+    result: GuestResult<Vec<types::Read>>,
     manifest: &Manifest,
 ) -> Result<Vec<RequestedRead>, Failure> {
     let reads = result.map_err(convert_failure)?;

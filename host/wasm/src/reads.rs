@@ -15,7 +15,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, header};
 
-use super::contract::raw::{self, GuestResult};
+use super::contract::{GuestResult, types};
 use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
 /// Headers that a guest may not set. The destination supplies the origin and the credential.
@@ -74,7 +74,7 @@ pub struct DecodedRecords {
 
 /// Validates the result of `encode-read`.
 pub(super) fn validate_request(
-    result: GuestResult<raw::HttpRequest>,
+    result: GuestResult<types::HttpRequest>,
     reader: &Reader,
     manifest: &Manifest,
 ) -> Result<ReadRequest, Failure> {
@@ -106,7 +106,7 @@ pub(super) fn validate_request(
 
 /// Validates the result of `decode-read`, dropping unrequested and ambiguous records.
 pub(super) fn validate_records(
-    result: GuestResult<raw::Records>,
+    result: GuestResult<Vec<(String, Vec<u8>)>>,
     keys: &[String],
     manifest: &Manifest,
 ) -> Result<DecodedRecords, Failure> {

@@ -1,27 +1,11 @@
-//! Packs and components for tests.
+//! Packs for tests.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
-use wit_parser::Resolve;
 
-use crate::{ContractVersion, InstantiationCheck, PackBuildOptions, PackFile, build_pack};
-
-/// Returns a connector for `forebay:connector@0.2.0`.
-///
-/// It fails on a body that starts with `!`, and reads the key that follows a leading `?`. It
-/// forwards the body as a message and sets the note to the record, if there is one, or else to the body.
-pub fn next_version_component() -> Bytes {
-    let mut module = wat::parse_str(include_str!("tests/versions.wat")).unwrap();
-    let mut resolve = Resolve::default();
-    let package = resolve.push_source("v0_2.wit", ContractVersion::V0_2.wit()).unwrap();
-    let world = resolve.select_world(&[package], Some(ContractVersion::WORLD)).unwrap();
-    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8).unwrap();
-    ComponentEncoder::default().module(&module).unwrap().validate(true).encode().unwrap().into()
-}
+use crate::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
 
 /// Returns an example pack as built by `make guests`, rebuilding it if its sources are newer.
 pub fn example(name: &str) -> PackFile {

@@ -1,7 +1,7 @@
 //! `forebay-bench guest`: guest execution costs.
 //!
-//! Measures the host's overhead over the bare component, startup time from the compilation cache, and the effect of
-//! spinning guests on other packs. Runs in-process, without a store or HTTP.
+//! Measures the time of a call, startup time from the compilation cache, and the effect of spinning guests on other
+//! packs. Runs in-process, without a store or HTTP.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
 use forebay_wasm::{
-    BaselineGuest, GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max,
+    GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max,
 };
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
@@ -30,8 +30,6 @@ use super::report::Machine;
 const BODY_SIZES: [usize; 2] = [1_000, 6_900];
 /// Number of unmeasured warm-up flows.
 const WARM_UP: usize = 200;
-/// Host and bare measurements alternate this many times, so that background load affects both.
-const ROUNDS: usize = 10;
 /// Number of packs in the cached startup measurement.
 const PACKS: u32 = 20;
 /// Flow deadline. Only the spinning guests reach it.
@@ -46,7 +44,7 @@ pub(super) struct Arguments {
     /// Path of the github example pack
     #[arg(long, value_name = "FILE")]
     pack: PathBuf,
-    /// Path of the hostile example pack; enables the isolation measurement
+    /// Path of the hostile test pack; enables the isolation measurement
     #[arg(long, value_name = "FILE")]
     hostile: Option<PathBuf>,
     /// Path of the ts-hello example pack, for comparison
@@ -77,9 +75,6 @@ struct FlowReport {
     compile_ms: f64,
     fuel: u64,
     host_us: f64,
-    bare_us: f64,
-    overhead: f64,
-    bare_instantiate_us: f64,
 }
 
 /// Startup time with all packs in the compilation cache.
@@ -182,7 +177,7 @@ async fn host_flow(generation: &LoadedGeneration, event: &Event) -> anyhow::Resu
     generation.run(invocation, &[], deadline).await.map(drop).map_err(to_anyhow)
 }
 
-/// Measures a flow alternately through the host and on the bare component.
+/// Measures the mean time of a flow.
 async fn measure_flow(
     pack: &PackFile,
     event: &Event,
@@ -195,18 +190,16 @@ async fn measure_flow(
     let manifest = Arc::new(pack.manifest.clone());
     let generation = guests.load(GenerationNumber(1), manifest, pack.component.clone()).await?;
     let compile_ms = (env.clock.monotonic() - start).as_secs_f64() * 1_000.0;
-    let bare = BaselineGuest::compile(pack, options)?;
     for _ in 0..WARM_UP {
         host_flow(&generation, event).await?;
-        bare.run_flow(event).await?;
     }
-    let round = duration / ROUNDS as u32;
-    let (mut host, mut baseline, mut instantiation) = (Timer::default(), Timer::default(), Timer::default());
-    for _ in 0..ROUNDS {
-        host.measure(round, env, async || host_flow(&generation, event).await).await?;
-        baseline.measure(round, env, async || Ok(bare.run_flow(event).await.map(drop)?)).await?;
-        instantiation.measure(round / 4, env, async || Ok(bare.instantiate(event).await?)).await?;
+    let start = env.clock.monotonic();
+    let mut calls = 0_u32;
+    while env.clock.monotonic() - start < duration {
+        host_flow(&generation, event).await?;
+        calls += 1;
     }
+    let host_us = (env.clock.monotonic() - start).as_secs_f64() * 1e6 / f64::from(calls);
     let dry_run = generation.dry_run(Invocation::new(event, 1), &RecordedReads::NONE, env::deadline(DEADLINE)).await;
     Ok(FlowReport {
         pack: pack.manifest.name.to_string(),
@@ -214,42 +207,8 @@ async fn measure_flow(
         component_bytes: pack.component.len(),
         compile_ms,
         fuel: dry_run.fuel,
-        host_us: host.micros(),
-        bare_us: baseline.micros(),
-        overhead: host.micros() / baseline.micros(),
-        bare_instantiate_us: instantiation.micros(),
+        host_us,
     })
-}
-
-/// Accumulates the mean time per operation.
-#[derive(Default)]
-struct Timer {
-    count: u64,
-    time: Duration,
-}
-
-impl Timer {
-    async fn measure(
-        &mut self,
-        time: Duration,
-        env: &Env,
-        mut operation: impl AsyncFnMut() -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let start = env.clock.monotonic();
-        loop {
-            operation().await?;
-            self.count += 1;
-            let elapsed = env.clock.monotonic() - start;
-            if elapsed >= time {
-                self.time += elapsed;
-                return Ok(());
-            }
-        }
-    }
-
-    fn micros(&self) -> f64 {
-        self.time.as_secs_f64() * 1e6 / self.count.max(1) as f64
-    }
 }
 
 /// Measures loading many distinct packs from a warm compilation cache.
@@ -373,8 +332,8 @@ fn print(report: &Report) {
     println!("  on       {}", report.machine.describe());
     for flow in &report.flows {
         println!(
-            "  {:<8} {:>6} B body: {:>8.1} us   bare {:>8.1} us   overhead {:.2}x   instantiate {:.1} us   fuel {}",
-            flow.pack, flow.body_bytes, flow.host_us, flow.bare_us, flow.overhead, flow.bare_instantiate_us, flow.fuel
+            "  {:<8} {:>6} B body: {:>8.1} us   fuel {}",
+            flow.pack, flow.body_bytes, flow.host_us, flow.fuel
         );
         println!(
             "           component {} bytes, compiled and loaded in {:.0} ms",

@@ -72,7 +72,7 @@ enum Benchmark {
     Tenants(tenants::Arguments),
     /// Measure the memory, idle CPU and metric series of 10,000 tenants, and what remains after their deletion
     TenantScale(tenant_scale::Arguments),
-    /// Measure guest overhead, cached startup time and isolation from spinning guests
+    /// Measure guest calls, cached startup time and isolation from spinning guests
     Guest(guest::Arguments),
     /// Measure the cost of DRR scheduling decisions, or fuzz the fairness bounds
     Drr(drr::Arguments),

@@ -19,7 +19,8 @@ use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::publish::{ClaimedMessage, NativeCall, NativeResult, Publisher};
+use forebay_delivery::publish::testing::StubDestination;
+use forebay_delivery::publish::{self, ClaimedMessage, Publisher};
 use forebay_delivery::timeline::{
     CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions,
 };
@@ -220,18 +221,18 @@ impl TimelineHarness {
     /// Starts a timeline. `behavior` maps each destination name to its response.
     pub(super) async fn start(&self, behavior: fn(&str) -> SinkBehavior) -> anyhow::Result<RunningTimeline> {
         let (deliveries, env, release) = (Arc::clone(&self.deliveries), self.queue.env.clone(), self.release.clone());
-        let call: NativeCall = Arc::new(move |message: &ClaimedMessage| {
+        let stub: StubDestination = Arc::new(move |message: &ClaimedMessage| {
             deliveries.record(message, env.now());
             let release = release.clone();
             match behavior(message.destination.as_str()) {
-                SinkBehavior::Accept => std::future::ready(NativeResult::Accepted).boxed(),
-                SinkBehavior::Fail => std::future::ready(NativeResult::Failed).boxed(),
+                SinkBehavior::Accept => std::future::ready(true).boxed(),
+                SinkBehavior::Fail => std::future::ready(false).boxed(),
                 SinkBehavior::AcceptAfter(delay) => async move {
                     tokio::select! {
                         () = env::sleep(delay) => {}
                         () = release.cancelled() => {}
                     }
-                    NativeResult::Accepted
+                    true
                 }
                 .boxed(),
             }
@@ -239,7 +240,7 @@ impl TimelineHarness {
         let env = &self.queue.env;
         let store = self.queue.store.clone();
         let publisher =
-            Publisher::start_native(self.in_flight_max, &self.destinations, store.clone(), &call, env.clone());
+            publish::testing::start(self.in_flight_max, &self.destinations, store.clone(), stub, env.clone());
         let options = TimelineOptions {
             directory: self.index_dir(),
             lease: Duration::from_secs(15),

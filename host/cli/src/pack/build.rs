@@ -68,7 +68,6 @@ struct Report {
     readers: Vec<String>,
     schedules: Vec<String>,
     /// Contract version that the component targets.
-    contract: String,
     imports: Vec<String>,
     exports: Vec<String>,
 }
@@ -109,7 +108,6 @@ impl Report {
                 .iter()
                 .map(|schedule| format!("{}: {}", schedule.name, schedule.cadence))
                 .collect(),
-            contract: report.interfaces.contract.to_string(),
             imports: report.interfaces.imports.clone(),
             exports: report.interfaces.exports.clone(),
         }
@@ -132,7 +130,6 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("destinations", Some(&report.destinations.join(", "))),
         ("readers", readers.as_deref()),
         ("schedules", schedules.as_deref()),
-        ("built for", Some(&report.contract)),
         ("imports", Some(&report.imports.join(", "))),
         ("exports", Some(&report.exports.join(", "))),
     ]))?)

@@ -130,46 +130,6 @@ pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Se
     signature.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
 }
 
-/// Result of a [`NativeCall`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NativeResult {
-    /// The message was accepted.
-    Accepted,
-    /// The attempt failed and may be retried.
-    Failed,
-}
-
-/// In-process stand-in for a destination. Lets `forebay-bench` measure delivery without network I/O.
-pub type NativeCall = Arc<dyn Fn(&ClaimedMessage) -> BoxFuture<'static, NativeResult> + Send + Sync>;
-
-/// Adapter that invokes a [`NativeCall`].
-pub(super) struct NativeAdapter {
-    pub(super) call: NativeCall,
-}
-
-impl Adapter for NativeAdapter {
-    fn needs_payload(&self) -> bool {
-        false
-    }
-
-    fn attempt<'a>(
-        &'a self,
-        message: &'a ClaimedMessage,
-        _: &'a Access,
-        _: Option<Payload>,
-        _: &'a SendDeadline,
-    ) -> BoxFuture<'a, AttemptReport> {
-        let result = (self.call)(message);
-        async move {
-            match result.await {
-                NativeResult::Accepted => AttemptResult::Accepted(None).into(),
-                NativeResult::Failed => AttemptResult::not_sent("native destination failed").into(),
-            }
-        }
-        .boxed()
-    }
-}
-
 /// Adapter that hands an action to its pack's flow.
 ///
 /// It performs no I/O. The store creates the WorkItem in the transaction that records the handoff, so the outcome is

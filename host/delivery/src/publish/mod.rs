@@ -29,6 +29,8 @@ mod step;
 mod metrics;
 mod span;
 
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 
@@ -37,8 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use adapter::check_secret;
-use adapter::{Adapter, HttpDestination, NativeAdapter};
-pub use adapter::{NativeCall, NativeResult};
+use adapter::{Adapter, HttpDestination};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX};
 use batch::Engine;
 pub use batch::GONE_REASON;
@@ -59,7 +60,7 @@ pub use metrics::describe;
 use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 pub use routes::pool_count;
-use routes::{MakeAdapter, Routes, TENANT_HOSTS_MAX};
+use routes::{Routes, TENANT_HOSTS_MAX};
 pub use send_deadline::SendDeadline;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -106,10 +107,9 @@ pub struct PublishLoad {
 pub struct Publisher {
     engine: Arc<Engine>,
     permit_pool: PermitPool,
-    /// `None` for a publisher created by [`Publisher::start_native`].
-    http: Option<Arc<HttpAdapter>>,
+    http: Arc<HttpAdapter>,
     /// Has its own guard, and its own connections, which are only checked when they are dialled.
-    tenant_http: Option<Arc<HttpAdapter>>,
+    tenant_http: Arc<HttpAdapter>,
     in_flight_max: usize,
     /// Maximum number of idle connections per destination.
     idle_connections_max: usize,
@@ -131,6 +131,18 @@ impl Publisher {
         tenants: Tenants,
         env: Env,
     ) -> Result<Self, PublishError> {
+        Self::with_adapter(options, destinations, store, env, move |http, destination| {
+            Box::new(HttpDestination { http, secrets: secrets.clone(), tenants: tenants.clone(), destination })
+        })
+    }
+
+    fn with_adapter(
+        options: PublishOptions,
+        destinations: &Destinations,
+        store: Store,
+        env: Env,
+        adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
+    ) -> Result<Self, PublishError> {
         let limits = PoolLimits {
             idle_connections_max: options.idle_connections_max,
             connection_lifetime: options.connection_lifetime,
@@ -149,50 +161,17 @@ impl Publisher {
         };
         let shared = Arc::new(client(&options.allow_networks)?);
         let owned = Arc::new(client(&options.tenant_networks)?.with_hosts_max(TENANT_HOSTS_MAX));
-        let (http, tenant_http) = (Some(Arc::clone(&shared)), Some(Arc::clone(&owned)));
-        let adapter = move |destination: &Arc<Destination>| -> Box<dyn Adapter> {
-            let http = Arc::clone(if destination.name.is_owned() { &owned } else { &shared });
-            Box::new(HttpDestination {
-                http,
-                secrets: secrets.clone(),
-                tenants: tenants.clone(),
-                destination: Arc::clone(destination),
-            })
+        let (http, tenant_http) = (Arc::clone(&shared), Arc::clone(&owned));
+        let make_adapter = move |destination: &Arc<Destination>| {
+            adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))
         };
+        let routes = Routes::new(destinations, Box::new(make_adapter));
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
-        let publisher = Self::new(destinations, Box::new(adapter), in_flight_limits, store, env);
-        Ok(Self { http, tenant_http, idle_connections_max: options.idle_connections_max, ..publisher })
-    }
-
-    /// Starts a publisher that invokes `call` instead of sending HTTP requests.
-    pub fn start_native(
-        in_flight_max: usize,
-        destinations: &Destinations,
-        store: Store,
-        call: &NativeCall,
-        env: Env,
-    ) -> Self {
-        let call = Arc::clone(call);
-        let adapter =
-            move |_: &Arc<Destination>| -> Box<dyn Adapter> { Box::new(NativeAdapter { call: Arc::clone(&call) }) };
-        // Payloads are never loaded, so bytes need no limit.
-        let in_flight_limits = InFlightLimits { messages: in_flight_max, bytes: u64::MAX };
-        Self::new(destinations, Box::new(adapter), in_flight_limits, store, env)
-    }
-
-    fn new(
-        destinations: &Destinations,
-        adapter: MakeAdapter,
-        in_flight_limits: InFlightLimits,
-        store: Store,
-        env: Env,
-    ) -> Self {
-        let routes = Routes::new(destinations, adapter);
         set_partitions(&store, destinations);
         let outcomes = OutcomeRecorder::new(store.clone());
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
         let (admission_queue, admission_wait) = (AdmissionQueue::new(), metrics::admission_wait());
-        Self {
+        Ok(Self {
             engine: Arc::new(Engine {
                 store,
                 env,
@@ -203,13 +182,13 @@ impl Publisher {
                 failure_log: RateLimitedLog::default(),
             }),
             permit_pool,
-            http: None,
-            tenant_http: None,
+            http,
+ tenant_http,
             in_flight_max: in_flight_limits.messages,
-            idle_connections_max: 0,
+            idle_connections_max: options.idle_connections_max,
             runtime: Handle::current(),
             unsettled: TaskTracker::new(),
-        }
+        })
     }
 
     /// Replaces the set of destinations. Attempts in progress keep their old settings.
@@ -220,14 +199,12 @@ impl Publisher {
 
     /// Checks a URL against the address guard, without resolving DNS names.
     pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
-        let Some(http) = &self.http else { return Ok(()) };
-        http.check(url).map_err(|error| error.to_string())
+        self.http.check(url).map_err(|error| error.to_string())
     }
 
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
     pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
-        let Some(http) = &self.tenant_http else { return Ok(()) };
-        http.check(url).map_err(|error| error.to_string())
+        self.tenant_http.check(url).map_err(|error| error.to_string())
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.
@@ -285,7 +262,7 @@ impl Publisher {
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();
         let channels_max = channels_max(self.in_flight_max, self.engine.routes.pool_count(), self.idle_connections_max);
-        let channels = self.http.iter().chain(&self.tenant_http).map(|http| http.channels().open()).sum();
+        let channels = self.http.channels().open() + self.tenant_http.channels().open();
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
 

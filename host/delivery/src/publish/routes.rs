@@ -17,7 +17,7 @@ use super::metrics::{self, DestinationMetrics};
 pub(super) const TENANT_HOSTS_MAX: usize = 64;
 
 /// Creates the adapter for a destination.
-pub(super) type MakeAdapter = Box<dyn Fn(&Arc<Destination>) -> Box<dyn Adapter> + Send + Sync>;
+type MakeAdapter = Box<dyn Fn(&Arc<Destination>) -> Box<dyn Adapter> + Send + Sync>;
 
 /// Routes by destination name.
 pub(super) struct Routes {

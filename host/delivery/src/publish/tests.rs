@@ -23,6 +23,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Semaphore, watch};
 
+use super::testing::options;
 use super::*;
 
 mod outcomes;
@@ -50,21 +51,6 @@ async fn held_sink(response: &str) -> (Sink, Arc<Semaphore>) {
     let permits = Arc::new(Semaphore::new(0));
     let reply = SinkResponse::Held(Arc::clone(&permits), format!("HTTP/1.1 {response}\r\ncontent-length: 0\r\n\r\n"));
     (Sink::start(move |_| reply.clone()).await, permits)
-}
-
-fn options(in_flight_max: usize) -> PublishOptions {
-    PublishOptions {
-        in_flight_max,
-        in_flight_bytes_max: 64 << 20,
-        response_bytes_max: 4_096,
-        allow_networks: vec!["127.0.0.0/8".to_owned()],
-        tenant_networks: Vec::new(),
-        ca_file: None,
-        deny_addresses: Vec::new(),
-        idle_connections_max: 64,
-        connection_lifetime: Duration::from_secs(60),
-        proxy: None,
-    }
 }
 
 impl Fixture {

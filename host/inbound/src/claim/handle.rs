@@ -52,12 +52,6 @@ impl SchedulerHandle {
         }
     }
 
-    /// Records the result of the store's readiness probe.
-    pub fn set_probe_status(&self, probe: ProbeStatus) {
-        let host = HostPressure { probe, ..self.host_pressure() };
-        self.set_host_pressure(host);
-    }
-
     /// Returns the most recently measured host pressure.
     pub fn host_pressure(&self) -> HostPressure {
         self.state().host

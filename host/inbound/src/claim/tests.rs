@@ -145,10 +145,10 @@ async fn failed_probe_claims_only_stale_rows() {
     let executors = harness.executors(8);
     let handle = SchedulerHandle::default();
     let mut scheduler = scheduler_with_handle(&handle, &harness, &executors, no_poll_options());
-    handle.set_probe_status(ProbeStatus::Failed);
+    handle.set_host_pressure(super::HostPressure { probe: ProbeStatus::Failed, ..handle.host_pressure() });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 1, reason: StaleOnlyReason::Degraded });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 0, reason: StaleOnlyReason::Degraded });
-    handle.set_probe_status(ProbeStatus::Succeeded);
+    handle.set_host_pressure(super::HostPressure { probe: ProbeStatus::Succeeded, ..handle.host_pressure() });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
 }
 

@@ -18,7 +18,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_tenants::Settings;
 use forebay_wasm::{Invocation, RunOutcome, StateChange};
 
-use super::inputs::Input;
+use super::inputs::{Input, check_journal_size};
 use super::outcome::ExecutionOutcome;
 
 /// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
@@ -150,16 +150,6 @@ impl<'a> Execution<'a> {
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
         Ok(ExecutionOutcome::Suspended { messages, reads, changes })
     }
-}
-
-/// Checks the size of a journal. The responses to one round can exceed the limit; such a journal is never loaded.
-pub(super) fn check_journal_size(bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
-    let limit = manifest.limits.journal_bytes;
-    if bytes <= limit {
-        return Ok(());
-    }
-    let message = format!("the steps and reads total {bytes} bytes: `limits.journal_kib` allows {limit}");
-    Err(Failure::new(FailureClass::FlowLimit, message))
 }
 
 fn state_change(

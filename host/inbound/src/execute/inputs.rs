@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Journal;
@@ -23,7 +24,6 @@ use metrics::{Counter, counter};
 
 use super::ExecutorDeps;
 use super::catalog::Generations;
-use super::durable::check_journal_size;
 use super::suspended::SuspendedFlows;
 use crate::service::EventLoader;
 
@@ -244,6 +244,16 @@ impl Inputs {
             WorkType::WorkflowActionApply => "Event or action not found in the store",
         })
     }
+}
+
+/// Checks the size of a journal. The responses to one round can exceed the limit; such a journal is never loaded.
+pub(super) fn check_journal_size(bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
+    let limit = manifest.limits.journal_bytes;
+    if bytes <= limit {
+        return Ok(());
+    }
+    let message = format!("the steps and reads total {bytes} bytes: `limits.journal_kib` allows {limit}");
+    Err(Failure::new(FailureClass::FlowLimit, message))
 }
 
 fn event_ids(items: &[&ClaimedWorkItem]) -> Vec<EventId> {

@@ -22,11 +22,10 @@ use self::oauth::{Grant, PendingAuthorization};
 pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
 pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
-use crate::keyring::{Keyring, key_id};
+use crate::keyring::{CREDENTIAL_KIND, Keyring, key_id};
 use crate::resources::{Entry, Listing, ResourceCache, not_found};
 use crate::{TenantError, random_token};
 
-pub(crate) const KIND: &str = "credential";
 /// Maximum concurrent token refreshes per host.
 const REFRESHES_MAX: usize = 64;
 /// Time that a user has to give consent.
@@ -43,7 +42,7 @@ pub struct CredentialId {
 
 impl CredentialId {
     fn key(&self) -> ResourceKey {
-        ResourceKey::new(KIND, self.tenant.as_ref(), self.name.as_str())
+        ResourceKey::new(CREDENTIAL_KIND, self.tenant.as_ref(), self.name.as_str())
     }
 
     fn cli_arguments(&self) -> String {
@@ -167,7 +166,7 @@ impl Credentials {
     /// Lists the identities of credentials.
     pub fn ids(&self, listing: &Listing) -> Vec<CredentialId> {
         let id = |key: &ResourceKey| Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? });
-        self.resources.page(KIND, listing, |entry| id(&entry.resource.key))
+        self.resources.page(CREDENTIAL_KIND, listing, |entry| id(&entry.resource.key))
     }
 
     /// Describes a credential without its secrets.

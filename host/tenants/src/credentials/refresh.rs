@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::oauth::{self, Grant, TokenError, Tokens};
-use super::{CredentialId, Credentials, Document, KIND};
+use super::{CredentialId, Credentials, Document};
+use crate::keyring::CREDENTIAL_KIND;
 use crate::resources::Entry;
 use crate::{Hold, HoldReason, TenantError, random_token};
 
@@ -174,7 +175,7 @@ impl Credentials {
     }
 
     pub(crate) async fn refresh_idle(self: &Arc<Self>) {
-        for entry in self.resources.list(KIND) {
+        for entry in self.resources.list(CREDENTIAL_KIND) {
             // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
             if let Ok(active) = self.keyring.open(&entry).and_then(ActiveCredential::new)
                 && active.document.session.refresh_token.is_some()

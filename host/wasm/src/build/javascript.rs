@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use super::run_command;
 use crate::LoadError;
-use crate::contract::ContractVersion;
+use crate::contract;
 
 const PACKAGE: &str = include_str!("javascript/package.json");
 const LOCK: &str = include_str!("javascript/package-lock.json");
@@ -62,13 +62,13 @@ pub(super) fn compile(
     let declared = manifest.imports.iter().map(|import| import.as_str());
     let imports: Vec<&str> = declared.chain(["steps", "utf8", "diagnostics"]).collect();
     let world = generate_world(&imports);
-    let wit = [("forebay-connector.wit", ContractVersion::CURRENT.wit()), ("pack.wit", world.as_str())];
+    let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
     for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
         write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
     }
     progress("bundling the module and creating the engine snapshot");
     let mut command = Command::new("node");
-    command.arg(work_dir.path().join("build.js")).arg(&entry).arg(ContractVersion::CURRENT.number()).args(imports);
+    command.arg(work_dir.path().join("build.js")).arg(&entry).arg(contract::VERSION).args(imports);
     // Paths in stack traces are relative to the working directory.
     command.current_dir(pack_dir);
     let (status, _) = run_command(command, "node", progress)?;
@@ -114,9 +114,8 @@ fn install(tools_dir: &Path, progress: &mut dyn FnMut(&str)) -> Result<(), LoadE
 
 /// Generates a world with only the declared imports, because the engine imports everything in its world.
 fn generate_world(imports: &[&str]) -> String {
-    let package = ContractVersion::CURRENT;
     let declared: String = imports.iter().map(|import| format!("    import {import};\n")).collect();
-    format!("package {package};\n\nworld pack {{\n{declared}    export flow;\n}}\n")
+    format!("package {}@{};\n\nworld pack {{\n{declared}    export flow;\n}}\n", contract::PACKAGE, contract::VERSION)
 }
 
 fn canonicalize(path: &Path) -> Result<PathBuf, LoadError> {

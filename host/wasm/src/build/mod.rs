@@ -24,7 +24,7 @@ use super::check::ComponentInterfaces;
 use super::generation::link_and_validate;
 use super::manifest::{self, BuildRule, ManifestWithBuild};
 use super::package::{PACK_BYTES_MAX, too_large};
-use super::{ContractVersion, LoadError, PackFile, check, engine};
+use super::{LoadError, PackFile, check, engine};
 
 /// Size of the guest's stack in linear memory.
 ///
@@ -188,17 +188,13 @@ pub(super) fn check_pack(bytes: &[u8]) -> Result<PackReport, LoadError> {
 
 fn validate_component(manifest: &Arc<Manifest>, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
     if manifest.forward.is_some() {
-        return Ok(ComponentInterfaces {
-            contract: ContractVersion::CURRENT,
-            imports: Vec::new(),
-            exports: Vec::new(),
-        });
+        return Ok(ComponentInterfaces::default());
     }
     let interfaces = check::check(component, &manifest.imports)?;
     let engine = engine::for_validation()?;
     let compiled = Component::new(&engine, component)
         .map_err(|error| LoadError(format!("failed to compile component: {error:#}")))?;
-    link_and_validate(&engine, manifest, &compiled, interfaces.contract)?;
+    link_and_validate(&engine, manifest, &compiled)?;
     Ok(interfaces)
 }
 

@@ -75,8 +75,8 @@ impl WatGuest {
         );
         let mut module = wat::parse_str(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         let mut resolve = Resolve::default();
-        let package = resolve.push_source("forebay-connector.wit", ContractVersion::CURRENT.wit()).unwrap();
-        let world = resolve.select_world(&[package], Some(ContractVersion::WORLD)).unwrap();
+        let package = resolve.push_source("forebay-connector.wit", contract::WIT).unwrap();
+        let world = resolve.select_world(&[package], Some(contract::WORLD)).unwrap();
         embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8).unwrap();
         ComponentEncoder::default().module(&module).unwrap().validate(true).encode().unwrap().into()
     }
@@ -328,8 +328,8 @@ fn return_type_depth_is_bounded() {
         }
     }
     let mut resolve = Resolve::default();
-    let package = resolve.push_source("forebay-connector.wit", ContractVersion::CURRENT.wit()).unwrap();
-    let world = resolve.select_world(&[package], Some(ContractVersion::WORLD)).unwrap();
+    let package = resolve.push_source("forebay-connector.wit", contract::WIT).unwrap();
+    let world = resolve.select_world(&[package], Some(contract::WORLD)).unwrap();
     let exported = resolve.worlds[world].exports.values().filter_map(|item| match item {
         wit_parser::WorldItem::Interface { id, .. } => Some(&resolve.interfaces[*id]),
         _ => None,

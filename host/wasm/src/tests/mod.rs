@@ -9,7 +9,6 @@ mod packages;
 mod steps;
 mod typescript;
 mod validation;
-mod versions;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use forebay_platform::env::{Env, deadline};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::testing::{example, next_version_component, target_directory};
+use crate::testing::{example, target_directory};
 
 /// A timeout that no healthy call reaches, even on a slow machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);

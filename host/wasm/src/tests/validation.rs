@@ -90,36 +90,36 @@ fn unsupported_import_error_lists_alternatives() {
 
 // GST-6
 #[test]
-fn unsupported_version_error_lists_supported_versions() {
+fn unsupported_version_error_names_both_versions() {
     assert_rejected(
         r#"(component (import "forebay:connector/log@0.3.0" (instance (export "write" (func)))))"#,
         expect![
-            "imports `forebay:connector/log@0.3.0`: unsupported version 0.3.0, expected 0.1.0 or 0.2.0. Build it with an SDK for forebay:connector@0.1.0"
+            "imports `forebay:connector/log@0.3.0`: unsupported version 0.3.0, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
     assert_rejected(
         r#"(component (import "forebay:connector/log@1.0.0" (instance (export "write" (func)))))"#,
         expect![
-            "imports `forebay:connector/log@1.0.0`: unsupported version 1.0.0, expected 0.1.0 or 0.2.0. Build it with an SDK for forebay:connector@0.1.0"
+            "imports `forebay:connector/log@1.0.0`: unsupported version 1.0.0, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
     assert_rejected(
         r#"(component (import "forebay:connector/log" (instance (export "write" (func)))))"#,
         expect![
-            "imports `forebay:connector/log`: unsupported version none, expected 0.1.0 or 0.2.0. Build it with an SDK for forebay:connector@0.1.0"
+            "imports `forebay:connector/log`: unsupported version none, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
     // A pre-release is compatible only with itself.
     assert_rejected(
         &format!("(component {})", STUB_FLOW.replace("flow@0.1.0", "flow@0.1.0-rc.1")),
         expect![
-            "exports `forebay:connector/flow@0.1.0-rc.1`: unsupported version 0.1.0-rc.1, expected 0.1.0 or 0.2.0. Build it with an SDK for forebay:connector@0.1.0"
+            "exports `forebay:connector/flow@0.1.0-rc.1`: unsupported version 0.1.0-rc.1, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
     assert_rejected(
         &format!("(component {})", STUB_FLOW.replace("flow@0.1.0", "flow@0.3.0")),
         expect![
-            "exports `forebay:connector/flow@0.3.0`: unsupported version 0.3.0, expected 0.1.0 or 0.2.0. Build it with an SDK for forebay:connector@0.1.0"
+            "exports `forebay:connector/flow@0.3.0`: unsupported version 0.3.0, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
 }
@@ -127,58 +127,13 @@ fn unsupported_version_error_lists_supported_versions() {
 // GST-6
 #[test]
 fn rejects_mixed_contract_versions() {
-    // Both versions are supported, but not within one component.
     assert_import_rejected(
         "forebay:connector/log@0.2.0",
         "write",
         expect![
-            "component mixes contract versions: it exports `forebay:connector/flow@0.1.0` and imports `forebay:connector/log@0.2.0`. Rebuild it with a single SDK for forebay:connector@0.1.0"
+            "imports `forebay:connector/log@0.2.0`: unsupported version 0.2.0, expected 0.1.0. Build it with an SDK for forebay:connector@0.1.0"
         ],
     );
-    assert_import_rejected(
-        "forebay:connector/log@0.3.0",
-        "write",
-        expect![
-            "component mixes contract versions: it exports `forebay:connector/flow@0.1.0` and imports `forebay:connector/log@0.3.0`. Rebuild it with a single SDK for forebay:connector@0.1.0"
-        ],
-    );
-    let second = STUB_FLOW.lines().find(|line| line.contains("(export \"forebay")).unwrap();
-    assert_rejected(
-        &format!("(component {STUB_FLOW} {})", second.replace("0.1.0", "0.2.0")),
-        expect![
-            "component mixes contract versions: it exports `forebay:connector/flow@0.1.0` and exports `forebay:connector/flow@0.2.0`. Rebuild it with a single SDK for forebay:connector@0.1.0"
-        ],
-    );
-}
-
-// GST-4, GST-6
-#[test]
-fn available_imports_depend_on_contract_version() {
-    let v0_2_flow = STUB_FLOW.replace("flow@0.1.0", "flow@0.2.0");
-    let with_import = |name: &str, function: &str| {
-        format!(r#"(component (import "{name}" (instance (export "{function}" (func)))) {v0_2_flow})"#)
-    };
-    assert_rejected(
-        &with_import("forebay:connector/random@0.2.0", "next"),
-        expect![
-            "imports `forebay:connector/random@0.2.0`, which this host does not provide. Available imports: `forebay:connector/log@0.2.0`, `forebay:connector/clock@0.2.0`"
-        ],
-    );
-    assert_rejected(
-        &with_import("acme:tools/http@1.0.0", "fetch"),
-        expect![
-            "imports `acme:tools/http@1.0.0`, which this host does not provide. Available imports: `forebay:connector/log@0.2.0`, `forebay:connector/clock@0.2.0`"
-        ],
-    );
-    assert_rejected(
-        &with_import("forebay:connector/clock@0.2.0", "sleep"),
-        expect![
-            "imports `sleep` of `forebay:connector/clock@0.2.0`, which this host does not provide. Available functions: now"
-        ],
-    );
-    let detect_version = |text: String| check(&wat::parse_str(text).unwrap(), &[ImportName::Log]).unwrap().contract;
-    assert_eq!(detect_version(with_import("forebay:connector/log@0.2.5", "write")), ContractVersion::V0_2);
-    assert_eq!(detect_version(format!("(component {STUB_FLOW})")), ContractVersion::V0_1);
 }
 
 #[test]

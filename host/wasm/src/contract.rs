@@ -1,0 +1,114 @@
+//! The bindings of the guest contract in `wit/`, and conversions of the host's types to them.
+//!
+//! Whatever a guest returns is unvalidated: names may be invalid, timestamps out of range and lists too long. `output`
+//! and `reads` validate it and convert it to the host's types.
+
+use bytes::Bytes;
+use forebay_core::model::event::Header;
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::reading::Reading;
+use forebay_core::model::step::{JournalEntry, StepErrorKind};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+
+pub(super) use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types, utf8};
+pub(super) use self::bindings::{Connector, ConnectorPre};
+use crate::Invocation;
+
+/// Source of the WIT package.
+pub(super) const WIT: &str = include_str!("../../../wit/forebay-connector.wit");
+/// Name of the WIT package, without its version.
+pub(super) const PACKAGE: &str = "forebay:connector";
+/// Version of the WIT package. Components may target any release that is semver-compatible with it.
+pub(super) const VERSION: &str = "0.1.0";
+/// Name of the world that connectors implement.
+pub(super) const WORLD: &str = "connector";
+
+#[allow(missing_docs, unreachable_pub, reason = "generated from wit/, which is documented")]
+mod bindings {
+    wasmtime::component::bindgen!({
+        path: "../../wit",
+        world: "connector",
+        imports: { "forebay:connector/steps": trappable },
+        exports: { default: async },
+    });
+}
+
+/// Result of a call, as reported by the guest.
+pub(super) type GuestResult<T> = Result<T, types::Failure>;
+
+/// A provider's response to a [`ReadRequest`](crate::ReadRequest).
+#[derive(Debug, Clone)]
+pub struct ReadResponse {
+    /// HTTP status code.
+    pub status: StatusCode,
+    /// Response headers.
+    pub headers: HeaderMap,
+    /// Response body.
+    pub body: Bytes,
+}
+
+pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> types::Event {
+    let Invocation { event, attempt, timer, .. } = invocation;
+    let (trigger, body) = match timer {
+        Some(timer) => (types::Trigger::Timer(timer.name.clone()), &timer.body),
+        None if manifest.schedule(&event.route).is_some() => (types::Trigger::Schedule, &event.body),
+        None => (types::Trigger::Webhook, &event.body),
+    };
+    types::Event {
+        id: event.id.to_string(),
+        tenant: event.tenant.as_str().to_owned(),
+        route: event.route.as_str().to_owned(),
+        route_version: event.generation.0,
+        source_key: event.source_key.clone(),
+        dedup_key: event.dedup_key.clone(),
+        received_at: event.received_at.as_millis(),
+        content_type: event.content_type.clone(),
+        headers: lower_headers(&event.headers),
+        body: body.to_vec(),
+        attempt,
+        trigger,
+    }
+}
+
+fn lower_headers(headers: &[Header]) -> Vec<types::Header> {
+    headers.iter().map(|header| types::Header { name: header.name.clone(), value: header.value.to_vec() }).collect()
+}
+
+pub(super) fn lower_response(response: &ReadResponse) -> types::HttpResponse {
+    let header = |(name, value): (&HeaderName, &HeaderValue)| types::Header {
+        name: name.as_str().to_owned(),
+        value: value.as_bytes().to_vec(),
+    };
+    types::HttpResponse {
+        status: response.status.as_u16(),
+        headers: response.headers.iter().map(header).collect(),
+        body: response.body.to_vec(),
+    }
+}
+
+pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
+    let lower = |reading: &Reading| types::Reading {
+        reader: reading.reader.as_str().to_owned(),
+        key: reading.key.clone(),
+        value: reading.value.as_ref().map(|value| value.to_vec()),
+    };
+    readings.iter().map(lower).collect()
+}
+
+pub(super) fn lower_step_result(entry: &JournalEntry) -> Result<types::HttpResponse, steps::StepError> {
+    let response = entry.outcome.as_ref().map_err(|error| steps::StepError {
+        kind: match error.kind {
+            StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
+            StepErrorKind::Failed => steps::ErrorKind::Failed,
+            StepErrorKind::Expired => steps::ErrorKind::Expired,
+            StepErrorKind::Cancelled => steps::ErrorKind::Cancelled,
+            StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
+        },
+        message: error.message.clone(),
+    })?;
+    Ok(types::HttpResponse {
+        status: response.status,
+        headers: lower_headers(&response.headers),
+        body: response.body.to_vec(),
+    })
+}
