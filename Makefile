@@ -30,7 +30,8 @@ BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
 CHAOS := $(FOREBAY)-chaos run --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/chaos $(if $(SEED),--seed $(SEED))
-GUESTS := comment-poller dunning github hello hostile hubspot ledger pr-bot relay scripted statuses
+GUEST_DIRS := $(patsubst %/Cargo.toml,%,$(wildcard guest-examples/*/Cargo.toml tests/packs/*/Cargo.toml))
+GUESTS := $(notdir $(GUEST_DIRS))
 
 .PHONY: help
 help: ## List the targets
@@ -59,10 +60,10 @@ dist: release ## Package a release binary, completions and deployment files in t
 .PHONY: $(GUESTS:%=pack-%)
 $(GUESTS:%=pack-%): pack-%: build
 	@mkdir -p $(PACKS)
-	@$(FOREBAY) pack build guest-examples/$* --output $(PACKS)/$*.fpk
+	@$(FOREBAY) pack build $(filter %/$*,$(GUEST_DIRS)) --output $(PACKS)/$*.fpk
 
 .PHONY: guests
-guests: $(GUESTS:%=pack-%) ## Build the example packs
+guests: $(GUESTS:%=pack-%) ## Build the example and test packs
 	@.ci/js-guest $(FOREBAY) $(PACKS)/ts-hello.fpk
 
 .PHONY: demo
@@ -108,7 +109,7 @@ lint: setup ## Check formatting, lints and API documentation
 	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
 
 .PHONY: tidy
-tidy: ## Check the documents, the contract's test index and the dependency rules
+tidy: ## Check the documents, that every contract clause has a test, and the dependency rules
 	cargo test --locked --workspace --test tidy
 
 .PHONY: deny

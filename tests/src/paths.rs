@@ -9,12 +9,12 @@ pub fn binary() -> PathBuf {
     binary
 }
 
-/// Returns the file of an example pack. Panics if it has not been built.
+/// Returns the file of an example or test pack. Panics if it has not been built.
 pub fn pack(name: &str) -> PathBuf {
     built_pack(name).unwrap_or_else(|| panic!("pack `{name}` not found; run `make guests` to build it"))
 }
 
-/// Returns the file of an example pack, or `None` if it has not been built. Some packs need optional toolchains.
+/// Returns the file of an example or test pack, or `None` if it has not been built. Some packs need optional toolchains.
 pub fn built_pack(name: &str) -> Option<PathBuf> {
     let pack = target_dir().join("packs").join(name).with_extension("fpk");
     pack.exists().then_some(pack)

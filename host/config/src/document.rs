@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::url;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
+use forebay_core::model::url;
 use forebay_delivery::destinations::{InFlightMax, RawDestination};
 use forebay_platform::outbound::Proxy;
 use forebay_platform::secrets::Secret;

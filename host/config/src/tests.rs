@@ -445,7 +445,9 @@ fn reference_is_up_to_date() {
 #[test]
 fn validates_public_url() {
     let load_url = |url: &str| load(&format!("[intake]\npublic_url = '{url}'\n"), &[]);
-    for (url, reason) in [("a.example", "must begin with http://"), ("https://a.example/?x=1", "must not contain a query")] {
+    for (url, reason) in
+        [("a.example", "must begin with http://"), ("https://a.example/?x=1", "must not contain a query")]
+    {
         let error = load_url(url).unwrap_err().to_string();
         assert!(error.contains(&format!("line 2: `intake.public_url` {reason}")), "{error}");
     }

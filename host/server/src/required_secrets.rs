@@ -27,11 +27,7 @@ pub(super) struct SecretRequirement {
 }
 
 /// Checks the secrets of all open routes and the configured destinations.
-pub(super) fn check_all(
-    config: &Config,
-    routes: &RouteTable,
-    secrets: &Secrets,
-) -> Vec<SecretRequirement> {
+pub(super) fn check_all(config: &Config, routes: &RouteTable, secrets: &Secrets) -> Vec<SecretRequirement> {
     let mut requirements: Vec<SecretRequirement> = Vec::new();
     for secret in routes.secrets() {
         let prefix = if secret.is_handshake_token() { "the handshake of " } else { "" };
@@ -63,7 +59,8 @@ pub(super) fn check_destination(
     secrets: &Secrets,
 ) -> Option<SecretRequirement> {
     destination.secret.as_ref()?;
-    let failure = |tenant: &TenantName| Some((tenant.clone(), publish::check_secret(destination, tenant, secrets).err()?));
+    let failure =
+        |tenant: &TenantName| Some((tenant.clone(), publish::check_secret(destination, tenant, secrets).err()?));
     Some(SecretRequirement {
         consumer: format!("destination `{}`", destination.name),
         tenant_count: config.tenants.len(),

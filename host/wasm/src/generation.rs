@@ -196,11 +196,7 @@ fn mismatch_error(error: wasmtime::Error) -> LoadError {
     ))
 }
 
-fn instantiation_error(
-    error: wasmtime::Error,
-    state: &CallState,
-    limits: &GuestLimits,
-) -> LoadError {
+fn instantiation_error(error: wasmtime::Error, state: &CallState, limits: &GuestLimits) -> LoadError {
     let reason = match (state.memory.last_denial(), error.downcast_ref::<Trap>()) {
         (Some(denial), _) => describe_denial(denial, limits),
         (None, Some(Trap::OutOfFuel)) => {
@@ -336,7 +332,9 @@ impl LoadedGeneration {
         let mut call = self.start_call(state, deadline).await?;
         let response = lower_response(&response);
         let flow = call.connector.forebay_connector_flow();
-        let result = with_deadline(deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response)).await;
+        let result =
+            with_deadline(deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response))
+                .await;
         validate_records(call.finish(&self.manifest.limits, result)?, keys, self.manifest())
     }
 

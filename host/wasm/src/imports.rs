@@ -150,7 +150,11 @@ impl CallState {
 pub(super) type LinkedComponent = ConnectorPre<CallState>;
 
 /// Links a component, providing only the implicit imports and those that its manifest declares.
-pub(super) fn link(engine: &Engine, declared: &[ImportName], component: &Component) -> wasmtime::Result<LinkedComponent> {
+pub(super) fn link(
+    engine: &Engine,
+    declared: &[ImportName],
+    component: &Component,
+) -> wasmtime::Result<LinkedComponent> {
     let linker = &mut Linker::new(engine);
     types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     steps::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
@@ -171,7 +175,10 @@ impl types::Host for CallState {}
 
 impl steps::Host for CallState {
     /// Returns the recorded results of `steps` and advances the clock past them, or stops the guest.
-    fn perform(&mut self, steps: Vec<steps::Step>) -> wasmtime::Result<Vec<Result<types::HttpResponse, steps::StepError>>> {
+    fn perform(
+        &mut self,
+        steps: Vec<steps::Step>,
+    ) -> wasmtime::Result<Vec<Result<types::HttpResponse, steps::StepError>>> {
         let journal =
             self.journal.as_mut().ok_or_else(|| Stop::from(bad_output("steps are available only in `run`")))?;
         let entries = journal.advance(steps, &self.manifest).map_err(|stop| match self.empty_backtrace.take() {

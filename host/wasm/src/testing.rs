@@ -7,13 +7,15 @@ use parking_lot::Mutex;
 
 use crate::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
 
-/// Returns an example pack as built by `make guests`, rebuilding it if its sources are newer.
+/// Returns an example or test pack as built by `make guests`, rebuilding it if its sources are newer.
 pub fn example(name: &str) -> PackFile {
     static BUILD_LOCK: Mutex<()> = Mutex::new(());
     let _guard = BUILD_LOCK.lock();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let file = target_directory().join("packs").join(name).with_extension("fpk");
-    let sources = ["wit", "sdk/rust/src", &format!("guest-examples/{name}")].map(|dir| latest_mtime(&root.join(dir)));
+    let candidates = ["tests/packs", "guest-examples"].map(|parent| root.join(parent).join(name));
+    let dir = candidates.iter().find(|dir| dir.join("pack.toml").exists()).expect("no such pack");
+    let sources = [&root.join("wit"), &root.join("sdk/rust/src"), dir].map(|dir| latest_mtime(dir));
     let built_at = std::fs::metadata(&file).and_then(|metadata| metadata.modified());
     if built_at.is_ok_and(|built_at| sources.iter().all(|source| *source < built_at)) {
         return PackFile::parse(&std::fs::read(&file).unwrap()).unwrap();
@@ -21,7 +23,7 @@ pub fn example(name: &str) -> PackFile {
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
     let mut lines = Vec::new();
     let build = PackBuildOptions {
-        dir: &root.join("guest-examples").join(name),
+        dir,
         output: Some(&file),
         target_directory: Some(&target_directory().join("guests")),
         instantiation_check: InstantiationCheck::AtLoad,

@@ -18,9 +18,7 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
-use forebay_wasm::{
-    GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max,
-};
+use forebay_wasm::{GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max};
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
 
@@ -331,10 +329,7 @@ fn print(report: &Report) {
     println!("guest: `run` on a fresh instance");
     println!("  on       {}", report.machine.describe());
     for flow in &report.flows {
-        println!(
-            "  {:<8} {:>6} B body: {:>8.1} us   fuel {}",
-            flow.pack, flow.body_bytes, flow.host_us, flow.fuel
-        );
+        println!("  {:<8} {:>6} B body: {:>8.1} us   fuel {}", flow.pack, flow.body_bytes, flow.host_us, flow.fuel);
         println!(
             "           component {} bytes, compiled and loaded in {:.0} ms",
             flow.component_bytes, flow.compile_ms

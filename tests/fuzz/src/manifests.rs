@@ -59,10 +59,11 @@ fn assert_invariants(manifest: &Manifest) {
     assert!(!names.is_empty());
 }
 
-/// Returns the examples' manifests, each preset spelled out, and some schedules.
+/// Returns the packs' manifests, each preset spelled out, and some schedules.
 fn seeds() -> Vec<Vec<u8>> {
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../guest-examples").read_dir().unwrap();
-    let examples = examples.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("pack.toml")).ok());
+    let list = |dir| Path::new(env!("CARGO_MANIFEST_DIR")).join(dir).read_dir().unwrap();
+    let packs = list("../../guest-examples").chain(list("../packs"));
+    let examples = packs.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("pack.toml")).ok());
     let presets = PRESETS.iter().map(|(_, text)| {
         let preset: toml::Table = text.parse().unwrap();
         let keys = preset["route"].as_table().unwrap().iter();

@@ -78,14 +78,12 @@ async fn example_packs_pass_their_fixtures() -> anyhow::Result<()> {
     test_examples("src/lib.rs")
 }
 
-/// Runs `pack test` on every example that has this source file, except the packs that exist only to test the host.
+/// Runs `pack test` on every example that has this source file.
 fn test_examples(source_file: &str) -> anyhow::Result<()> {
     let (dir, mut tested) = (tempfile::tempdir()?, 0);
     for entry in std::fs::read_dir(paths::root().join("guest-examples"))? {
         let example = entry?.path();
-        if example.join(source_file).exists()
-            && !["hostile", "ledger", "scripted", "statuses"].iter().any(|name| example.ends_with(name))
-        {
+        if example.join(source_file).exists() {
             let example = example.to_str().expect("path is not UTF-8");
             let test_output = forebay(dir.path(), &["pack", "test", example, "--output", "tested.fpk"]);
             assert!(test_output.status.success(), "{example}: {test_output:?}");

@@ -180,8 +180,15 @@ impl DevSession {
             "host started: webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
             running.admin_addr()
         ));
-        let sender =
-            FixtureSender { intake, client: client.clone(), secrets, public_url, tenant, may_simulate: args.config.is_none(), env: env.clone() };
+        let sender = FixtureSender {
+            intake,
+            client: client.clone(),
+            secrets,
+            public_url,
+            tenant,
+            may_simulate: args.config.is_none(),
+            env: env.clone(),
+        };
         let builder = Builder { client, target_directory: args.target_directory.clone(), env };
         let generates_secrets = args.secrets.is_none();
         let send_lock = Arc::new(Mutex::new(()));

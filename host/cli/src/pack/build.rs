@@ -102,7 +102,11 @@ impl Report {
             sha256: data_encoding::HEXLOWER.encode(&report.digest),
             routes: manifest.routes.iter().map(|route| route.path.to_string()).collect(),
             destinations: manifest.destinations.iter().map(ToString::to_string).collect(),
-            readers: manifest.readers.iter().map(|reader| format!("{} from {}", reader.name, reader.destination)).collect(),
+            readers: manifest
+                .readers
+                .iter()
+                .map(|reader| format!("{} from {}", reader.name, reader.destination))
+                .collect(),
             schedules: manifest
                 .schedules
                 .iter()

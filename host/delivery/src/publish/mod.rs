@@ -183,7 +183,7 @@ impl Publisher {
             }),
             permit_pool,
             http,
- tenant_http,
+            tenant_http,
             in_flight_max: in_flight_limits.messages,
             idle_connections_max: options.idle_connections_max,
             runtime: Handle::current(),

@@ -34,10 +34,17 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
 }
 
 /// Starts a publisher that invokes `stub` instead of sending requests.
-pub fn start(in_flight_max: usize, destinations: &Destinations, store: Store, stub: StubDestination, env: Env) -> Publisher {
+pub fn start(
+    in_flight_max: usize,
+    destinations: &Destinations,
+    store: Store,
+    stub: StubDestination,
+    env: Env,
+) -> Publisher {
     // Payloads are never loaded, so bytes need no limit.
     let options = PublishOptions { in_flight_bytes_max: u64::MAX, ..options(in_flight_max) };
-    Publisher::with_adapter(options, destinations, store, env, move |_, _| Box::new(stub.clone())).expect("the options are valid")
+    Publisher::with_adapter(options, destinations, store, env, move |_, _| Box::new(stub.clone()))
+        .expect("the options are valid")
 }
 
 impl Adapter for StubDestination {
@@ -52,7 +59,8 @@ impl Adapter for StubDestination {
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
-        let result = |accepted| if accepted { AttemptResult::Accepted(None) } else { AttemptResult::not_sent("refused") };
+        let result =
+            |accepted| if accepted { AttemptResult::Accepted(None) } else { AttemptResult::not_sent("refused") };
         self(message).map(move |accepted| result(accepted).into()).boxed()
     }
 }

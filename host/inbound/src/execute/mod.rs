@@ -55,8 +55,8 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
 pub use reads::{
-    CallOutcome, DestinationTransport, DisabledTransport, ReadCallError, ReadTransport, ReaderCall,
-    SuspectedCause, read_all,
+    CallOutcome, DestinationTransport, DisabledTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause,
+    read_all,
 };
 pub use row::ClaimTimes;
 pub use slots::{Reservation, rows_in_flight_max};

@@ -215,10 +215,9 @@ impl Shared {
         let CacheKey { tenant, name } = key;
         let result = self.read_file(&format!("{tenant}/{name}")).and_then(|file| match file {
             Some(file) => Ok(file),
-            None => self.read_file(name.as_str())?.ok_or_else(|| SecretError::Missing {
-                tenant: tenant.clone(),
-                name: name.clone(),
-            }),
+            None => self
+                .read_file(name.as_str())?
+                .ok_or_else(|| SecretError::Missing { tenant: tenant.clone(), name: name.clone() }),
         });
         let readable_by_others = result.as_ref().is_ok_and(|file| file.readable_by_others);
         CachedFile { result: result.map(|file| file.secrets), read_at: now, readable_by_others }

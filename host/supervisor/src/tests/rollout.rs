@@ -170,7 +170,9 @@ async fn invalid_pack_is_rejected_and_old_generation_serves() {
     host.roll_out(version(1)).await;
     let too_much_memory = with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"));
     let no_component = PackFile::encode(&example("hostile").manifest_text, b"not a component").unwrap();
-    let other_version = wat::parse_str(r#"(component (import "forebay:connector/log@0.2.0" (instance (export "write" (func)))))"#).unwrap();
+    let other_version =
+        wat::parse_str(r#"(component (import "forebay:connector/log@0.2.0" (instance (export "write" (func)))))"#)
+            .unwrap();
     let other_version = PackFile::encode(&example("hostile").manifest_text, &other_version).unwrap();
     let cases = [
         (other_version.into(), "`forebay:connector/log@0.2.0`: unsupported version 0.2.0, expected 0.1.0"),

@@ -443,7 +443,8 @@ fn rejects_invalid_readers() {
         &reader(&format!("{destination}max_keys = 1\ndecoded_statuses = [302]\n")),
         expect!["pack.toml line 11: `readers[0].decoded_statuses[0]` must be an integer from 400 to 499"],
     );
-    let duplicate = reader(&format!("{destination}max_keys = 1\n[[readers]]\nname = \"contacts\"\n{destination}max_keys = 1\n"));
+    let duplicate =
+        reader(&format!("{destination}max_keys = 1\n[[readers]]\nname = \"contacts\"\n{destination}max_keys = 1\n"));
     assert_rejected(&duplicate, expect!["pack.toml line 7: `readers` contains `contacts` twice"]);
 }
 

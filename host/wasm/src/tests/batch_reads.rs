@@ -114,9 +114,7 @@ async fn encoded_request_is_validated() {
     let generation = engine.load("hostile", |_| ()).await;
     assert_fails(
         encode(&generation, &["encode-host"]).await,
-        expect![
-            "bad_output: the request for reader `records` sets the reserved header `host`"
-        ],
+        expect!["bad_output: the request for reader `records` sets the reserved header `host`"],
     );
     assert_fails(
         encode(&generation, &["encode-secret"]).await,

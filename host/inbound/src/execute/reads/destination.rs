@@ -114,10 +114,14 @@ fn classify(failure: CallFailure, reader: &Reader) -> ReadCallError {
     match failure {
         // The DNS record may be wrong only temporarily.
         CallFailure::Denied(reason) => ReadCallError::transient(CallOutcome::Denied, reader, None, reason),
-        CallFailure::Unreachable(reason) => ReadCallError::transient(CallOutcome::ConnectionError, reader, None, reason),
+        CallFailure::Unreachable(reason) => {
+            ReadCallError::transient(CallOutcome::ConnectionError, reader, None, reason)
+        }
         // A single record may have crashed the provider's handler.
-        CallFailure::Interrupted(reason) => ReadCallError::transient(CallOutcome::ConnectionError, reader, None, reason)
-            .with_cause(SuspectedCause::KeyOrProvider),
+        CallFailure::Interrupted(reason) => {
+            ReadCallError::transient(CallOutcome::ConnectionError, reader, None, reason)
+                .with_cause(SuspectedCause::KeyOrProvider)
+        }
         CallFailure::TimedOut => ReadCallError::transient(CallOutcome::TimedOut, reader, None, failure)
             .with_cause(SuspectedCause::KeyOrProvider),
         CallFailure::TooLong { .. } => ReadCallError::too_large(reader),
