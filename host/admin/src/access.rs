@@ -16,22 +16,21 @@ use metrics::counter;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
-use super::error::ApiError;
-use super::scope::Caller;
-use super::{AdminDeps, AdminOptions, console, tokens};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::operation::Class;
+use crate::scope::Caller;
 
-/// Health probe paths. They require no token, and need no concurrency limit because the store probe is cached.
-const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// Fetch metadata header that gives the relation between a request's initiator and its target.
 const FETCH_SITE: &str = "sec-fetch-site";
 /// Bounds on looking for unknown tokens in the store, which anonymous clients can trigger.
 const LOOKUPS_MAX: usize = 8;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) const DENIED: &str = "forebay_admin_denied_total";
+pub(crate) const DENIED: &str = "forebay_admin_denied_total";
 
 /// Shared state of the [`guard`] middleware.
-pub(super) struct AccessControl {
+pub(crate) struct AccessControl {
     admin_token: Option<Secret>,
     deps: AdminDeps,
     lookups: Semaphore,
@@ -41,13 +40,13 @@ pub(super) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(super) fn new(options: AdminOptions, deps: AdminDeps) -> Self {
+    pub(crate) fn new(admin_token: Option<Secret>, connections_max: usize, deps: AdminDeps) -> Self {
         Self {
-            admin_token: options.token,
+            admin_token,
             deps,
             lookups: Semaphore::new(LOOKUPS_MAX),
-            admin_connections: Quota::with_reserve(options.connections_max),
-            send_connections: Quota::with_reserve(options.connections_max),
+            admin_connections: Quota::with_reserve(connections_max),
+            send_connections: Quota::with_reserve(connections_max),
         }
     }
 
@@ -62,7 +61,8 @@ impl AccessControl {
     }
 
     async fn check_token(&self, presented: &PresentedToken) -> Result<Caller, ApiError> {
-        let resources = tokens::resources(&self.deps)?;
+        let services = self.deps.services()?;
+        let resources = services.resources();
         let token = match resources.verify_token(presented) {
             Some(token) => token,
             None => {
@@ -84,28 +84,27 @@ fn check_expiry(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
 }
 
 /// Verifies the token again once the body has arrived, since a client could withhold it until after a revocation.
-pub(super) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &HeaderMap) -> Result<(), ApiError> {
     if caller.name != Caller::ADMIN_TOKEN
         && let Some(presented) = bearer(headers).and_then(PresentedToken::parse)
     {
-        tokens::resources(deps)?.verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
+        deps.services()?.resources().verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
     }
     check_expiry(deps, caller).map_err(denied)
 }
 
-/// Middleware that adds the [`Caller`] to a request. Only requests to public paths proceed without one.
-pub(super) async fn guard(
-    State(access): State<Arc<AccessControl>>,
+/// Middleware that adds the [`Caller`] to a request. Only public requests proceed without one.
+pub(crate) async fn guard(
+    State((access, class)): State<(Arc<AccessControl>, Class)>,
     Extension(connection): Extension<Arc<Connection>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let path = request.uri().path();
-    let is_public = PUBLIC_PATHS.contains(&path) || console::is_path(path);
+    let is_public = class == Class::Public;
     if access.admin_token.is_none() {
         check_local(request.headers(), is_public)?;
     }
-    let quota = if super::send::is_send(&request) { &access.send_connections } else { &access.admin_connections };
+    let quota = if class == Class::Send { &access.send_connections } else { &access.admin_connections };
     match access.authenticate(request.headers()).await {
         Ok(caller) if is_public || connection.transfer(quota, caller.tenant.as_ref()).is_ok() => {
             request.extensions_mut().insert(caller);
@@ -118,7 +117,7 @@ pub(super) async fn guard(
 }
 
 /// Counts a request that is refused before it reaches its handler.
-pub(super) fn denied(error: ApiError) -> ApiError {
+pub(crate) fn denied(error: ApiError) -> ApiError {
     counter!(DENIED, "reason" => error.code().name).increment(1);
     error
 }
@@ -145,7 +144,7 @@ fn check_local(headers: &HeaderMap, is_public: bool) -> Result<(), ApiError> {
 }
 
 /// Disables MIME sniffing and cross-origin embedding. Also sets `no-store` unless the handler set `Cache-Control`.
-pub(super) async fn set_security_headers(mut response: Response) -> Response {
+pub(crate) async fn set_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));

@@ -8,28 +8,25 @@
 
 use std::net::SocketAddr;
 
-use axum::Json;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
-use forebay_store::{AuditEntry, AuditFilter, Store, StoreError};
+use forebay_store::{AuditEntry, Store, StoreError};
 use http::StatusCode;
 use http::request::Parts;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use super::error::ApiError;
-use super::operations::{Operation, get};
-use super::parameters::Parameters;
-use super::routes::{id_schema, name_schema};
-use super::scope::{Caller, Role};
-use super::{AdminDeps, error_codes as codes, wire};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::operation::{Class, Operation};
+use crate::scope::{Caller, Role};
 
 /// Replaces the value of a field that is recorded only by name.
 const OMITTED: &str = "…";
 
 /// The entry of a request in progress.
-pub(super) struct Audit<'a> {
+pub(crate) struct Audit<'a> {
     store: &'a Store,
     operation: &'a Operation,
     entry: AuditEntry,
@@ -38,10 +35,10 @@ pub(super) struct Audit<'a> {
 
 impl<'a> Audit<'a> {
     /// Returns `None` if the request is not audited.
-    pub(super) fn new(deps: &'a AdminDeps, operation: &'a Operation, caller: &Caller, parts: &Parts) -> Option<Self> {
+    pub(crate) fn new(deps: &'a AdminDeps, operation: &'a Operation, caller: &Caller, parts: &Parts) -> Option<Self> {
         // An application that cancels and reschedules its messages is traffic, whereas an operator intervenes.
         let is_traffic =
-            operation.role == Some(Role::Send) && caller.has_role(Role::Send) && !caller.has_role(Role::Operate);
+            operation.class == Class::Application && caller.has_role(Role::Send) && !caller.has_role(Role::Operate);
         if operation.audit.is_none() || is_traffic {
             return None;
         }
@@ -59,18 +56,13 @@ impl<'a> Audit<'a> {
         };
         let mut audit = Self { store: &deps.store, operation, entry, details: Map::new() };
         let Query(query) = Query::<Map<String, Value>>::try_from_uri(&parts.uri).unwrap_or_default();
-        audit.add(query.into_iter().filter(|(name, _)| operation.parameters.iter().any(|known| known.name == name)));
+        audit.add(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
         Some(audit)
     }
 
     /// Stores the entry of an authorized request.
-    pub(super) async fn begin(&mut self, tenant: Option<TenantName>, json: &[u8]) -> Result<(), ApiError> {
-        let fields = match serde_json::from_slice(json) {
-            Ok(Value::Object(fields)) => fields,
-            // Serde also reads structs from arrays, whose fields would go unrecorded.
-            Ok(_) => return Err(ApiError::Invalid("the request body must be a JSON object".to_owned())),
-            Err(_) => Map::new(),
-        };
+    pub(crate) async fn begin(&mut self, tenant: Option<TenantName>, json: &[u8]) -> Result<(), ApiError> {
+        let fields: Map<String, Value> = serde_json::from_slice(json).unwrap_or_default();
         self.entry.tenant = tenant.or_else(|| fields.get("tenant")?.as_str()?.parse().ok());
         self.add(fields);
         let unavailable =
@@ -80,7 +72,7 @@ impl<'a> Audit<'a> {
     }
 
     /// Records and logs the outcome. A failure to do so must not hide that outcome from the client.
-    pub(super) async fn finish(mut self, status: StatusCode) {
+    pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
         let entry = if status.is_success() {
             AuditEntry { details: Value::Object(self.details).to_string(), ..self.entry }
@@ -116,32 +108,4 @@ fn redact(value: &Value) -> Value {
         Value::Object(_) => OMITTED.into(),
         Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
     }
-}
-
-pub(super) fn operations() -> Vec<Operation> {
-    let time = || json!({"type": "string", "format": "date-time"});
-    vec![
-        get("/api/v1/audit", "list_audit", list)
-            .summary("Lists the audit log of all hosts, newest first")
-            .query_param("tenant", "Filter by tenant.", name_schema())
-            .query_param("actor", "Filter by caller.", json!({"type": "string"}))
-            .query_param("operation", "Filter by operation ID.", json!({"type": "string"}))
-            .query_param("since", "Return entries at or after this time.", time())
-            .query_param("until", "Return entries before this time.", time())
-            .paginated(id_schema("aud"))
-            .page_response::<wire::AuditEntry>("A page of entries.")
-            .errors(codes::STORE_ERRORS),
-    ]
-}
-
-async fn list(
-    State(deps): State<AdminDeps>,
-    mut parameters: Parameters,
-) -> Result<Json<wire::List<wire::AuditEntry>>, ApiError> {
-    let (since, until) = parameters.take_time_range()?;
-    let (actor, operation) = (parameters.take("actor")?, parameters.take("operation")?);
-    let filter = AuditFilter { tenant: parameters.take("tenant")?, actor, operation, since, until };
-    let page = parameters.take_page()?;
-    parameters.finish()?;
-    Ok(Json(deps.store.list_audit(&filter, page).await?.into()))
 }

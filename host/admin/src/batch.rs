@@ -4,41 +4,53 @@
 //! index of a shared database is in source order. Every request is thus bounded, and the host keeps no job state.
 
 use std::fmt::Display;
-use std::str::FromStr;
 
-use axum::extract::rejection::BytesRejection;
-use bytes::Bytes;
-use forebay_core::model::ids::ParseIdError;
 use forebay_store::RowId;
+use serde::Deserialize;
+use serde_json::json;
+use utoipa::PartialSchema;
 
-use super::AdminDeps;
-use super::error::ApiError;
-use super::parameters::parse_json;
-use super::scope::Caller;
-use super::wire::{self, BATCH_IDS_MAX};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::operation::{Content, JsonContent};
+use crate::scope::Caller;
+use crate::wire::{self, BATCH_IDS_MAX};
 
-/// A parsed [`wire::Batch`].
-pub(super) struct Batch<Id> {
+/// The request body of a batch operation.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Ids<Id> {
+    ids: Vec<Id>,
+}
+
+impl<Id: PartialSchema> JsonContent for Ids<Id> {
+    fn content() -> Content {
+        let ids = json!({"type": "array", "items": Id::schema(), "minItems": 1, "maxItems": BATCH_IDS_MAX});
+        let schema =
+            json!({"type": "object", "properties": {"ids": ids}, "required": ["ids"], "additionalProperties": false});
+        Content::inline(schema)
+    }
+}
+
+/// A batch that is confined to the caller's tenant.
+pub(crate) struct Batch<Id> {
     /// The IDs that the caller may act on, in order.
-    pub(super) ids: Vec<Id>,
+    pub(crate) ids: Vec<Id>,
     /// The others, reported as not found.
     skipped: Vec<wire::Skipped>,
 }
 
-impl<Id: FromStr<Err = ParseIdError> + Display + Copy> Batch<Id> {
-    /// Parses a request body, and sets aside the IDs outside the caller's tenant.
-    pub(super) async fn parse(
+impl<Id: Display + Copy> Batch<Id> {
+    /// Sets aside the IDs outside the caller's tenant.
+    pub(crate) async fn confine(
         deps: &AdminDeps,
         caller: &Caller,
-        body: Result<Bytes, BytesRejection>,
+        Ids { ids }: Ids<Id>,
         row: fn(Id) -> RowId,
     ) -> Result<Self, ApiError> {
-        let wire::Batch { ids } = parse_json(body)?;
         if !(1..=BATCH_IDS_MAX).contains(&ids.len()) {
             return Err(ApiError::Invalid(format!("`ids` must contain 1 to {BATCH_IDS_MAX} IDs")));
         }
-        let ids: Result<Vec<Id>, _> = ids.iter().map(|id| id.parse()).collect();
-        let ids = ids.map_err(|error| ApiError::Invalid(format!("`ids`: {error}")))?;
         if caller.tenant.is_none() {
             return Ok(Self { ids, skipped: Vec::new() });
         }
@@ -48,14 +60,14 @@ impl<Id: FromStr<Err = ParseIdError> + Display + Copy> Batch<Id> {
             if owner == caller.tenant {
                 batch.ids.push(id);
             } else {
-                batch.skipped.push(skipped(id, &deps.row_not_found(row(id))));
+                batch.skipped.push(skipped(id, &deps.not_found(row(id))));
             }
         }
         Ok(batch)
     }
 
     /// Returns the result of the batch. `check` turns an item's outcome into the single-item operation's error.
-    pub(super) fn summarize<Outcome, T>(
+    pub(crate) fn summarize<Outcome, T>(
         self,
         outcomes: Vec<Outcome>,
         check: impl Fn(Id, Outcome) -> Result<T, ApiError>,

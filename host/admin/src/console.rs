@@ -16,15 +16,15 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::extract::{Extension, Path};
+use axum::Router;
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{MethodRouter, get};
+use axum::routing::get;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use sha2::{Digest, Sha256};
 
-use super::AdminDeps;
-use super::error::ApiError;
+use crate::error::ApiError;
 
 const PAGE_PATH: &str = "/console/";
 /// Content Security Policy. No script generates HTML, so all Trusted Types policies are forbidden.
@@ -116,7 +116,7 @@ const FILES: &[File] = files![
 ];
 
 /// The rendered console page and its cache validators.
-pub(super) struct Console {
+struct Console {
     page: Bytes,
     page_etag: HeaderValue,
     /// Content hash over all assets.
@@ -124,8 +124,7 @@ pub(super) struct Console {
 }
 
 impl Console {
-    /// Renders the page. `requires_token` controls whether it shows the sign-in form.
-    pub(super) fn new(requires_token: bool) -> Self {
+    fn new(requires_token: bool) -> Self {
         let assets_hash = content_hash(FILES.iter().flat_map(|file| [file.name.as_bytes(), file.bytes]));
         let page = INDEX
             .replace(FILES_PLACEHOLDER, &format!("files/{assets_hash}"))
@@ -143,27 +142,26 @@ pub fn url(scheme: &str, admin: SocketAddr) -> String {
 }
 
 /// Returns the origin of a listener, using `localhost` if it is bound to a wildcard address.
-pub(super) fn origin(scheme: &str, address: SocketAddr) -> String {
+pub(crate) fn origin(scheme: &str, address: SocketAddr) -> String {
     match address.ip().is_unspecified() {
         true => format!("{scheme}://localhost:{}", address.port()),
         false => format!("{scheme}://{address}"),
     }
 }
 
-/// Returns the console's routes.
-pub(super) fn routes() -> impl Iterator<Item = (&'static str, MethodRouter<AdminDeps>)> {
+/// Returns the console's routes. `requires_token` controls whether it shows the sign-in form.
+pub(crate) fn router<S>(requires_token: bool) -> Router<S> {
     // The location is relative, so that it keeps the path prefix of a reverse proxy.
     let redirect = || get(async || Redirect::temporary("console/"));
-    [("/", redirect()), ("/console", redirect()), (PAGE_PATH, get(page)), ("/console/files/{hash}/{*name}", get(file))]
-        .into_iter()
+    Router::new()
+        .route("/", redirect())
+        .route("/console", redirect())
+        .route(PAGE_PATH, get(page))
+        .route("/console/files/{hash}/{*name}", get(file))
+        .with_state(Arc::new(Console::new(requires_token)))
 }
 
-/// Returns `true` if `path` belongs to the console.
-pub(super) fn is_path(path: &str) -> bool {
-    matches!(path, "/" | "/console") || path.starts_with(PAGE_PATH)
-}
-
-async fn page(Extension(console): Extension<Arc<Console>>, headers: HeaderMap) -> Response {
+async fn page(State(console): State<Arc<Console>>, headers: HeaderMap) -> Response {
     let is_cached = headers.get(header::IF_NONE_MATCH).is_some_and(|tag| *tag == console.page_etag);
     let mut response =
         if is_cached { StatusCode::NOT_MODIFIED.into_response() } else { console.page.clone().into_response() };
@@ -178,7 +176,7 @@ async fn page(Extension(console): Extension<Arc<Console>>, headers: HeaderMap) -
     response
 }
 
-async fn file(Extension(console): Extension<Arc<Console>>, Path((hash, name)): Path<(String, String)>) -> Response {
+async fn file(State(console): State<Arc<Console>>, Path((hash, name)): Path<(String, String)>) -> Response {
     let asset = FILES.iter().find(|file| file.name == name).filter(|_| hash == console.assets_hash);
     let Some(file) = asset else {
         return ApiError::NotFound { resource: "console asset".to_owned() }.into_response();
@@ -217,6 +215,6 @@ fn content_hash<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> String {
 
 /// Returns the names of the embedded assets, so that a test can compare them with the source directory.
 #[cfg(test)]
-pub(super) fn asset_names() -> Vec<&'static str> {
+pub(crate) fn asset_names() -> Vec<&'static str> {
     FILES.iter().map(|file| file.name).collect()
 }

@@ -1,74 +1,83 @@
 //! Applies what an [`Operation`] declares, before its handler runs: limits, authorization and auditing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::{Bytes, to_bytes};
+use axum::Router;
+use axum::body::Bytes;
 use axum::extract::{Request, State};
-use axum::middleware::{self, Next};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
+use forebay_core::model::names::TenantName;
 use forebay_platform::quota::Quota;
+use http::request::Parts;
 
-use super::access::{denied, reauthenticate};
-use super::audit::Audit;
-use super::error::ApiError;
-use super::operations::{Content, Operation};
-use super::scope::{self, Caller, Role};
-use super::{AdminDeps, REQUEST_BYTES_MAX};
+use crate::access::{AccessControl, denied, guard, reauthenticate};
+use crate::audit::Audit;
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::extract::read_json;
+use crate::operation::{Class, Content, Operation};
+use crate::scope::{self, Caller};
 
-/// Maximum number of concurrent requests, excluding public paths. Excess requests receive `503`.
-pub(super) const REQUESTS_MAX: usize = 32;
-/// A separate limit for cancelling and rescheduling, which mostly wait for a group commit.
-const SEND_REQUESTS_MAX: usize = 128;
-/// Default request timeout.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for requests that upload, compile, run or drain packs.
-const PACK_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum number of concurrent requests of [`Class::Operator`]. Excess requests receive `503`.
+pub(crate) const REQUESTS_MAX: usize = 32;
+/// The same for [`Class::Application`], whose requests mostly wait for a group commit.
+const APPLICATION_REQUESTS_MAX: usize = 128;
 
 struct Endpoint {
-    operation: Operation,
-    quota: Arc<Quota>,
+    operation: Arc<Operation>,
     deps: AdminDeps,
 }
 
-/// Returns the path and the guarded handler of every operation.
-pub(super) fn routes(deps: &AdminDeps) -> impl Iterator<Item = (&'static str, MethodRouter<AdminDeps>)> {
-    let (requests, sends) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(SEND_REQUESTS_MAX));
-    super::routes::operations().into_iter().map(move |operation| {
-        let (path, handler) = (operation.path, operation.handler.clone());
-        if operation.is_public {
-            return (path, handler);
-        }
-        let quota = Arc::clone(if operation.role == Some(Role::Send) { &sends } else { &requests });
-        let endpoint = Arc::new(Endpoint { operation, quota, deps: deps.clone() });
-        (path, handler.route_layer(middleware::from_fn_with_state(endpoint, limit)))
+/// Routes each operation to its handler, behind the checks that it declares.
+pub(crate) fn router(
+    operations: &[Arc<Operation>],
+    deps: &AdminDeps,
+    access: &Arc<AccessControl>,
+) -> Router<AdminDeps> {
+    let (operators, applications) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(APPLICATION_REQUESTS_MAX));
+    operations.iter().fold(Router::new(), |router, operation| {
+        let endpoint = Arc::new(Endpoint { operation: Arc::clone(operation), deps: deps.clone() });
+        let handler = operation.handler.clone();
+        let handler = match operation.class {
+            Class::Public => handler,
+            Class::Operator => handler.route_layer(from_fn_with_state((endpoint, operators.clone()), limit)),
+            Class::Application => handler.route_layer(from_fn_with_state((endpoint, applications.clone()), limit)),
+            Class::Send => handler.route_layer(from_fn_with_state(endpoint, authorize_send)),
+        };
+        router.route(operation.path, handler.route_layer(from_fn_with_state((access.clone(), operation.class), guard)))
     })
 }
 
 async fn limit(
+    State((endpoint, quota)): State<(Arc<Endpoint>, Arc<Quota>)>,
+    caller: Caller,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let _permit = quota.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
+    let response = endpoint.call(&caller, request, next);
+    tokio::time::timeout(endpoint.operation.timeout, response).await.map_err(|_| ApiError::Timeout)?
+}
+
+async fn authorize_send(
     State(endpoint): State<Arc<Endpoint>>,
     caller: Caller,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    if super::send::is_send(&request) {
-        // The handler reads the body, under intake's limits.
-        let (mut parts, body) = request.into_parts();
-        scope::authorize(&endpoint.deps, &endpoint.operation, &caller, &mut parts).await.map_err(denied)?;
-        return Ok(next.run(Request::from_parts(parts, body)).await);
-    }
-    let _permit = endpoint.quota.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
-    let path = endpoint.operation.path;
-    let timeout = if path.starts_with("/api/v1/packs") || path.ends_with("/verify") { PACK_TIMEOUT } else { TIMEOUT };
-    tokio::time::timeout(timeout, endpoint.call(&caller, request, next)).await.map_err(|_| ApiError::Timeout)?
+    let (mut parts, body) = request.into_parts();
+    endpoint.authorize(&caller, &mut parts).await?;
+    endpoint.check_query(&parts)?;
+    Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
 impl Endpoint {
     async fn call(&self, caller: &Caller, request: Request, next: Next) -> Result<Response, ApiError> {
-        let Self { operation, deps, .. } = self;
+        let Self { operation, deps } = self;
         let (mut parts, mut body) = request.into_parts();
-        let authorized = scope::authorize(deps, operation, caller, &mut parts).await.map_err(denied);
+        let authorized = self.authorize(caller, &mut parts).await;
         let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
             (Ok(tenant), audit) => (tenant, audit),
             (Err(error), Some(audit)) if error.code().status_code().is_client_error() => {
@@ -79,14 +88,13 @@ impl Endpoint {
         };
         let mut json = Bytes::new();
         if let Some(Content::Json { .. }) = operation.body {
-            let too_large = |_| ApiError::TooLarge { bytes_max: REQUEST_BYTES_MAX };
-            json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
+            json = read_json(body).await?;
             body = json.clone().into();
         }
         if let Some(audit) = &mut audit {
             audit.begin(tenant, &json).await?;
         }
-        let response = match reauthenticate(deps, caller, &parts.headers) {
+        let response = match reauthenticate(deps, caller, &parts.headers).and_then(|()| self.check_query(&parts)) {
             Ok(()) => next.run(Request::from_parts(parts, body)).await,
             Err(error) => error.into_response(),
         };
@@ -94,5 +102,29 @@ impl Endpoint {
             audit.finish(response.status()).await;
         }
         Ok(response)
+    }
+
+    /// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
+    async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
+        let Self { operation, deps } = self;
+        caller.check(operation.role, operation.scope).map_err(denied)?;
+        if caller.tenant.is_none() && operation.audit.is_none() {
+            return Ok(None);
+        }
+        scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)
+    }
+
+    /// Rejects unknown and repeated query parameters.
+    fn check_query(&self, parts: &Parts) -> Result<(), ApiError> {
+        let mut seen = BTreeSet::new();
+        for (name, _) in form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
+            if !self.operation.has_query_parameter(&name) {
+                return Err(ApiError::Invalid(format!("unknown parameter `{name}`")));
+            }
+            if let Some(name) = seen.replace(name) {
+                return Err(ApiError::Invalid(format!("duplicate parameter `{name}`")));
+            }
+        }
+        Ok(())
     }
 }

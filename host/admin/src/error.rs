@@ -11,13 +11,13 @@ use forebay_store::StoreError;
 use forebay_tenants::TenantError;
 use http::{HeaderValue, StatusCode, header};
 
-use super::error_codes::{self, Code};
-use super::wire::{ErrorBody, ErrorDetail};
+use crate::error_codes::{self, Code};
+use crate::wire::{ErrorBody, ErrorDetail};
 use forebay_supervisor::RolloutError;
 
 /// Error returned by an admin API handler.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ApiError {
+pub(crate) enum ApiError {
     /// The request does not match its OpenAPI schema. The message names the offending parameter.
     #[error("{0}")]
     Invalid(String),
@@ -76,13 +76,13 @@ pub(super) enum ApiError {
     #[error("the message is {} and has no uncertain attempt to resolve", .0.as_str())]
     NotUncertain(MessageState),
     /// Only a dead WorkItem at the head of a lane can be skipped.
-    #[error("the work item is {}: only a dead work item that blocks its lane can be skipped", .0.as_str())]
+    #[error("the run is {}: only a dead run that blocks its lane can be skipped", .0.as_str())]
     NotSkippable(WorkState),
     /// Only a finished WorkItem can be replayed.
-    #[error("the work item is {}: only a work item that is done or dead can be replayed", .0.as_str())]
+    #[error("the run is {}: only a run that is done or dead can be replayed", .0.as_str())]
     NotFinished(WorkState),
     /// The WorkItem cannot currently be claimed.
-    #[error("the work item is {} and cannot be claimed now: {reason}", .state.as_str())]
+    #[error("the run is {} and cannot be claimed now: {reason}", .state.as_str())]
     NotClaimable {
         /// Current state of the WorkItem.
         state: WorkState,
@@ -90,10 +90,10 @@ pub(super) enum ApiError {
         reason: String,
     },
     /// The WorkItem is claimable, but this host could not claim it. The request can be retried.
-    #[error("failed to claim the work item: {0}; retry later")]
+    #[error("failed to claim the run: {0}; retry later")]
     ClaimUnavailable(String),
     /// The Event was replayed in place under the legacy protocol, so its WorkItems cannot be replayed.
-    #[error("the event was replayed under the legacy protocol at {0}, so its work items cannot be replayed again")]
+    #[error("the event was replayed under the legacy protocol at {0}, so its runs cannot be replayed again")]
     LegacyReplay(String),
     /// A legacy worker does not hold the Event that it tried to update.
     #[error("this worker does not hold the event: stop working on it")]
@@ -149,8 +149,12 @@ pub(super) enum ApiError {
 }
 
 impl ApiError {
+    pub(crate) fn invalid(reason: impl std::fmt::Display) -> Self {
+        Self::Invalid(reason.to_string())
+    }
+
     /// Returns the error code, which determines the HTTP status.
-    pub(super) fn code(&self) -> Code {
+    pub(crate) fn code(&self) -> Code {
         match self {
             ApiError::Invalid(_) => error_codes::INVALID,
             ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
@@ -196,7 +200,7 @@ impl ApiError {
     }
 
     /// Returns the error's JSON form.
-    pub(super) fn detail(&self) -> ErrorDetail {
+    pub(crate) fn detail(&self) -> ErrorDetail {
         ErrorDetail {
             code: self.code().name.to_owned(),
             message: self.to_string(),
@@ -211,35 +215,7 @@ impl ApiError {
             ApiError::NotSkippable(state) | ApiError::NotFinished(state) | ApiError::NotClaimable { state, .. } => {
                 Some(state.as_str())
             }
-            ApiError::Invalid(_)
-            | ApiError::Unprocessable(_)
-            | ApiError::Unauthorized
-            | ApiError::TokenExpired
-            | ApiError::ForbiddenOrigin
-            | ApiError::Forbidden(_)
-            | ApiError::NotFound { .. }
-            | ApiError::NotFoundOrDeleted { .. }
-            | ApiError::MethodNotAllowed
-            | ApiError::TooLarge { .. }
-            | ApiError::LegacyReplay(_)
-            | ApiError::LeaseLost
-            | ApiError::MessagesPending(_)
-            | ApiError::VersionConflict(_)
-            | ApiError::TooManyDestinations
-            | ApiError::NoActiveGeneration
-            | ApiError::UnknownGeneration(_)
-            | ApiError::Configured(_)
-            | ApiError::Expired(_)
-            | ApiError::Busy
-            | ApiError::ClaimUnavailable(_)
-            | ApiError::Timeout
-            | ApiError::NotServing
-            | ApiError::IdempotencyConflict(_)
-            | ApiError::BacklogFull
-            | ApiError::Send(_)
-            | ApiError::Rollout(_)
-            | ApiError::Tenant(_)
-            | ApiError::Store(_) => None,
+            _ => None,
         }
     }
 }
@@ -292,10 +268,10 @@ impl IntoResponse for ApiError {
     }
 }
 
-pub(super) async fn path_not_found() -> ApiError {
+pub(crate) async fn path_not_found() -> ApiError {
     ApiError::NotFound { resource: "path".to_owned() }
 }
 
-pub(super) async fn method_not_allowed() -> ApiError {
+pub(crate) async fn method_not_allowed() -> ApiError {
     ApiError::MethodNotAllowed
 }

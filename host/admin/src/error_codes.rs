@@ -4,22 +4,22 @@ use http::StatusCode;
 
 /// An API error code with its HTTP status and documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Code {
+pub(crate) struct Code {
     /// Value of the `code` field in error responses.
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     /// HTTP status code.
-    pub(super) status: u16,
+    pub(crate) status: u16,
     /// Description for the OpenAPI document.
-    pub(super) description: &'static str,
+    pub(crate) description: &'static str,
 }
 
 macro_rules! codes {
     ($($constant:ident = $status:literal $name:literal: $description:literal;)*) => {
-        $(pub(super) const $constant: Code = Code { name: $name, status: $status, description: $description };)*
+        $(pub(crate) const $constant: Code = Code { name: $name, status: $status, description: $description };)*
 
         /// All codes.
         #[cfg(test)]
-        pub(super) const ALL: &[Code] = &[$($constant),*];
+        pub(crate) const ALL: &[Code] = &[$($constant),*];
     };
 }
 
@@ -40,11 +40,11 @@ codes! {
     NOT_DEAD = 409 "not_dead": "Only a dead message can be redriven. See `state`.";
     EXPIRED = 409 "expired": "The message has expired and cannot be redriven.";
     NOT_UNCERTAIN = 409 "not_uncertain": "The message has no uncertain attempt. See `state`.";
-    NOT_SKIPPABLE = 409 "not_skippable": "Only a dead work item that blocks its lane can be skipped. See `state`.";
-    NOT_FINISHED = 409 "not_finished": "Only a work item that is done or dead can be replayed.";
-    NOT_CLAIMABLE = 409 "not_claimable": "The work item cannot currently be claimed. See `message` for the cause.";
+    NOT_SKIPPABLE = 409 "not_skippable": "Only a dead run that blocks its lane can be skipped. See `state`.";
+    NOT_FINISHED = 409 "not_finished": "Only a run that is done or dead can be replayed.";
+    NOT_CLAIMABLE = 409 "not_claimable": "The run cannot currently be claimed. See `message` for the cause.";
     LEGACY_REPLAY = 409 "legacy_replay":
-        "The event was replayed in place under the legacy protocol, so its work items cannot be replayed again.";
+        "The event was replayed in place under the legacy protocol, so its runs cannot be replayed again.";
     LEASE_LOST = 409 "lease_lost": "The legacy worker does not hold the event. Nothing changed.";
     NO_GENERATION = 409 "no_generation": "The named generation does not exist, or none is named and none is active.";
     MESSAGES_PENDING = 409 "messages_pending":
@@ -64,7 +64,7 @@ codes! {
     TENANT_BUSY = 429 "tenant_busy": "The tenant has too many sends in progress. Retry after `Retry-After`.";
     BACKLOG_FULL = 429 "backlog_full": "Too many messages are unfinished. Retry after `Retry-After`.";
 
-    CLAIM_UNAVAILABLE = 503 "claim_unavailable": "This host could not claim the work item. Retry later.";
+    CLAIM_UNAVAILABLE = 503 "claim_unavailable": "This host could not claim the run. Retry later.";
     BUSY = 503 "busy": "Too many concurrent requests, or another preview or install is in progress. Retry later.";
     TIMEOUT = 503 "timeout": "The request timed out. The change may still have been applied.";
     NOT_SERVING = 503 "not_serving": "The host is starting or stopping.";
@@ -75,18 +75,26 @@ codes! {
 }
 
 /// Errors that any authenticated operation can return.
-pub(super) const COMMON_ERRORS: &[Code] =
-    &[UNAUTHORIZED, FORBIDDEN, FORBIDDEN_ORIGIN, INVALID, UNPROCESSABLE, BUSY, TIMEOUT, NOT_SERVING];
+pub(crate) const COMMON_ERRORS: &[Code] = &[
+    UNAUTHORIZED,
+    FORBIDDEN,
+    FORBIDDEN_ORIGIN,
+    INVALID,
+    UNPROCESSABLE,
+    BUSY,
+    TIMEOUT,
+    NOT_SERVING,
+    STORE_BUSY,
+    STORE_UNAVAILABLE,
+    STORE_UNUSABLE,
+];
 
-/// Errors that any operation that accesses the store can return.
-pub(super) const STORE_ERRORS: &[Code] = &[STORE_BUSY, STORE_UNAVAILABLE, STORE_UNUSABLE];
-
-/// Additional errors for operations that write to the store.
-pub(super) const WRITE_ERRORS: &[Code] = &[STORE_UNKNOWN, REJECTED, UNSTORABLE];
+/// Additional errors of operations other than `GET`.
+pub(crate) const WRITE_ERRORS: &[Code] = &[STORE_UNKNOWN, REJECTED, UNSTORABLE];
 
 impl Code {
     /// Returns the status as a [`StatusCode`].
-    pub(super) fn status_code(self) -> StatusCode {
+    pub(crate) fn status_code(self) -> StatusCode {
         StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 }

@@ -2,10 +2,13 @@
 //!
 //! ```text
 //!  GET  /healthz, /readyz, /metrics    liveness, readiness, Prometheus metrics
-//!       /api/v1/…                      the API (operations are defined in `routes`)
+//!       /api/v1/…                      the API (see `handlers`)
 //!  GET  /api/v1/openapi.json           OpenAPI document
 //!  GET  /console/                      web console
 //! ```
+//!
+//! `handlers` has one module per resource. The other modules are the layer below, and know no handler: `operation`
+//! declares an operation, `extract` types its arguments, and `endpoint` and `openapi` serve and document it.
 //!
 //! Invariants:
 //! - If a bearer token is configured, requests need it or an API token, except for the probes and the console's files.
@@ -21,67 +24,36 @@
 mod access;
 mod audit;
 mod batch;
-mod compat;
 mod console;
-mod credentials;
-mod destinations;
-mod diagnosis;
+mod deps;
 mod endpoint;
 mod error;
 mod error_codes;
-mod events;
-mod fixture;
-mod health;
+mod extract;
+mod handlers;
 mod intake_routes;
-mod lanes;
 mod listener;
-mod messages;
 mod openapi;
-mod operations;
-mod packs;
-mod parameters;
-mod queue;
-mod rejections;
-mod retention;
-mod routes;
+mod operation;
 mod scope;
-mod send;
-mod shards;
-mod state;
-mod tenants;
 #[cfg(test)]
 mod tests;
-mod tokens;
 pub mod wire;
-mod work_items;
 
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{DefaultBodyLimit, Extension};
-use axum::middleware;
+use axum::extract::Extension;
+use axum::handler::Handler;
+use axum::{Router, middleware};
 pub use console::url as console_url;
-use forebay_delivery::publish::Publisher;
-use forebay_delivery::timeline::Timeline;
-use forebay_inbound::intake::RejectionLog;
-use forebay_platform::env::Env;
+pub use deps::{AdminDeps, Services, Stage};
 use forebay_platform::listener::{ConnectionMetrics, Listener};
 use forebay_platform::secrets::Secret;
-use forebay_store::Store;
-pub use health::describe;
+pub use forebay_supervisor::PREVIEW_EVENTS_MAX;
 pub use intake_routes::IntakeRoutes;
-use metrics_exporter_prometheus::PrometheusHandle;
-pub use routes::openapi_document as openapi;
-use tokio::sync::watch;
+use operation::Class;
 use tokio_util::sync::CancellationToken;
 pub use wire::BODY_DISPLAY_BYTES_MAX;
-
-use forebay_delivery::destinations::DestinationRegistry;
-pub use forebay_supervisor::PREVIEW_EVENTS_MAX;
-use forebay_supervisor::{RetentionTask, Supervisor};
-
-/// Maximum size of a request body, except for pack uploads and sends.
-const REQUEST_BYTES_MAX: usize = 16 * 1_024;
 
 /// Configuration for the admin listener.
 #[derive(Debug, Clone)]
@@ -92,45 +64,15 @@ pub struct AdminOptions {
     pub connections_max: usize,
 }
 
-/// Dependencies shared by all handlers.
-#[derive(Clone)]
-pub struct AdminDeps {
-    /// Database handle.
-    pub store: Store,
-    /// Handle for rendering Prometheus metrics.
-    pub metrics: PrometheusHandle,
-    /// Requests that intake recently rejected.
-    pub rejections: RejectionLog,
-    /// Current lifecycle stage of the host.
-    pub stage: watch::Receiver<Stage>,
-    /// Clock and source of randomness.
-    pub env: Env,
-    /// Retention task, queried for its policy and progress.
-    pub retention: RetentionTask,
+/// Registers the descriptions of this crate's metrics.
+pub fn describe() {
+    handlers::health::describe();
+    handlers::send::describe();
 }
 
-/// Lifecycle stage of a host.
-#[derive(Clone)]
-pub enum Stage {
-    /// Components are still starting.
-    Starting,
-    /// All components are running.
-    Serving {
-        /// Runs packs and processes events.
-        supervisor: Supervisor,
-        /// Holds messages until they are due.
-        timeline: Timeline,
-        /// Delivers messages to destinations.
-        publisher: Publisher,
-        /// Where webhooks are received.
-        intake: Arc<IntakeRoutes>,
-        /// Registry of known destinations.
-        destinations: DestinationRegistry,
-        /// Admits requests to the send API.
-        sends: Arc<forebay_inbound::intake::SendAdmission>,
-    },
-    /// The host is shutting down and accepts no new work.
-    Stopping,
+/// Builds the OpenAPI document of the API.
+pub fn openapi() -> serde_json::Value {
+    openapi::document(&handlers::operations())
 }
 
 /// Serves the admin API until `stop` is cancelled, then completes in-flight requests and returns.
@@ -146,17 +88,16 @@ pub fn descriptors(connections_max: usize) -> usize {
 }
 
 fn router(options: AdminOptions, deps: AdminDeps) -> Router {
-    let console = Arc::new(console::Console::new(options.token.is_some()));
-    let access_control = Arc::new(access::AccessControl::new(options, deps.clone()));
-    endpoint::routes(&deps)
-        .chain(console::routes())
-        .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
-        .fallback(error::path_not_found)
-        .method_not_allowed_fallback(error::method_not_allowed)
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
-        .layer(Extension(Arc::new(health::StoreProbe::default())))
-        .layer(Extension(console))
-        .layer(middleware::from_fn_with_state(access_control, access::guard))
+    let console = console::router(options.token.is_some());
+    let access = Arc::new(access::AccessControl::new(options.token, options.connections_max, deps.clone()));
+    let guard = |class| middleware::from_fn_with_state((access.clone(), class), access::guard);
+    let operations = handlers::operations();
+    endpoint::router(&operations, &deps, &access)
+        .merge(console.route_layer(guard(Class::Public)))
+        .fallback(error::path_not_found.layer(guard(Class::Operator)))
+        .method_not_allowed_fallback(error::method_not_allowed.layer(guard(Class::Operator)))
+        .layer(Extension(Arc::new(handlers::health::StoreProbe::default())))
+        .layer(Extension(operations))
         .layer(middleware::map_response(access::set_security_headers))
         .with_state(deps)
 }

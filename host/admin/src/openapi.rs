@@ -1,13 +1,14 @@
-//! Generates the OpenAPI 3.1 document from the route table and the wire types.
+//! Generates the OpenAPI 3.1 document from the declared operations.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-use super::error_codes::{COMMON_ERRORS, Code};
-use super::operations::{Content, JsonContent, Operation};
-use super::scope::{Role, Scope};
-use super::wire::ErrorBody;
+use crate::error_codes::{COMMON_ERRORS, Code};
+use crate::operation::{Class, Content, JsonContent, Operation};
+use crate::scope::{Role, Scope};
+use crate::wire::ErrorBody;
 
 const API_DESCRIPTION: &str = "\
 Admin API of a Forebay host: health checks, metrics, and the operations used by the web console and the CLI.
@@ -20,14 +21,14 @@ is not necessarily the last.
 A request that matches its schema never gets a `400`. Rules beyond the schema are reported with a `422`.";
 
 /// Builds the OpenAPI document.
-pub(super) fn document(operations: Vec<Operation>) -> Value {
+pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
     let mut schemas = Schemas::default();
-    let error = schemas.register(JsonContent::of::<ErrorBody>());
+    let error = schemas.register(&ErrorBody::content());
     let mut paths = Map::new();
     for operation in operations {
-        let spec = describe(&operation, &mut schemas, &error);
+        let spec = describe(operation, &mut schemas, &error);
         let path = paths.entry(operation.path).or_insert_with(|| json!({}));
-        path[operation.method.as_str()] = spec;
+        path[operation.method.as_str().to_lowercase()] = spec;
     }
     json!({
         "openapi": "3.1.1",
@@ -55,7 +56,7 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     let mut spec = json!({"operationId": operation.id, "summary": operation.summary});
     let description = operation.description.map(str::to_owned).into_iter().chain([describe_access(operation)]);
     spec["description"] = description.collect::<Vec<_>>().join("\n\n").into();
-    if operation.is_public {
+    if operation.class == Class::Public {
         spec["security"] = json!([]);
     } else {
         spec["security"] = json!([{"token": operation.role.map(Role::as_str).as_slice()}]);
@@ -63,24 +64,11 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
         spec["x-audited"] = operation.audit.is_some().into();
     }
     if !operation.parameters.is_empty() {
-        spec["parameters"] = operation
-            .parameters
-            .iter()
-            .map(|parameter| {
-                let in_path = operation.path.contains(&format!("{{{}}}", parameter.name));
-                json!({
-                    "name": parameter.name,
-                    "in": if in_path { "path" } else { "query" },
-                    "required": parameter.required,
-                    "description": parameter.description,
-                    "schema": parameter.schema,
-                })
-            })
-            .collect();
+        spec["parameters"] = json!(operation.parameters);
+        normalize(&mut spec["parameters"]);
     }
-    if let Some(body) = operation.body {
-        let required = matches!(body, Content::Json { required: true, .. } | Content::Other(_));
-        spec["requestBody"] = json!({"required": required, "content": content(body, schemas)});
+    if let Some(body) = &operation.body {
+        spec["requestBody"] = json!({"required": true, "content": schemas.register(body)});
     }
     spec["responses"] = responses(operation, schemas, error);
     spec
@@ -88,7 +76,7 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
 
 fn describe_access(operation: &Operation) -> String {
     match (operation.role, operation.scope) {
-        (None, _) if operation.is_public => "Requires no token.".to_owned(),
+        (None, _) if operation.class == Class::Public => "Requires no token.".to_owned(),
         (None, _) => "Requires any valid token.".to_owned(),
         (Some(role), Scope::Host) => format!("Requires the role `{role}` for all tenants."),
         (Some(role), _) => format!("Requires the role `{role}`. A tenant's token is confined to that tenant."),
@@ -97,11 +85,11 @@ fn describe_access(operation: &Operation) -> String {
 
 fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {
     let mut responses = Map::new();
-    for response in &operation.responses {
-        let content = content(response.content, schemas);
-        responses.insert(response.status.to_string(), json!({"description": response.description, "content": content}));
+    for (status, content) in &operation.responses {
+        let response = json!({"description": status.canonical_reason(), "content": schemas.register(content)});
+        responses.insert(status.as_str().to_owned(), response);
     }
-    if operation.is_public {
+    if operation.class == Class::Public {
         return responses.into();
     }
     let mut by_status: BTreeMap<u16, Vec<Code>> = BTreeMap::new();
@@ -113,17 +101,9 @@ fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Val
     }
     for (status, codes) in by_status {
         let lines: Vec<String> = codes.iter().map(|code| format!("- `{}`: {}", code.name, code.description)).collect();
-        let content = json!({"application/json": {"schema": error}});
-        responses.insert(status.to_string(), json!({"description": lines.join("\n"), "content": content}));
+        responses.insert(status.to_string(), json!({"description": lines.join("\n"), "content": error}));
     }
     responses.into()
-}
-
-fn content(content: Content, schemas: &mut Schemas) -> Value {
-    match content {
-        Content::Json { schema, .. } => json!({"application/json": {"schema": schemas.register(schema)}}),
-        Content::Other(content_type) => json!({content_type: {}}),
-    }
 }
 
 /// Component schemas, keyed by name.
@@ -131,22 +111,15 @@ fn content(content: Content, schemas: &mut Schemas) -> Value {
 struct Schemas(BTreeMap<String, Value>);
 
 impl Schemas {
-    /// Returns the schema or `$ref` for a body, and registers every component schema that it references.
-    fn register(&mut self, content: JsonContent) -> Value {
-        let mut components = Vec::new();
-        (content.components)(&mut components);
-        let body_schema = (content.schema)();
-        let spec = match content.name {
-            None => body_schema,
-            Some(name) => {
-                let name = name().into_owned();
-                let spec = json!({"$ref": format!("#/components/schemas/{name}")});
-                self.0.insert(name, body_schema);
-                spec
+    /// Returns the `content` object of a body, and registers every component schema that it refers to.
+    fn register(&mut self, content: &Content) -> Value {
+        match content {
+            Content::Json { schema, components } => {
+                self.0.extend(components.iter().map(|(name, schema)| (name.clone(), json!(schema))));
+                json!({"application/json": {"schema": schema}})
             }
-        };
-        self.0.extend(components.into_iter().map(|(name, schema)| (name, json!(schema))));
-        spec
+            Content::Other(content_type) => json!({*content_type: {}}),
+        }
     }
 
     fn finish(self) -> Value {

@@ -1,27 +1,27 @@
 //! Authorization by role and tenant (ACC-2).
 //!
-//! Each [`Operation`] declares a [`Role`] and a [`Scope`], and [`authorize`] enforces both. To a token that is limited to
-//! a tenant, the rows of other tenants do not exist.
+//! Each operation declares a [`Role`] and a [`Scope`], which [`Caller::check`] and [`confine`] enforce. To a token that
+//! is limited to a tenant, the rows of other tenants do not exist.
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
 
-use axum::extract::{FromRequestParts, Path};
+use axum::extract::{FromRequestParts, RawPathParams};
 use forebay_core::model::names::{DestinationName, TenantName};
-pub(super) use forebay_core::model::role::Role;
+pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
 use forebay_tenants::Token;
+use http::Uri;
 use http::request::Parts;
 
-use super::AdminDeps;
-use super::error::ApiError;
-use super::operations::Operation;
-use super::parameters::{Parameters, PathId};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
 
 /// How an operation is confined for a token that is limited to one tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub(super) enum Scope {
+pub(crate) enum Scope {
     /// The operation concerns all tenants, so the token is refused.
     Host,
     /// The `tenant` path or query parameter must be the token's, and defaults to it.
@@ -40,37 +40,37 @@ pub(super) enum Scope {
 
 /// The authenticated client of a request.
 #[derive(Debug, Clone)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     /// Identifies the caller in the audit log.
-    pub(super) name: String,
-    pub(super) roles: Vec<Role>,
-    pub(super) expires_at: Option<Timestamp>,
+    pub(crate) name: String,
+    pub(crate) roles: Vec<Role>,
+    pub(crate) expires_at: Option<Timestamp>,
     /// The only tenant that the caller may access, or `None` for all.
-    pub(super) tenant: Option<TenantName>,
+    pub(crate) tenant: Option<TenantName>,
 }
 
 impl Caller {
     /// Name of whoever presents the configured token.
-    pub(super) const ADMIN_TOKEN: &str = "admin.token";
+    pub(crate) const ADMIN_TOKEN: &str = "admin.token";
     /// Name of the anonymous client of a loopback listener that has no token.
-    pub(super) const LOCAL: &str = "(local)";
+    pub(crate) const LOCAL: &str = "(local)";
 
     /// Returns a caller with all permissions.
-    pub(super) fn root(name: &str) -> Self {
+    pub(crate) fn root(name: &str) -> Self {
         Self { name: name.to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: None }
     }
 
-    pub(super) fn has_role(&self, role: Role) -> bool {
+    pub(crate) fn has_role(&self, role: Role) -> bool {
         self.roles.iter().any(|own| own.includes(role))
     }
 
     /// Returns `false` for a tenant that merely uses `destination`.
-    pub(super) fn manages(&self, destination: &DestinationName) -> bool {
+    pub(crate) fn manages(&self, destination: &DestinationName) -> bool {
         self.tenant.is_none() || self.tenant == destination.owner()
     }
 
     /// Fails if the caller may not use an operation with these requirements, whatever its arguments.
-    pub(super) fn check(&self, role: Option<Role>, scope: Scope) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, role: Option<Role>, scope: Scope) -> Result<(), ApiError> {
         if let Some(role) = role.filter(|role| !self.has_role(*role)) {
             return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`", self.name)));
         }
@@ -78,7 +78,7 @@ impl Caller {
     }
 
     /// Returns the tenant to act on, which defaults to the caller's. Fails if the caller may not access it.
-    pub(super) fn resolve_tenant(&self, requested: Option<TenantName>) -> Result<Option<TenantName>, ApiError> {
+    pub(crate) fn resolve_tenant(&self, requested: Option<TenantName>) -> Result<Option<TenantName>, ApiError> {
         if requested.is_some() && requested != self.tenant {
             self.require_host("access another tenant")?;
         }
@@ -86,7 +86,7 @@ impl Caller {
     }
 
     /// Fails if the caller is limited to a tenant. `action` completes "cannot …".
-    pub(super) fn require_host(&self, action: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_host(&self, action: &str) -> Result<(), ApiError> {
         match &self.tenant {
             Some(own) => {
                 Err(ApiError::Forbidden(format!("this token is limited to tenant `{own}` and cannot {action}")))
@@ -111,52 +111,46 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
-pub(super) async fn authorize(
+/// Confines a request to the caller's tenant. Returns the tenant that it concerns, if known.
+pub(crate) async fn confine(
     deps: &AdminDeps,
-    operation: &Operation,
+    scope: Scope,
     caller: &Caller,
     parts: &mut Parts,
 ) -> Result<Option<TenantName>, ApiError> {
-    caller.check(operation.role, operation.scope)?;
-    if caller.tenant.is_none() && operation.audit.is_none() {
-        return Ok(None);
-    }
-    let row = match operation.scope {
-        Scope::Host | Scope::Tenant => return confine_parameter(operation, caller, parts).await,
+    let path = RawPathParams::from_request_parts(parts, deps).await.map_err(ApiError::invalid)?;
+    let row = match scope {
+        Scope::Host | Scope::Tenant => return confine_parameter(caller, &path, &mut parts.uri),
         Scope::Handler => return Ok(caller.tenant.clone()),
         Scope::Destination => {
-            let owner = PathId::<DestinationName>::from_request_parts(parts, deps).await?.0.owner();
+            let owner = parse_first::<DestinationName>(&path)?.owner();
             if owner != caller.tenant {
                 caller.require_host("access destinations other than its own, which are named TENANT.NAME")?;
             }
             return Ok(owner);
         }
-        Scope::Event => RowId::Event(PathId::from_request_parts(parts, deps).await?.0),
-        Scope::WorkItem => RowId::WorkItem(PathId::from_request_parts(parts, deps).await?.0),
-        Scope::Message => RowId::Message(PathId::from_request_parts(parts, deps).await?.0),
+        Scope::Event => RowId::Event(parse_first(&path)?),
+        Scope::WorkItem => RowId::WorkItem(parse_first(&path)?),
+        Scope::Message => RowId::Message(parse_first(&path)?),
     };
     let owner = deps.store.owners(&[row]).await?.pop().flatten();
-    if caller.tenant.is_none() || caller.tenant == owner { Ok(owner) } else { Err(deps.row_not_found(row)) }
+    if caller.tenant.is_none() || caller.tenant == owner { Ok(owner) } else { Err(deps.not_found(row)) }
+}
+
+fn parse_first<T: FromStr<Err: Display>>(path: &RawPathParams) -> Result<T, ApiError> {
+    path.iter().next().map_or("", |(_, text)| text).parse().map_err(ApiError::invalid)
 }
 
 /// Checks the `tenant` parameter of the path or the query. If there is none, adds the caller's to the query.
-async fn confine_parameter(
-    operation: &Operation,
-    caller: &Caller,
-    parts: &mut Parts,
-) -> Result<Option<TenantName>, ApiError> {
-    let invalid = |error: &dyn std::error::Error| ApiError::Invalid(error.to_string());
-    let requested = if operation.path.contains("{tenant}") {
-        let path =
-            Path::<BTreeMap<String, String>>::from_request_parts(parts, &()).await.map_err(|error| invalid(&error))?;
-        Some(path["tenant"].parse::<TenantName>().map_err(|error| invalid(&error))?)
-    } else {
-        Parameters::from_request_parts(parts, &()).await?.take("tenant")?
-    };
+fn confine_parameter(caller: &Caller, path: &RawPathParams, uri: &mut Uri) -> Result<Option<TenantName>, ApiError> {
+    let query = uri.query().unwrap_or_default();
+    let in_path = path.iter().find(|(name, _)| *name == "tenant").map(|(_, text)| text.parse::<TenantName>());
+    let in_query =
+        || form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "tenant").map(|(_, text)| text.parse());
+    let requested = in_path.or_else(in_query).transpose();
+    let requested = requested.map_err(|error| ApiError::Invalid(format!("parameter `tenant`: {error}")))?;
     if let (None, Some(own)) = (&requested, &caller.tenant) {
-        let uri = format!("{}?tenant={own}&{}", parts.uri.path(), parts.uri.query().unwrap_or_default());
-        parts.uri = uri.parse::<http::Uri>().map_err(|error| invalid(&error))?;
+        *uri = format!("{}?tenant={own}&{query}", uri.path()).parse().map_err(ApiError::invalid)?;
     }
     caller.resolve_tenant(requested)
 }

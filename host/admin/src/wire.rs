@@ -140,3 +140,18 @@ impl<Row, Id: std::fmt::Display, T: From<Row>> From<Page<Row, Id>> for List<T> {
         Self { items, next: page.next.map(|id| id.to_string()) }
     }
 }
+
+/// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
+pub fn convert_whole_floats(value: &mut serde_json::Value) -> bool {
+    use serde_json::Value;
+    match value {
+        Value::Object(fields) => fields.values_mut().map(convert_whole_floats).filter(|found| *found).count() > 0,
+        Value::Number(number) if number.is_f64() => {
+            let is_whole = |float: &f64| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float);
+            let Some(float) = number.as_f64().filter(is_whole) else { return false };
+            *number = (float as u64).into();
+            true
+        }
+        _ => false,
+    }
+}

@@ -264,13 +264,13 @@ impl RunningApp {
     ) {
         let stop = CancellationToken::new();
         let (store, env) = (self.store.clone(), self.env.clone());
-        let intake = Arc::new(admin::IntakeRoutes {
+        let intake = admin::IntakeRoutes {
             table: routes.clone(),
             secrets: secrets.clone(),
             public_url: options.public_url.clone(),
             scheme: listener.scheme(),
             address: self.intake_addr,
-        });
+        };
         let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
         let sends = Arc::new(SendAdmission::new(options.clone(), backlog_max, self.store.clone()));
         let service = intake::serve(listener, options, deps, stop.clone());
@@ -280,7 +280,8 @@ impl RunningApp {
         {
             let (supervisor, timeline, publisher) = (supervisor.clone(), timeline.clone(), publisher.clone());
             let destinations = destinations.clone();
-            self.stage.send_replace(Stage::Serving { supervisor, timeline, publisher, intake, destinations, sends });
+            let services = admin::Services { supervisor, timeline, publisher, intake, destinations, sends };
+            self.stage.send_replace(Stage::Serving(Arc::new(services)));
         }
     }
 

@@ -65,7 +65,7 @@ fn all_imports_resolve() {
 /// A misspelled or renamed operation would silently hide a page or a button.
 #[test]
 fn permission_checks_name_existing_operations() {
-    let operations: BTreeSet<_> = super::super::routes::operations().iter().map(|operation| operation.id).collect();
+    let operations: BTreeSet<_> = crate::handlers::operations().iter().map(|operation| operation.id).collect();
     for name in asset_names() {
         let text = fs::read_to_string(console_dir().join(name)).unwrap();
         let sections =

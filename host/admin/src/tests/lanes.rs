@@ -11,7 +11,7 @@ use forebay_store::{AdmissionRequest, CheckpointRow, OutcomeRecord, ShardId};
 use serde_json::{Value, json};
 
 use super::{NOW, TestServer, format_response};
-use crate::health::timeline_failures;
+use crate::handlers::health::timeline_failures;
 use crate::wire;
 
 impl TestServer {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use expect_test::expect_file;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::super::{error_codes, openapi};
 use super::{TestServer, format_response};
@@ -69,6 +69,7 @@ async fn routed_methods_are_documented() {
 #[tokio::test]
 async fn documented_parameters_are_accepted_and_bounded() {
     let server = TestServer::start(None).await;
+    let document = openapi();
     for (method, path, operation) in documented_operations() {
         let body = if matches!(method.as_str(), "PUT" | "PATCH") { "{}" } else { "" };
         // Returns the URL with this parameter and all other required ones.
@@ -83,13 +84,14 @@ async fn documented_parameters_are_accepted_and_bounded() {
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().unwrap();
             if parameter["in"] == "path" {
-                assert!(path.contains(&format!("{{{name}}}")), "{path}: {name}");
                 continue;
             }
             let send = async |value: &str| server.request(&method, &url(name, value), &[], body).await;
             let invalid = format_response(&send("!").await);
             assert!(!invalid.contains("unknown parameter"), "{method} {path}?{name}: {invalid}");
-            for variant in parameter["schema"]["enum"].as_array().into_iter().flatten() {
+            let reference =
+                parameter["schema"]["$ref"].as_str().and_then(|reference| document.pointer(&reference[1..]));
+            for variant in reference.unwrap_or(&parameter["schema"])["enum"].as_array().into_iter().flatten() {
                 let response = send(variant.as_str().unwrap()).await;
                 // While the host is starting, only requests that need nothing but the store succeed.
                 let expected = if method == "GET" && path != "/api/v1/tenants" { 200 } else { 503 };
@@ -113,10 +115,7 @@ async fn documented_parameters_are_accepted_and_bounded() {
             }
         }
         let stray = server.request(&method, &url("stray", "1"), &[], body).await;
-        let takes_parameters = operation["parameters"]
-            .as_array()
-            .is_some_and(|parameters| parameters.iter().any(|parameter| parameter["in"] == "query"));
-        if takes_parameters {
+        if operation["security"] != json!([]) {
             assert!(
                 format_response(&stray).contains("unknown parameter `stray`"),
                 "{method} {path}: {}",
@@ -142,6 +141,9 @@ fn operations_have_unique_ids_and_responses() {
             "{name}: exactly the authenticated operations document a 401"
         );
         assert_eq!(is_public, matches!(path.as_str(), "/healthz" | "/readyz"), "{name}");
+        let parameters = operation["parameters"].as_array().into_iter().flatten();
+        let in_path = parameters.filter(|parameter| parameter["in"] == "path").count();
+        assert_eq!(in_path, path.matches('{').count(), "{name}: the handler takes every placeholder");
         if path.contains('{') {
             assert!(responses.contains_key("404"), "{name}: operations with path parameters document a 404");
         }

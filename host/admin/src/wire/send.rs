@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use super::convert_whole_floats;
 use super::syntax;
-use crate::parameters::convert_whole_floats;
 
 /// Maximum number of messages in a request.
 const SEND_BATCH_MAX: usize = 1_000;

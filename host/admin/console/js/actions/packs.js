@@ -35,7 +35,7 @@ export function rollbackPack(pack) {
       "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
     ],
     command: `forebay pack rollback ${pack}`,
-    run: async () => describeActivation(await post(`/api/v1/packs/${pack}/rollback`)),
+    run: async () => describeActivation(await post(`/api/v1/packs/${pack}/rollback`, {})),
   });
 }
 

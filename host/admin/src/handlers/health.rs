@@ -13,9 +13,12 @@ use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::sync::Mutex;
 
-use super::access::DENIED;
-use super::scope::{Caller, Role, Scope};
-use super::{AdminDeps, Stage, wire};
+use crate::access::DENIED;
+use crate::deps::{AdminDeps, Services, Stage};
+use crate::extract::Deps;
+use crate::operation::{Content, JsonContent, Operation, get};
+use crate::scope::{Caller, Role, Scope};
+use crate::wire;
 
 /// Timeout for the store queries that these endpoints make.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,8 +35,7 @@ const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
 const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
-pub fn describe() {
-    super::send::describe();
+pub(crate) fn describe() {
     describe_gauge!(WORK_ITEMS, "Current number of work items, by state");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
     describe_gauge!(
@@ -45,14 +47,30 @@ pub fn describe() {
     describe_counter!(STATS_FAILURES, "Failed store queries for statistics during metrics scrapes");
 }
 
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/healthz", "health", healthz).public().summary("Checks liveness"),
+        get("/readyz", "readiness", readyz)
+            .public()
+            .summary("Checks whether the host is ready to accept and process webhooks")
+            .description("`reasons` and `notes` require a token that may read all tenants.")
+            .response(StatusCode::OK, wire::Readiness::content())
+            .response(StatusCode::SERVICE_UNAVAILABLE, wire::Readiness::content()),
+        get("/metrics", "metrics", metrics)
+            .requires(Role::Read, Scope::Host)
+            .summary("Returns the host's metrics in the Prometheus text format")
+            .response(StatusCode::OK, Content::Other("text/plain; version=0.0.4")),
+    ]
+}
+
 /// Liveness probe. Always succeeds.
-pub(super) async fn healthz() -> Json<wire::Health> {
+async fn healthz() -> Json<wire::Health> {
     Json(wire::Health { healthy: true })
 }
 
 /// Caches the latest store probe. Concurrent requests share a single probe.
 #[derive(Default)]
-pub(super) struct StoreProbe {
+pub(crate) struct StoreProbe {
     last: Mutex<Option<ProbeResult>>,
 }
 
@@ -79,8 +97,8 @@ impl StoreProbe {
 }
 
 /// Readiness probe. Succeeds if the host is accepting and processing webhooks.
-pub(super) async fn readyz(
-    State(deps): State<AdminDeps>,
+async fn readyz(
+    State(deps): Deps,
     Extension(probe): Extension<Arc<StoreProbe>>,
     caller: Option<Extension<Caller>>,
 ) -> Response {
@@ -97,7 +115,8 @@ pub(super) async fn readyz(
         Stage::Stopping => {
             reasons.insert("the host is shutting down".to_owned());
         }
-        Stage::Serving { supervisor, timeline, destinations, intake, .. } => {
+        Stage::Serving(services) => {
+            let Services { supervisor, timeline, destinations, intake, .. } = &*services;
             if authorized.is_some() {
                 // A store failure is already reported in `reasons`.
                 let warnings = destinations.warnings(supervisor.declared_destinations());
@@ -124,7 +143,7 @@ pub(super) async fn readyz(
 }
 
 /// Returns readiness failures for shards that are not publishing.
-pub(super) fn timeline_failures(faults: Vec<ShardFault>, is_stalled: bool) -> Vec<String> {
+pub(crate) fn timeline_failures(faults: Vec<ShardFault>, is_stalled: bool) -> Vec<String> {
     let describe_fault = |fault: ShardFault| {
         let shard = fault.shard.0;
         wire::ShardFaultStatus::from(fault).describe(shard)
@@ -145,7 +164,7 @@ async fn probe_store(store: &Store) -> Option<String> {
 }
 
 /// Renders the Prometheus metrics, first refreshing the per-state gauges if the store is available.
-pub(super) async fn metrics(State(deps): State<AdminDeps>) -> Response {
+async fn metrics(State(deps): Deps) -> Response {
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.cheap_stats(None, deps.env.now())).await {
         Ok(Ok(stats)) => record_stats(&stats.counters),
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),

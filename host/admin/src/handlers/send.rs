@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,65 +19,70 @@ use forebay_core::model::message::limits::{
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_reserved_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::intake::retry_after;
 use forebay_platform::env::Env;
 use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
 use forebay_tenants::Access;
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, StatusCode, header};
 use metrics::{counter, describe_counter};
+use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use utoipa::IntoParams;
 
-use super::error::ApiError;
 use super::messages::{Due, parse_due, parse_time};
-use super::operations::{Operation, post};
-use super::parameters::Parameters;
-use super::routes::name_schema;
-use super::scope::{Caller, Role, Scope};
-use super::{AdminDeps, Stage, error_codes as codes, wire};
+use crate::access::reauthenticate;
+use crate::deps::{AdminDeps, Services};
+use crate::error::ApiError;
+use crate::extract::{Deps, Query};
+use crate::operation::{Class, JsonContent, Operation, post};
+use crate::scope::{Caller, Role, Scope};
+use crate::{error_codes as codes, wire};
 
-const PATH: &str = "/api/v1/messages";
 /// Larger requests are parsed on the blocking pool, so that they do not stall other connections.
 const INLINE_BYTES_MAX: usize = 256 * 1_024;
 
 const RESPONSES: &str = "forebay_send_responses_total";
 
-pub(super) fn describe() {
+pub(crate) fn describe() {
     describe_counter!(RESPONSES, "Responses to authorized send requests: `accepted`, or the error code");
 }
 
-/// Returns `true` for a send, to which intake's admission rules apply instead of the admin API's limits (SND-3).
-pub(super) fn is_send(request: &Request) -> bool {
-    request.method() == Method::POST && request.uri().path() == PATH
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        post("/api/v1/messages", "send_messages", send)
+            .requires(Role::Send, Scope::Tenant)
+            .class(Class::Send)
+            .unaudited()
+            .summary("Sends or schedules one message, or a batch")
+            .description(
+                "After a `202`, the messages are durable. After a `503` or a lost response, they may have been stored: \
+                 retry with the same idempotency keys. A key is remembered for as long as one of its messages is \
+                 retained.",
+            )
+            .body(wire::SendBody::content())
+            .response(StatusCode::ACCEPTED, wire::SendResponse::content())
+            .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
+            .errors(&[codes::TENANT_BUSY, codes::BACKLOG_FULL]),
+    ]
 }
 
-pub(super) fn operation() -> Operation {
-    post(PATH, "send_messages", send)
-        .requires(Role::Send, Scope::Tenant)
-        .unaudited()
-        .summary("Sends or schedules one message, or a batch")
-        .description(
-            "After a `503` or a lost response, the messages may have been stored: retry with the same idempotency \
-             keys. A key is remembered for as long as one of its messages is retained.",
-        )
-        .query_param("tenant", "Owning tenant. Defaults to the token's, or else to `default`.", name_schema())
-        .json_body::<wire::SendBody>()
-        .response_with_status::<wire::SendResponse>(202, "The messages are durable.")
-        .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
-        .errors(&[codes::TENANT_BUSY, codes::BACKLOG_FULL, codes::NOT_SERVING])
-        .errors(codes::STORE_ERRORS)
-        .errors(codes::WRITE_ERRORS)
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Owner {
+    /// Owning tenant. Defaults to the token's, or else to `default`.
+    tenant: Option<TenantName>,
 }
 
 async fn send(
-    State(deps): State<AdminDeps>,
+    State(deps): Deps,
     caller: Caller,
-    parameters: Parameters,
+    Query(owner): Query<Owner>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let result = accept(&deps, &caller, parameters, &headers, body).await;
+    let tenant = owner.tenant.unwrap_or_else(|| "default".parse().expect("the name is valid"));
+    let result = accept(&deps, &caller, tenant, &headers, body).await;
     counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
     let mut response = result.map(|sent| (StatusCode::ACCEPTED, Json(sent))).into_response();
     if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
@@ -89,33 +94,27 @@ async fn send(
 async fn accept(
     deps: &AdminDeps,
     caller: &Caller,
-    mut parameters: Parameters,
+    tenant: TenantName,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<wire::SendResponse, ApiError> {
-    let tenant: TenantName =
-        parameters.take("tenant")?.unwrap_or_else(|| "default".parse().expect("the name is valid"));
-    parameters.finish()?;
     // Other APIs take the key from this header. Ignoring it would turn each retry into a second message.
     if headers.contains_key("idempotency-key") {
         return Err(ApiError::Invalid(
             "set `idempotency_key` in each message instead of the Idempotency-Key header".to_owned(),
         ));
     }
-    let (sends, registry) = match &*deps.stage.borrow() {
-        Stage::Serving { sends, destinations, .. } => (Arc::clone(sends), destinations.clone()),
-        Stage::Starting | Stage::Stopping => return Err(ApiError::NotServing),
-    };
+    let services = deps.services()?;
     let started = deps.env.clock.monotonic();
-    let (json, permit) = sends.receive(&tenant, body).await?;
+    let (json, permit) = services.sends.receive(&tenant, body).await?;
     // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
-    let resources = registry.tenants().resources();
+    let resources = services.resources();
     tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
-    super::access::reauthenticate(deps, caller, headers)?;
+    reauthenticate(deps, caller, headers)?;
     if !resources.tenants().serves(&tenant) {
         return Err(ApiError::NotFound { resource: format!("tenant `{tenant}`") });
     }
-    let sender = Sender { tenant, registry, now: deps.env.now(), env: deps.env.clone() };
+    let sender = Sender { tenant, services: Arc::clone(&services), now: deps.env.now(), env: deps.env.clone() };
     let is_small = json.len() <= INLINE_BYTES_MAX;
     let parse = move || sender.parse(json).map(|request| (request, permit));
     let (mut request, permit) = if is_small {
@@ -123,24 +122,23 @@ async fn accept(
     } else {
         tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
     };
-    require_bindings(deps, caller, &mut request)?;
+    require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
     let _stage = span.begin("store", SpanKind::Internal);
-    let outcome = sends.store(request, permit).await.map_err(ApiError::from);
+    let outcome = services.sends.store(request, permit).await.map_err(ApiError::from);
     outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
 }
 
 /// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the
 /// operator's signature, credential and network access (ACC-3).
-fn require_bindings(deps: &AdminDeps, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
+fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
-    let resources = super::tokens::resources(deps)?;
     for NewMessage { destination, headers, .. } in request.items.iter_mut().flat_map(|item| &mut item.messages) {
         if destination.owner() == caller.tenant {
             continue;
         }
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
-        if resources.binding(tenant, destination)?.is_none() {
+        if services.resources().binding(tenant, destination)?.is_none() {
             let command = format!("forebay destination bind {destination} --tenant {tenant}");
             return caller.require_host(&format!("send to a shared destination until an admin runs `{command}`"));
         }
@@ -169,7 +167,7 @@ fn to_response(outcome: SendOutcome) -> Result<wire::SendResponse, ApiError> {
 /// Converts the request of one tenant into messages.
 struct Sender {
     tenant: TenantName,
-    registry: DestinationRegistry,
+    services: Arc<Services>,
     now: Timestamp,
     env: Env,
 }
@@ -188,7 +186,7 @@ impl Sender {
     }
 
     fn destinations(&self, index: usize, message: &wire::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
-        let resources = self.registry.tenants().resources();
+        let resources = self.services.resources();
         let message_type = message.event_type.as_deref().map(str::parse::<MessageType>).transpose();
         let name = match (&message.destination, message_type.map_err(|error| invalid(index, error))?) {
             (Some(name), _) => name,
@@ -196,7 +194,7 @@ impl Sender {
             (None, None) => return Err(invalid(index, "specify `destination` or `type`")),
         };
         let name: DestinationName = name.parse().map_err(|error| invalid(index, error))?;
-        let exists = self.registry.is_configured(&name) || resources.has_destination(&name);
+        let exists = self.services.destinations.is_configured(&name) || resources.has_destination(&name);
         if !exists || !name.is_usable_by(&self.tenant) {
             return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
         }

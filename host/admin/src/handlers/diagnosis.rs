@@ -2,19 +2,15 @@
 
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState, is_resolvable};
 use forebay_store::{MessageDetail, ShardId};
 
-use super::error::ApiError;
-use super::lanes::timeline;
-use super::messages::find;
-use super::parameters::PathId;
-use super::{AdminDeps, Stage, wire};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::wire;
 
 /// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -27,25 +23,22 @@ struct Diagnosis {
     advice: Option<String>,
 }
 
-pub(super) async fn diagnose(
-    State(deps): State<AdminDeps>,
-    PathId(id): PathId<MessageId>,
-) -> Result<Json<wire::MessageDiagnosis>, ApiError> {
-    let detail = find(&deps, id).await?;
+pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result<wire::MessageDiagnosis, ApiError> {
     let entry = &detail.summary.entry;
+    let id = entry.id;
     let shard = deps.store.message_shard(id).await?;
     // Retention may just have deleted the message.
     let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.tenant, &entry.destination));
     let mut diagnosis = match entry.state {
-        MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(&deps, shard, &detail).await?,
-        state => diagnose_state(&detail, state),
+        MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, shard, detail).await?,
+        state => diagnose_state(detail, state),
     };
     if entry.state.is_pending() && is_resolvable(entry.state, detail.uncertain_attempts) {
         diagnosis.explanation +=
             " The outcome of an earlier attempt is unknown, so it cannot be cancelled or rescheduled.";
         diagnosis.advice = Some(resolve_advice(id));
     }
-    Ok(Json(wire::MessageDiagnosis {
+    Ok(wire::MessageDiagnosis {
         message: id.to_string(),
         lane: format!("{}/{}", entry.tenant, entry.destination),
         shard: shard.0,
@@ -53,7 +46,7 @@ pub(super) async fn diagnose(
         reason: diagnosis.reason.map(|reason| reason.as_str().to_owned()),
         explanation: diagnosis.explanation,
         advice: diagnosis.advice,
-    }))
+    })
 }
 
 async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Result<Diagnosis, ApiError> {
@@ -64,8 +57,8 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
     let tenant = &entry.tenant;
-    if let Stage::Serving { destinations, .. } = &*deps.stage.borrow()
-        && destinations.tenants().resources().tenants().is_held(tenant)
+    if let Ok(services) = deps.services()
+        && services.resources().tenants().is_held(tenant)
     {
         return Ok(Diagnosis {
             explanation: "The tenant is suspended or being deleted.".to_owned(),
@@ -73,9 +66,9 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             ..diagnose_blocked(BlockReason::LanePaused, entry)
         });
     }
-    let block_reason = match timeline(deps) {
-        Some(timeline) => timeline.block_reason(shard, entry.clone()).await,
-        None => None,
+    let block_reason = match deps.services() {
+        Ok(services) => services.timeline.block_reason(shard, entry.clone()).await,
+        Err(_) => None,
     };
     if let Some(reason) = block_reason {
         let is_imminent = reason == BlockReason::Capacity
@@ -138,10 +131,7 @@ fn local_problem(deps: &AdminDeps, reason: BlockReason, entry: &MessageEntry) ->
     ) {
         return None;
     }
-    match &*deps.stage.borrow() {
-        Stage::Serving { publisher, .. } => publisher.config_error(&entry.tenant, &entry.destination),
-        Stage::Starting | Stage::Stopping => None,
-    }
+    deps.services().ok()?.publisher.config_error(&entry.tenant, &entry.destination)
 }
 
 /// Returns advice for resolving an attempt with an unknown outcome.

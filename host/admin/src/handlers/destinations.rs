@@ -1,83 +1,137 @@
-//! Handlers for listing, updating and removing destinations at run time.
+//! Destinations that are managed at run time, instead of in the configuration file.
 
 use std::sync::LazyLock;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
 use forebay_delivery::publish::Publisher;
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, PendingCount, ResourceOp,
     ResourceOutcome,
 };
 use forebay_tenants::BINDING_KIND;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use utoipa::{IntoParams, ToSchema};
 
-use super::error::ApiError;
-use super::parameters::{Parameters, PathId, convert_whole_floats, parse_json};
-use super::{AdminDeps, Stage, wire};
-use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
+use crate::deps::{AdminDeps, Services};
+use crate::error::ApiError;
+use crate::error_codes::{self as codes, Code};
+use crate::extract::{Deps, JsonBody, Path, Query, Reply};
+use crate::operation::{Content, JsonContent, Operation, delete, get, patch, put};
+use crate::scope::{Role, Scope};
+use crate::wire::{self, convert_whole_floats};
 
 type Document = Map<String, Value>;
 
 static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_settings::schema::generate::<RawDestination>);
 
-/// Returns the schema of a `PUT` body, which is that of `[destinations.NAME]` in the configuration file.
-pub(super) fn put_schema() -> Value {
-    json!({"type": "object", "properties": SCHEMA["properties"], "required": SCHEMA["required"], "additionalProperties": false})
+const AUDITED_KEYS: &[&str] = &["subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain"];
+const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/destinations", "list_destinations", list)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists the shared destinations, or a tenant's own"),
+        get("/api/v1/destinations/{name}", "show_destination", show)
+            .requires(Role::Read, Scope::Destination)
+            .summary("Returns a destination, with a count of its pending messages")
+            .description("A tenant's own destination is named `TENANT.NAME`."),
+        put("/api/v1/destinations/{name}", "put_destination", replace)
+            .requires(Role::Admin, Scope::Destination)
+            .audit_values(AUDITED_KEYS)
+            .summary("Creates or replaces a destination on all hosts that share the database")
+            .description("Omitted keys are reset to their defaults.")
+            .errors(CHANGE_ERRORS)
+            .errors(&[codes::TOO_MANY_DESTINATIONS]),
+        patch("/api/v1/destinations/{name}", "patch_destination", modify)
+            .requires(Role::Admin, Scope::Destination)
+            .audit_values(AUDITED_KEYS)
+            .summary("Updates a destination on all hosts that share the database")
+            .description("Omitted keys are unchanged. A null value resets a key to its default.")
+            .errors(CHANGE_ERRORS)
+            .errors(&[codes::TOO_MANY_DESTINATIONS]),
+        delete("/api/v1/destinations/{name}", "remove_destination", remove)
+            .requires(Role::Admin, Scope::Destination)
+            .summary("Removes a destination that was created through the API")
+            .errors(CHANGE_ERRORS),
+    ]
 }
 
-/// Returns the schema of a `PATCH` body, in which every key is optional and nullable.
-pub(super) fn patch_schema() -> Value {
-    let nullable = |(key, schema): (&str, &Value)| (key.to_owned(), json!({"anyOf": [schema, {"type": "null"}]}));
-    let properties: Document = forebay_settings::schema::properties(&SCHEMA).map(nullable).collect();
-    json!({"type": "object", "properties": properties, "additionalProperties": false})
+/// The keys of `[destinations.NAME]` in the configuration file.
+#[derive(Deserialize)]
+struct Settings(Document);
+
+impl JsonContent for Settings {
+    fn content() -> Content {
+        let (properties, required) = (&SCHEMA["properties"], &SCHEMA["required"]);
+        Content::inline(
+            json!({"type": "object", "properties": properties, "required": required, "additionalProperties": false}),
+        )
+    }
 }
 
-pub(super) async fn list(
-    State(deps): State<AdminDeps>,
-    mut parameters: Parameters,
-) -> Result<Json<wire::Destinations>, ApiError> {
-    let owner = parameters.take("tenant")?;
-    parameters.finish()?;
-    let (registry, _) = services(&deps)?;
-    let items = registry.entries(owner.as_ref()).await?.into_iter().map(wire::DestinationStatus::from).collect();
+/// Like [`Settings`], but every key is optional and nullable.
+#[derive(Deserialize)]
+struct Changes(Document);
+
+impl JsonContent for Changes {
+    fn content() -> Content {
+        let nullable = |(key, schema): (&str, &Value)| (key.to_owned(), json!({"anyOf": [schema, {"type": "null"}]}));
+        let properties: Document = forebay_settings::schema::properties(&SCHEMA).map(nullable).collect();
+        Content::inline(json!({"type": "object", "properties": properties, "additionalProperties": false}))
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Owner {
+    /// List the destinations that this tenant owns.
+    tenant: Option<TenantName>,
+}
+
+async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<wire::Destinations> {
+    let entries = deps.services()?.destinations.entries(tenant.as_ref()).await?;
+    let items = entries.into_iter().map(wire::DestinationStatus::from).collect();
     Ok(Json(wire::Destinations { items }))
 }
 
-pub(super) async fn show(
-    State(deps): State<AdminDeps>,
-    PathId(name): PathId<DestinationName>,
-    parameters: Parameters,
-) -> Result<Json<wire::DestinationStatus>, ApiError> {
-    parameters.finish()?;
-    let (registry, _) = services(&deps)?;
-    let entry = find(&registry, &name).await?.ok_or_else(|| not_found(&name))?;
+async fn show(State(deps): Deps, Path(name): Path<DestinationName>) -> Reply<wire::DestinationStatus> {
+    let entry = find(&deps.services()?.destinations, &name).await?.ok_or_else(|| not_found(&name))?;
     let pending = deps.store.count_pending(&name).await?;
     Ok(Json(wire::DestinationStatus { pending: Some(pending.into()), ..wire::DestinationStatus::from(entry) }))
 }
 
-/// Replaces a destination's settings. Omitted keys are reset to their defaults.
-pub(super) async fn put(
-    State(deps): State<AdminDeps>,
-    PathId(name): PathId<DestinationName>,
-    parameters: Parameters,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<Json<wire::DestinationUpdated>, ApiError> {
-    set(&deps, name, parameters, body, |_, update| update).await
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SetOptions {
+    /// Apply the change only if the current version matches. 0 requires that the destination does not exist.
+    version: Option<u64>,
+    /// Apply the change even if it reorders pending messages.
+    #[serde(default)]
+    reorder: bool,
 }
 
-/// Updates the keys present in the body. A `null` value resets a key to its default.
-pub(super) async fn patch(
-    State(deps): State<AdminDeps>,
-    PathId(name): PathId<DestinationName>,
-    parameters: Parameters,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<Json<wire::DestinationUpdated>, ApiError> {
-    set(&deps, name, parameters, body, |mut document, update| {
+async fn replace(
+    State(deps): Deps,
+    Path(name): Path<DestinationName>,
+    Query(options): Query<SetOptions>,
+    JsonBody(Settings(document)): JsonBody<Settings>,
+) -> Reply<wire::DestinationUpdated> {
+    set(&deps, name, options, |_| document).await
+}
+
+async fn modify(
+    State(deps): Deps,
+    Path(name): Path<DestinationName>,
+    Query(options): Query<SetOptions>,
+    JsonBody(Changes(update)): JsonBody<Changes>,
+) -> Reply<wire::DestinationUpdated> {
+    set(&deps, name, options, |mut document| {
         for (key, value) in update {
             match value {
                 // A misspelled key is kept, for validation to report.
@@ -95,30 +149,25 @@ pub(super) async fn patch(
 async fn set(
     deps: &AdminDeps,
     name: DestinationName,
-    mut parameters: Parameters,
-    body: Result<Bytes, BytesRejection>,
-    merge: impl FnOnce(Document, Document) -> Document,
-) -> Result<Json<wire::DestinationUpdated>, ApiError> {
-    let version: Option<u64> = parameters.take("version")?;
-    let reorder: bool = parameters.take("reorder")?.unwrap_or(false);
-    parameters.finish()?;
-    let update: Document = parse_json(body)?;
-    let (registry, publisher) = services(deps)?;
+    SetOptions { version, reorder }: SetOptions,
+    update: impl FnOnce(Document) -> Document,
+) -> Reply<wire::DestinationUpdated> {
+    let Services { destinations: registry, publisher, .. } = &*deps.services()?;
     if registry.is_configured(&name) {
         return Err(ApiError::Configured(name.to_string()));
     }
     // The secret may just have been stored through another host.
     registry.tenants().resources().sync().await?;
-    let row = find_row(&registry, &name).await?;
+    let row = find_row(registry, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
-    let mut document = Value::Object(merge(current, update));
+    let mut document = Value::Object(update(current));
     convert_whole_floats(&mut document);
     let document = document.to_string();
     let to_error = |problems: Vec<String>| ApiError::Unprocessable(problems.join("; "));
     let (destination, notes) = registry.check(&name, &document).map_err(to_error)?;
     let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
-    url_check(&publisher, &destination.url)
+    url_check(publisher, &destination.url)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.url`: {reason}")))?;
     if let Some(row) = &row
         && !reorder
@@ -135,22 +184,35 @@ async fn set(
     }
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
     change(deps, &name, ResourceOp::Set(document), expected).await?;
-    let entry = find(&registry, &name).await?.ok_or_else(|| not_found(&name))?;
+    let entry = find(registry, &name).await?.ok_or_else(|| not_found(&name))?;
     Ok(Json(wire::DestinationUpdated { destination: entry.into(), notes }))
 }
 
-/// Removes a destination that was created through the API.
-pub(super) async fn remove(
-    State(deps): State<AdminDeps>,
-    PathId(name): PathId<DestinationName>,
-    mut parameters: Parameters,
-) -> Result<Json<wire::DestinationRemoved>, ApiError> {
-    let version: Option<u64> = parameters.take("version")?;
-    let keep_pending = parameters.take_enum("pending", &["wait"], |value| value)?.is_some();
-    parameters.finish()?;
-    let (registry, _) = services(&deps)?;
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RemoveOptions {
+    /// Remove the destination only if the current version matches.
+    version: Option<u64>,
+    /// Use `wait` to keep pending messages until the destination is set again. By default, the request fails if any
+    /// messages are pending.
+    #[param(inline)]
+    pending: Option<PendingPolicy>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum PendingPolicy {
+    Wait,
+}
+
+async fn remove(
+    State(deps): Deps,
+    Path(name): Path<DestinationName>,
+    Query(options): Query<RemoveOptions>,
+) -> Reply<wire::DestinationRemoved> {
+    let registry = &deps.services()?.destinations;
     let configured = registry.is_configured(&name);
-    let row = find_row(&registry, &name).await?;
+    let row = find_row(registry, &name).await?;
     let row = row.ok_or_else(|| if configured { ApiError::Configured(name.to_string()) } else { not_found(&name) })?;
     let pending = deps.store.count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
@@ -159,7 +221,7 @@ pub(super) async fn remove(
         (false, _) if configured || name.is_owned() => ResourceOp::Purge,
         (false, _) => ResourceOp::PurgeWith(BINDING_KIND),
         (true, true) => return Err(not_found(&name)),
-        (true, false) if keep_pending => ResourceOp::Remove,
+        (true, false) if options.pending.is_some() => ResourceOp::Remove,
         (true, false) => {
             return Err(ApiError::MessagesPending(format!(
                 "{} for `{name}`: wait for delivery, cancel them, or pass pending=wait (--pending wait) to keep them until the \
@@ -168,7 +230,7 @@ pub(super) async fn remove(
             )));
         }
     };
-    let expected = version.unwrap_or(if row.removed { 0 } else { row.version });
+    let expected = options.version.unwrap_or(if row.removed { 0 } else { row.version });
     let version = change(&deps, &name, operation, expected).await?;
     if name.is_owned() && !has_pending {
         // Every host reads all gates, so a tenant must not be able to accumulate them.
@@ -178,13 +240,6 @@ pub(super) async fn remove(
             .await?;
     }
     Ok(Json(wire::DestinationRemoved { name: name.to_string(), version, pending: pending.into() }))
-}
-
-fn services(deps: &AdminDeps) -> Result<(DestinationRegistry, Publisher), ApiError> {
-    match &*deps.stage.borrow() {
-        Stage::Serving { destinations, publisher, .. } => Ok((destinations.clone(), publisher.clone())),
-        Stage::Starting | Stage::Stopping => Err(ApiError::NotServing),
-    }
 }
 
 async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<Option<DestinationEntry>, ApiError> {
@@ -206,7 +261,7 @@ async fn change(
     match deps.store.change_destination(change).await? {
         ResourceOutcome::Applied(version) => {
             // The next message that this host fans out must see the change.
-            services(deps)?.0.tenants().resources().sync().await?;
+            deps.synced_services().await?;
             Ok(version)
         }
         ResourceOutcome::NoTenant => {

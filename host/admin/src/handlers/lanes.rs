@@ -1,41 +1,55 @@
-//! Handlers for listing Destination Lanes and setting their gates.
-
-use std::time::Duration;
+//! Destination Lanes and their gates.
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_delivery::timeline::{LaneView, Timeline};
+use forebay_delivery::timeline::LaneView;
 use forebay_store::{GateChange, GateOrigin, GateRow};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
-use super::error::ApiError;
-use super::packs::check_installed;
-use super::parameters::{Parameters, parse_json};
-use super::scope::Caller;
-use super::{AdminDeps, Stage, wire};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Query, Reply};
+use crate::operation::{Operation, get, post};
+use crate::scope::{Caller, Role, Scope};
+use crate::{error_codes as codes, wire};
 
 /// Circuit state of a healthy lane.
 const CIRCUIT_CLOSED: &str = "closed";
 
-const GAPS_LISTED_MAX: u32 = 100;
-pub(super) const GAPS_DEFAULT_HOURS: u16 = 24;
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/lanes", "list_lanes", list)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates"),
+        post("/api/v1/lanes/gate", "set_gate", set_gate)
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["destination", "gate"])
+            .summary("Opens, pauses or closes a destination, for all tenants or for one")
+            .errors(&[codes::NOT_FOUND]),
+    ]
+}
 
-pub(super) async fn list(
-    State(deps): State<AdminDeps>,
-    caller: Caller,
-    mut parameters: Parameters,
-) -> Result<Json<wire::Lanes>, ApiError> {
-    let tenant: Option<TenantName> = parameters.take("tenant")?;
-    let destination: Option<DestinationName> = parameters.take("destination")?;
-    let degraded_only = parameters.take("degraded")?.unwrap_or(false);
-    parameters.finish()?;
-    let snapshots = match timeline(&deps) {
-        Some(timeline) => timeline.inspect().await,
-        None => Vec::new(),
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by destination.
+    destination: Option<DestinationName>,
+    /// Return only lanes that are paused, closed or throttled, or whose circuit is not closed.
+    #[serde(default)]
+    degraded: bool,
+}
+
+async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -> Reply<wire::Lanes> {
+    let Filter { tenant, destination, degraded: degraded_only } = filter;
+    let snapshots = match deps.services() {
+        Ok(services) => services.timeline.inspect().await,
+        Err(_) => Vec::new(),
     };
     let local_shards: Vec<u16> = snapshots.iter().map(|(shard, _)| shard.shard.0).collect();
     let remote_shards = (0..deps.store.shard_count()).filter(|shard| !local_shards.contains(shard)).collect();
@@ -61,28 +75,16 @@ pub(super) async fn list(
     Ok(Json(wire::Lanes { items, has_more, gates, remote_shards }))
 }
 
-pub(super) async fn gaps(
-    State(deps): State<AdminDeps>,
-    mut parameters: Parameters,
-) -> Result<Json<wire::ServiceGaps>, ApiError> {
-    let hours: u16 = parameters.take("hours")?.unwrap_or(GAPS_DEFAULT_HOURS);
-    parameters.finish()?;
-    let since = deps.env.now() - Duration::from_secs(u64::from(hours) * 3_600);
-    let windows = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
-    Ok(Json(wire::ServiceGaps { items: windows.into_iter().map(wire::ServiceGap::from).collect() }))
-}
-
 /// Returns `true` if the lane's gate is not open, its circuit is not closed, or it is throttled.
 fn is_degraded(lane: &LaneView) -> bool {
     lane.gate != Gate::Open || lane.circuit != CIRCUIT_CLOSED || lane.throttled_until.is_some()
 }
 
-pub(super) async fn set_gate(
-    State(deps): State<AdminDeps>,
+async fn set_gate(
+    State(deps): Deps,
     caller: Caller,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<Json<wire::SetGate>, ApiError> {
-    let mut request: wire::SetGate = parse_json(body)?;
+    JsonBody(mut request): JsonBody<wire::SetGate>,
+) -> Reply<wire::SetGate> {
     let destination: DestinationName = parse("destination", &request.destination)?;
     let tenant: Option<TenantName> = request.tenant.as_deref().map(|text| parse("tenant", text)).transpose()?;
     let tenant = caller.resolve_tenant(tenant)?;
@@ -90,7 +92,7 @@ pub(super) async fn set_gate(
     caller.resolve_tenant(destination.owner())?;
     if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
         // Every host reads all gates, so a tenant must not be able to invent any number of them.
-        check_installed(&deps, &pack).await?;
+        deps.check_installed(&pack).await?;
     }
     let gate = Gate::ALL.into_iter().find(|gate| gate.as_str() == request.gate);
     let gate = gate.ok_or_else(|| ApiError::Invalid("`gate` must be one of open, paused, closed".to_owned()))?;
@@ -112,14 +114,14 @@ async fn check_target(
     tenant: Option<&TenantName>,
     gate: Gate,
 ) -> Result<(), ApiError> {
-    let Stage::Serving { supervisor, timeline, .. } = deps.stage.borrow().clone() else { return Ok(()) };
+    let Ok(services) = deps.services() else { return Ok(()) };
     let has_pending = async || {
         let pending = deps.store.count_pending(destination).await?;
         Ok::<bool, ApiError>(pending.messages > 0 || pending.truncated)
     };
-    let missing_resource = if !timeline.can_deliver_to(destination) && !has_pending().await? {
+    let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending().await? {
         format!("destination `{destination}`")
-    } else if let Some(tenant) = tenant.filter(|tenant| !supervisor.serves(tenant)) {
+    } else if let Some(tenant) = tenant.filter(|tenant| !services.supervisor.serves(tenant)) {
         format!("tenant `{tenant}`")
     } else {
         return Ok(());
@@ -130,14 +132,6 @@ async fn check_target(
         return Ok(());
     }
     Err(ApiError::NotFound { resource: missing_resource })
-}
-
-/// Returns the timeline, or `None` while the host is starting or stopping.
-pub(super) fn timeline(deps: &AdminDeps) -> Option<Timeline> {
-    match &*deps.stage.borrow() {
-        Stage::Serving { timeline, .. } => Some(timeline.clone()),
-        Stage::Starting | Stage::Stopping => None,
-    }
 }
 
 fn parse<T>(name: &str, text: &str) -> Result<T, ApiError>

@@ -1,0 +1,114 @@
+//! The components of a host that handlers work with.
+
+use std::sync::Arc;
+
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::retention::DAY;
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_delivery::publish::Publisher;
+use forebay_delivery::timeline::Timeline;
+use forebay_inbound::intake::{RejectionLog, SendAdmission};
+use forebay_platform::env::Env;
+use forebay_store::{RowId, Store};
+use forebay_supervisor::{RetentionTask, Supervisor};
+use forebay_tenants::{ResourceCache, Tenants};
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::sync::watch;
+
+use crate::error::ApiError;
+use crate::intake_routes::IntakeRoutes;
+
+/// Dependencies shared by all handlers.
+#[derive(Clone)]
+pub struct AdminDeps {
+    /// Database handle.
+    pub store: Store,
+    /// Handle for rendering Prometheus metrics.
+    pub metrics: PrometheusHandle,
+    /// Requests that intake recently rejected.
+    pub rejections: RejectionLog,
+    /// Current lifecycle stage of the host.
+    pub stage: watch::Receiver<Stage>,
+    /// Clock and source of randomness.
+    pub env: Env,
+    /// Retention task, queried for its policy and progress.
+    pub retention: RetentionTask,
+}
+
+/// Lifecycle stage of a host.
+#[derive(Clone)]
+pub enum Stage {
+    /// Components are still starting.
+    Starting,
+    /// All components are running.
+    Serving(Arc<Services>),
+    /// The host is shutting down and accepts no new work.
+    Stopping,
+}
+
+/// The components that exist only while a host is serving.
+pub struct Services {
+    /// Runs packs and processes events.
+    pub supervisor: Supervisor,
+    /// Holds messages until they are due.
+    pub timeline: Timeline,
+    /// Delivers messages to destinations.
+    pub publisher: Publisher,
+    /// Where webhooks are received.
+    pub intake: IntakeRoutes,
+    /// Registry of known destinations.
+    pub destinations: DestinationRegistry,
+    /// Admits requests to the send API.
+    pub sends: Arc<SendAdmission>,
+}
+
+impl AdminDeps {
+    /// Returns the running components, or fails while the host is starting or stopping.
+    pub(crate) fn services(&self) -> Result<Arc<Services>, ApiError> {
+        match &*self.stage.borrow() {
+            Stage::Serving(services) => Ok(Arc::clone(services)),
+            Stage::Starting | Stage::Stopping => Err(ApiError::NotServing),
+        }
+    }
+
+    /// Like [`Self::services`], but first catches up with the changes that other hosts have made to resources.
+    pub(crate) async fn synced_services(&self) -> Result<Arc<Services>, ApiError> {
+        let services = self.services()?;
+        services.resources().sync().await?;
+        Ok(services)
+    }
+
+    /// Fails for a pack that was never installed, since an empty result could be mistaken for success.
+    pub(crate) async fn check_installed(&self, pack: &PackName) -> Result<(), ApiError> {
+        match self.store.list_generations(Some(pack)).await?.is_empty() {
+            true => Err(ApiError::NotFound { resource: format!("pack `{pack}`") }),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the error for a missing row, which retention may have deleted.
+    pub(crate) fn not_found(&self, row: RowId) -> ApiError {
+        let policy = self.retention.policy();
+        let (resource, period, key) = match row {
+            RowId::Event(id) => (format!("event {id}"), policy.events, "retention.events_days"),
+            RowId::WorkItem(id) => (format!("run {id}"), policy.events, "retention.events_days"),
+            RowId::Message(id) => (format!("message {id}"), policy.messages, "retention.messages_days"),
+        };
+        ApiError::NotFoundOrDeleted { resource, days: period.as_secs() / DAY.as_secs(), key }
+    }
+}
+
+impl Services {
+    pub(crate) fn tenants(&self) -> &Tenants {
+        self.destinations.tenants()
+    }
+
+    pub(crate) fn resources(&self) -> &ResourceCache {
+        self.tenants().resources()
+    }
+
+    pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), ApiError> {
+        let not_found = || ApiError::NotFound { resource: format!("tenant `{tenant}`") };
+        self.supervisor.serves(tenant).then_some(()).ok_or_else(not_found)
+    }
+}

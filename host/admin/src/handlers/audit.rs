@@ -1,0 +1,39 @@
+//! Reading the audit log.
+
+use axum::extract::State;
+use forebay_core::model::ids::AuditId;
+use forebay_core::model::names::TenantName;
+use forebay_store::AuditFilter;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::error::ApiError;
+use crate::extract::{Deps, Page, Paged, Period, Query};
+use crate::operation::{Operation, get};
+use crate::wire;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![get("/api/v1/audit", "list_audit", list).summary("Lists the audit log of all hosts, newest first")]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by caller.
+    actor: Option<String>,
+    /// Filter by operation ID.
+    operation: Option<String>,
+}
+
+async fn list(
+    State(deps): Deps,
+    Query(Filter { tenant, actor, operation }): Query<Filter>,
+    Query(period): Query<Period>,
+    Query(page): Query<Page<AuditId>>,
+) -> Result<Paged<wire::AuditEntry>, ApiError> {
+    let (since, until) = period.bounds()?;
+    let filter = AuditFilter { tenant, actor, operation, since, until };
+    Ok(Paged(deps.store.list_audit(&filter, page.into()).await?.into()))
+}

@@ -1,0 +1,81 @@
+//! Bindings: a tenant's overrides for a shared destination.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_tenants::Binding;
+
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
+use crate::operation::{Operation, delete, get, put};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/destinations/{name}/bindings", "list_bindings", list)
+            .requires(Role::Read, Scope::Host)
+            .summary("Lists a destination's bindings by tenant")
+            .errors(&[codes::CONFLICT]),
+        put("/api/v1/destinations/{name}/bindings/{tenant}", "bind_destination", bind)
+            .audit_values(&["rate_limit"])
+            .summary("Sets a tenant's own base URL, credential or rate limit for a destination")
+            .description("A binding, even an empty one, also lets the tenant's tokens send to the destination.")
+            .errors(&[codes::CONFLICT]),
+        delete("/api/v1/destinations/{name}/bindings/{tenant}", "unbind_destination", unbind)
+            .summary("Removes a binding")
+            .errors(&[codes::CONFLICT]),
+    ]
+}
+
+/// Only a shared destination can have bindings.
+fn parse_shared(Name(name): Name) -> Result<DestinationName, ApiError> {
+    DestinationName::parse_configured(&name).map_err(ApiError::invalid)
+}
+
+async fn list(
+    State(deps): Deps,
+    Path(name): Path<Name>,
+    Query(page): Query<Page<String>>,
+) -> Result<Paged<wire::Binding>, ApiError> {
+    let name = parse_shared(name)?;
+    let services = deps.synced_services().await?;
+    let mut bound = services.resources().bound_tenants(&name, &page.listing(None));
+    let next = page.cut(&mut bound, |tenant| format!("{tenant}/{name}"));
+    let binding = |tenant| Ok(wire::Binding::new(tenant, services.resources().binding(tenant, &name)?.as_deref()));
+    Ok(Paged(wire::List { items: bound.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
+}
+
+async fn bind(
+    State(deps): Deps,
+    Path(name): Path<Name>,
+    Path(tenant): Path<TenantName, 1>,
+    JsonBody(wire::BindingUpdate { url, credential, rate_limit }): JsonBody<wire::BindingUpdate>,
+) -> Reply<wire::Binding> {
+    let name = parse_shared(name)?;
+    let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
+    let services = deps.synced_services().await?;
+    services.check_tenant(&tenant)?;
+    if let Some(url) = &binding.url {
+        services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
+    }
+    let check_destination = async || {
+        let exists = services.destinations.is_configured(&name)
+            || deps.store.destinations(None).await?.iter().any(|row| row.name == name);
+        exists.then_some(()).ok_or_else(|| ApiError::NotFound { resource: format!("destination `{name}`") })
+    };
+    check_destination().await?;
+    services.resources().bind(&tenant, &name, &binding).await?;
+    // A concurrent removal of the destination may have missed this binding.
+    if let Err(error @ ApiError::NotFound { .. }) = check_destination().await {
+        services.resources().unbind(&tenant, &name).await?;
+        return Err(error);
+    }
+    Ok(Json(wire::Binding::new(&tenant, Some(&binding))))
+}
+
+async fn unbind(State(deps): Deps, Path(name): Path<Name>, Path(tenant): Path<TenantName, 1>) -> Reply<wire::Binding> {
+    let name = parse_shared(name)?;
+    deps.synced_services().await?.resources().unbind(&tenant, &name).await?;
+    Ok(Json(wire::Binding::new(&tenant, None)))
+}

@@ -1,0 +1,41 @@
+//! Operations that describe the API itself.
+
+use std::sync::Arc;
+
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use forebay_core::model::names::TenantName;
+use http::StatusCode;
+
+use crate::operation::{Content, Operation, get};
+use crate::scope::{Caller, Role};
+use crate::{openapi, wire};
+
+type Operations = Extension<Arc<[Arc<Operation>]>>;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/openapi.json", "openapi", document)
+            .any_token()
+            .summary("Returns this OpenAPI document")
+            .response(StatusCode::OK, Content::Other("application/json")),
+        get("/api/v1/whoami", "whoami", whoami)
+            .any_token()
+            .summary("Describes the caller and lists the operations that it may use"),
+    ]
+}
+
+async fn document(Extension(operations): Operations) -> Response {
+    Json(openapi::document(&operations)).into_response()
+}
+
+async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<wire::Identity> {
+    let allowed = operations.iter().filter(|operation| caller.check(operation.role, operation.scope).is_ok());
+    Json(wire::Identity {
+        operations: allowed.map(|operation| operation.id.to_owned()).collect(),
+        roles: caller.roles.iter().map(Role::to_string).collect(),
+        tenant: caller.tenant.as_ref().map(TenantName::to_string),
+        expires_at: caller.expires_at.map(wire::rfc3339),
+        name: caller.name,
+    })
+}

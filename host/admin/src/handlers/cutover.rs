@@ -1,0 +1,131 @@
+//! Cutovers, and the operations of legacy workers that use the API instead of SQL.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::ids::EventId;
+use forebay_core::model::names::PackName;
+use forebay_store::{LegacyAction, LegacyLease, LegacyOutcome, LegacyScan};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::packs::PACK_TIMEOUT;
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Limit, Path, Query, Reply};
+use crate::operation::{Operation, get, post};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+const LEASE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
+const WORKER_BYTES: RangeInclusive<usize> = 1..=255;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/packs/{pack}/cutover", "show_cutover", status)
+            .requires(Role::Read, Scope::Host)
+            .timeout(PACK_TIMEOUT)
+            .summary("Returns the status of a pack's cutover from legacy workers"),
+        post("/api/v1/packs/{pack}/cutover", "step_cutover", step)
+            .audit_values(&["step", "lease_ms"])
+            .timeout(PACK_TIMEOUT)
+            .summary("Takes a step of a cutover")
+            .description("A wrong or blocked step is `rejected`. Repeat `backfill` until the mode is `mixed`."),
+        get("/api/v1/packs/{pack}/legacy-events", "list_legacy_events", list)
+            .requires(Role::Read, Scope::Host)
+            .summary("Lists the oldest unfinished events that only legacy workers can run"),
+        post("/api/v1/packs/{pack}/legacy-events/claim", "claim_legacy_event", claim)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
+            .summary("Claims an event for a legacy worker"),
+        post("/api/v1/events/{id}/legacy", "update_legacy_event", update)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
+            .summary("Renews, releases or finalizes a legacy worker's claim")
+            .errors(&[codes::LEASE_LOST]),
+    ]
+}
+
+async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<wire::Cutover> {
+    deps.check_installed(&pack).await?;
+    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?.into()))
+}
+
+async fn step(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    JsonBody(request): JsonBody<wire::CutoverRequest>,
+) -> Reply<wire::Cutover> {
+    let wire::CutoverRequest { step, lease_ms } = request;
+    let step =
+        step.parse().map_err(|_| ApiError::invalid("`step` must be start, backfill, drain, finish or rollback"))?;
+    if lease_ms.is_some_and(|lease_ms| !LEASE_MS.contains(&lease_ms)) {
+        return Err(ApiError::invalid("the lease must be between 1 second and 1 day"));
+    }
+    deps.check_installed(&pack).await?;
+    let mode = deps.store.cut_over(&pack, step, lease_ms.map(Duration::from_millis), &deps.env).await?;
+    tracing::info!(%pack, %step, %mode, "cutover step applied");
+    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?.into()))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Return only events that can be claimed now.
+    #[serde(default)]
+    claimable: bool,
+    /// Maximum number of events.
+    #[serde(default)]
+    #[param(inline)]
+    limit: Limit,
+}
+
+async fn list(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    Query(filter): Query<Filter>,
+) -> Reply<wire::LegacyEvents> {
+    let scan = if filter.claimable { LegacyScan::Peek } else { LegacyScan::List };
+    deps.check_installed(&pack).await?;
+    let events = deps.store.legacy_events(&pack, scan, filter.limit.0, deps.env.now()).await?;
+    Ok(Json(wire::LegacyEvents { items: events.into_iter().map(Into::into).collect() }))
+}
+
+async fn claim(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    JsonBody(request): JsonBody<wire::LegacyClaimRequest>,
+) -> Reply<wire::LegacyClaim> {
+    let wire::LegacyClaimRequest { worker, event } = request;
+    let only = event.map(|id| id.parse()).transpose().map_err(|_| ApiError::invalid("`event` must be an event ID"))?;
+    if !WORKER_BYTES.contains(&worker.len()) {
+        return Err(ApiError::Unprocessable("`worker` must be 1 to 255 bytes long".to_owned()));
+    }
+    deps.check_installed(&pack).await?;
+    let claimed = deps.store.legacy_claim(&pack, &worker, only, deps.env.now()).await?;
+    Ok(Json(wire::LegacyClaim { claimed: claimed.map(Into::into) }))
+}
+
+async fn update(
+    State(deps): Deps,
+    Path(event): Path<EventId>,
+    JsonBody(request): JsonBody<wire::LegacyUpdate>,
+) -> Reply<wire::LegacyClaim> {
+    let wire::LegacyUpdate { worker, attempts, action, error, delay_ms } = request;
+    let action = match action {
+        wire::LegacyAction::Heartbeat => LegacyAction::Heartbeat,
+        wire::LegacyAction::Release => LegacyAction::Release,
+        wire::LegacyAction::Retry => LegacyAction::Retry(error, Duration::from_millis(delay_ms.into())),
+        wire::LegacyAction::Fail => LegacyAction::Fail(error),
+        wire::LegacyAction::Skip => LegacyAction::Skip,
+        wire::LegacyAction::Complete => LegacyAction::Complete,
+        wire::LegacyAction::Handoff => LegacyAction::Handoff,
+    };
+    match deps.store.legacy_update(LegacyLease { event, worker, attempts }, action, deps.env.now()).await? {
+        LegacyOutcome::Applied(successor) => {
+            Ok(Json(wire::LegacyClaim { claimed: successor.map(|event| (*event).into()) }))
+        }
+        LegacyOutcome::LeaseLost => Err(ApiError::LeaseLost),
+    }
+}

@@ -1,0 +1,123 @@
+//! Previews and verifications, which run past events again without side effects.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::ids::EventId;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
+use forebay_store::RowId;
+use forebay_supervisor::{PREVIEW_EVENTS_MAX, PreviewBaseline};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::packs::{PACK_TIMEOUT, ROLLOUT_ERRORS};
+use crate::error::ApiError;
+use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
+use crate::operation::{Operation, post};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        post("/api/v1/packs/{pack}/preview", "preview_pack", preview_generation)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
+            .timeout(PACK_TIMEOUT)
+            .summary("Previews an installed generation on past events without side effects")
+            .errors(ROLLOUT_ERRORS),
+        post("/api/v1/packs/preview", "preview_pack_file", preview_file)
+            .unaudited()
+            .timeout(PACK_TIMEOUT)
+            .summary("Previews a pack file on past events without side effects")
+            .errors(ROLLOUT_ERRORS),
+        post("/api/v1/events/{id}/verify", "verify_event", verify)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
+            .timeout(PACK_TIMEOUT)
+            .summary("Repeats an event's completed runs without side effects and compares the outputs"),
+        post("/api/v1/events/verify", "verify_events", verify_last)
+            .requires(Role::Operate, Scope::Host)
+            .unaudited()
+            .timeout(PACK_TIMEOUT)
+            .summary("Repeats the completed runs of recent events without side effects and compares the outputs")
+            .errors(&[codes::NOT_FOUND]),
+    ]
+}
+
+async fn preview_generation(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    JsonBody(request): JsonBody<wire::PreviewRequest>,
+) -> Reply<wire::Preview> {
+    let (number, against) = (GenerationNumber(request.generation), parse_baseline(&request.against)?);
+    let supervisor = &deps.services()?.supervisor;
+    let permit = supervisor.rollouts().try_acquire_upload()?;
+    Ok(Json(
+        supervisor
+            .previewer()
+            .preview_generation(&pack, number, against, check_last(request.last)?, &permit)
+            .await?
+            .into(),
+    ))
+}
+
+type EventCount = Count<PREVIEW_EVENTS_MAX, PREVIEW_EVENTS_MAX>;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PreviewOptions {
+    /// Number of most recent events to run.
+    #[serde(default)]
+    #[param(inline)]
+    last: EventCount,
+    /// Baseline to compare with: `active` (the default), `recorded` or a generation number.
+    against: Option<String>,
+}
+
+async fn preview_file(
+    State(deps): Deps,
+    Query(options): Query<PreviewOptions>,
+    upload: PackUpload,
+) -> Reply<wire::Preview> {
+    let against = parse_baseline(options.against.as_deref().unwrap_or("active"))?;
+    let supervisor = &deps.services()?.supervisor;
+    let permit = supervisor.rollouts().try_acquire_upload()?;
+    let file = upload.read(&deps, &permit).await?;
+    Ok(Json(supervisor.previewer().preview_file(file, against, options.last.0, &permit).await?.into()))
+}
+
+async fn verify(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::Verification> {
+    match deps.services()?.supervisor.verifier().verify_event(id).await? {
+        Some(verification) => Ok(Json(verification.into())),
+        None => Err(deps.not_found(RowId::Event(id))),
+    }
+}
+
+async fn verify_last(State(deps): Deps, JsonBody(request): JsonBody<wire::VerifyRequest>) -> Reply<wire::Verification> {
+    let pack = request.pack.as_deref().map(str::parse::<PackName>).transpose();
+    let pack = pack.map_err(|error| ApiError::Invalid(format!("`pack`: {error}")))?;
+    let supervisor = &deps.services()?.supervisor;
+    if let Some(pack) = &pack {
+        deps.check_installed(pack).await?;
+    }
+    // A bulk verification is as expensive as a preview, so they share the same permit.
+    let permit = supervisor.rollouts().try_acquire_upload()?;
+    Ok(Json(supervisor.verifier().verify_last(pack, check_last(request.last)?, &permit).await?.into()))
+}
+
+/// Checks the number of events to preview or verify.
+fn check_last(last: u32) -> Result<u32, ApiError> {
+    match last {
+        1..=PREVIEW_EVENTS_MAX => Ok(last),
+        _ => Err(ApiError::Invalid(format!("`last` must be an integer from 1 to {PREVIEW_EVENTS_MAX}"))),
+    }
+}
+
+fn parse_baseline(text: &str) -> Result<PreviewBaseline, ApiError> {
+    match (text, text.parse()) {
+        ("active", _) => Ok(PreviewBaseline::Active),
+        ("recorded", _) => Ok(PreviewBaseline::Recorded),
+        (_, Ok(number @ 1..)) => Ok(PreviewBaseline::Generation(GenerationNumber(number))),
+        _ => Err(ApiError::Unprocessable("`against` must be `active`, `recorded` or a generation number".to_owned())),
+    }
+}

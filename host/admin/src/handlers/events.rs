@@ -1,0 +1,161 @@
+//! Events: the webhooks that intake admitted.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_inbound::claim::ManualClaimResult;
+use forebay_store::{EventDetail, EventFilter, RowId, WorkItemDetail};
+use forebay_supervisor::Recording;
+use http::StatusCode;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::extract::{Deps, Page, Paged, Path, Period, Query, Reply};
+use crate::operation::{Content, Operation, get, post};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/events", "list_events", list)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists events, newest first")
+            .errors(&[codes::REJECTED]),
+        get("/api/v1/events/{id}", "show_event", show)
+            .requires(Role::Read, Scope::Event)
+            .summary("Returns an event with its runs and messages"),
+        get("/api/v1/events/{id}/fixture", "export_fixture", export_fixture)
+            .requires(Role::Read, Scope::Event)
+            .summary("Exports a run as a fixture for `forebay pack test`")
+            .description("It is a `NAME.request.json` with the complete event, state, settings, records and responses.")
+            .response(StatusCode::OK, Content::Other("application/json")),
+        post("/api/v1/events/{id}/run", "run_event", expedite)
+            .requires(Role::Operate, Scope::Host)
+            .summary("Starts an event's run on this host, ahead of all others")
+            .description(
+                "Lane ordering, delays and leases still apply. If one blocks the run, the error identifies it.",
+            )
+            .errors(&[codes::NOT_CLAIMABLE, codes::CLAIM_UNAVAILABLE]),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by pack.
+    pack: Option<PackName>,
+    /// Filter by route.
+    route: Option<RouteName>,
+    /// Filter by event type.
+    #[serde(rename = "type")]
+    event_type: Option<String>,
+    /// Filter by dedup key or source key.
+    key: Option<String>,
+    /// Filter by the state of the event's latest run. `dead` excludes events whose dead run was replayed.
+    state: Option<WorkState>,
+    /// Filter by the class of the run's most recent failure.
+    failure: Option<FailureClass>,
+}
+
+async fn list(
+    State(deps): Deps,
+    Query(Filter { tenant, pack, route, event_type, key, state, failure }): Query<Filter>,
+    Query(period): Query<Period>,
+    Query(page): Query<Page<EventId>>,
+) -> Result<Paged<wire::EventSummary>, ApiError> {
+    let (since, until) = period.bounds()?;
+    let filter = EventFilter { tenant, pack, route, since, until, event_type, key, state, failure };
+    Ok(Paged(deps.store.list_events(&filter, page.into()).await?.into()))
+}
+
+async fn show(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::EventDetail> {
+    Ok(Json(find(&deps, id).await?.into()))
+}
+
+async fn find(deps: &AdminDeps, id: EventId) -> Result<EventDetail, ApiError> {
+    deps.store.event(id).await?.ok_or_else(|| deps.not_found(RowId::Event(id)))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct FixtureOptions {
+    /// The run to export. Defaults to the latest that is not a timer.
+    work_item: Option<WorkItemId>,
+}
+
+async fn export_fixture(
+    State(deps): Deps,
+    Path(id): Path<EventId>,
+    Query(options): Query<FixtureOptions>,
+) -> Result<Response, ApiError> {
+    let services = deps.services()?;
+    let detail = find(&deps, id).await?;
+    let no_run = || ApiError::NotFound { resource: format!("such a run of event {id}") };
+    let is_wanted = |item: &&WorkItemDetail| {
+        options.work_item.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id)
+    };
+    let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
+    let recording =
+        Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
+    Ok(Json(wire::fixture::Scenario::from(recording.ok_or_else(no_run)?)).into_response())
+}
+
+async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::WorkItem> {
+    let target = unfinished_work_item(&deps, id).await?;
+    if target.state == WorkState::Blocked {
+        return Err(not_claimable(&target));
+    }
+    let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
+    let item = reload_work_item(&deps, &target).await?;
+    match result {
+        Some(ManualClaimResult::Claimed) => Ok(Json(item.into())),
+        Some(ManualClaimResult::NotClaimable) => Err(not_claimable(&item)),
+        Some(ManualClaimResult::Denied(reason)) => Err(ApiError::ClaimUnavailable(format!(
+            "the claim limiter of pack `{}` denied the claim ({reason})",
+            item.pack
+        ))),
+        Some(ManualClaimResult::Failed) => Err(ApiError::ClaimUnavailable("the store operation failed".to_owned())),
+        None => Err(ApiError::ClaimUnavailable(format!(
+            "this host does not serve pack `{}`, or too many such requests are pending",
+            item.pack
+        ))),
+    }
+}
+
+/// Returns the Event's latest WorkItem, or an error if it is missing or terminal.
+async fn unfinished_work_item(deps: &AdminDeps, id: EventId) -> Result<WorkItemDetail, ApiError> {
+    let Some(last) = find(deps, id).await?.work_items.pop() else {
+        return Err(ApiError::NotFound { resource: format!("run of event {id} (see `forebay doctor`)") });
+    };
+    if last.state.is_terminal() { Err(not_claimable(&last)) } else { Ok(last) }
+}
+
+async fn reload_work_item(deps: &AdminDeps, item: &WorkItemDetail) -> Result<WorkItemDetail, ApiError> {
+    let current = deps.store.work_item(item.id).await?;
+    current.ok_or_else(|| deps.not_found(RowId::WorkItem(item.id)))
+}
+
+fn not_claimable(item: &WorkItemDetail) -> ApiError {
+    let reason = match item.state {
+        WorkState::Blocked => "an earlier run blocks its lane".to_owned(),
+        WorkState::Delayed => {
+            format!("its last attempt failed and will be retried at {}", wire::rfc3339(item.run_after))
+        }
+        WorkState::Processing => match item.lease_until {
+            Some(until) => format!("it is already running, with a lease until {}", wire::rfc3339(until)),
+            None => "it is already running".to_owned(),
+        },
+        WorkState::Waiting => "it is waiting for a step; see `forebay event show`".to_owned(),
+        WorkState::Ready => format!("this host has not loaded {}@{}", item.pack, item.generation),
+        WorkState::Done | WorkState::Dead => "it has finished; use `forebay event replay` to run it again".to_owned(),
+    };
+    ApiError::NotClaimable { state: item.state, reason }
+}

@@ -1,0 +1,252 @@
+//! Outgoing messages. A message cannot be cancelled or rescheduled after Publish Admission.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::ids::{EventId, MessageId};
+use forebay_core::model::message::MessageState;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_store::{
+    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, Resolution, ResolveOutcome, RowId,
+};
+use futures_util::future::try_join_all;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::diagnosis::diagnose;
+use crate::batch::{Batch, Ids};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
+use crate::operation::{Class, Operation, get, post};
+use crate::scope::{Caller, Role, Scope};
+use crate::{error_codes as codes, wire};
+
+/// Maximum delay. Guards against values given in the wrong unit.
+const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
+const TOO_FAR: &str = "the time must be less than ten years in the future";
+const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/messages", "list_messages", list)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists messages, newest first")
+            .errors(&[codes::REJECTED]),
+        get("/api/v1/messages/{id}", "show_message", show)
+            .requires(Role::Read, Scope::Message)
+            .summary("Returns a message"),
+        get("/api/v1/messages/{id}/why", "why_message", why)
+            .requires(Role::Read, Scope::Message)
+            .summary("Explains why a message has not been sent"),
+        post("/api/v1/messages/{id}/cancel", "cancel_message", cancel)
+            .requires(Role::Send, Scope::Message)
+            .class(Class::Application)
+            .summary("Cancels a message before publishing starts")
+            .description("A cancelled message is never published. This operation is idempotent.")
+            .errors(&[codes::TOO_LATE]),
+        post("/api/v1/messages/cancel", "cancel_messages", cancel_batch)
+            .requires(Role::Send, Scope::Handler)
+            .class(Class::Application)
+            .audit_values(&["ids"])
+            .summary("Cancels a batch of messages"),
+        post("/api/v1/messages/{id}/reschedule", "reschedule_message", reschedule)
+            .requires(Role::Send, Scope::Message)
+            .class(Class::Application)
+            .audit_values(&["due_at", "delay_ms"])
+            .summary("Changes a message's due time before publishing starts")
+            .errors(&[codes::TOO_LATE]),
+        post("/api/v1/messages/{id}/redrive", "redrive_message", redrive)
+            .requires(Role::Operate, Scope::Message)
+            .summary("Redrives a dead message with its original idempotency key")
+            .errors(&[codes::NOT_DEAD, codes::EXPIRED]),
+        post("/api/v1/messages/redrive", "redrive_messages", redrive_batch)
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["ids"])
+            .summary("Redrives a batch of dead messages in lane order")
+            .description("To keep the order across batches, sort the messages of a search by `position`."),
+        post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
+            .requires(Role::Operate, Scope::Message)
+            .audit_values(&["as"])
+            .summary("Records the outcome of an uncertain message")
+            .errors(&[codes::NOT_UNCERTAIN]),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by destination.
+    destination: Option<DestinationName>,
+    /// Filter by the event that produced the message.
+    #[serde(rename = "event")]
+    event_id: Option<EventId>,
+    /// Filter by event type.
+    #[serde(rename = "type")]
+    event_type: Option<String>,
+    /// Filter by ordering key or idempotency key.
+    key: Option<String>,
+    /// Filter by state.
+    state: Option<MessageState>,
+    /// Filter by the result of the last attempt: a status (`404`), a class (`5xx`) or `no_response`.
+    #[param(pattern = "^([345]([0-9]{2}|xx)|no_response)$")]
+    failure: Option<String>,
+}
+
+async fn list(
+    State(deps): Deps,
+    Query(Filter { tenant, destination, event_id, event_type, key, state, failure }): Query<Filter>,
+    Query(period): Query<Period>,
+    Query(page): Query<Page<MessageId>>,
+) -> Result<Paged<wire::MessageSummary>, ApiError> {
+    let (since, until) = period.bounds()?;
+    let failure = failure.map(|text| text.parse()).transpose();
+    let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
+    let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, state, failure };
+    Ok(Paged(deps.store.list_messages(&filter, page.into()).await?.into()))
+}
+
+async fn why(State(deps): Deps, Path(id): Path<MessageId>) -> Reply<wire::MessageDiagnosis> {
+    Ok(Json(diagnose(&deps, &find(&deps, id).await?).await?))
+}
+
+async fn show(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+    detail(&deps, &caller, id).await
+}
+
+async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+    let outcome = deps.store.cancel(id, deps.env.now()).await?;
+    check_cancel(&deps, id, outcome)?;
+    detail(&deps, &caller, id).await
+}
+
+async fn cancel_batch(
+    State(deps): Deps,
+    caller: Caller,
+    JsonBody(ids): JsonBody<Ids<MessageId>>,
+) -> Reply<wire::BatchResult> {
+    let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
+    // Concurrent requests share a commit.
+    let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.cancel(*id, deps.env.now()))).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_cancel(&deps, id, outcome))))
+}
+
+fn check_cancel(deps: &AdminDeps, id: MessageId, outcome: CancelOutcome) -> Result<(), ApiError> {
+    match outcome {
+        CancelOutcome::Cancelled | CancelOutcome::AlreadyCancelled => Ok(()),
+        CancelOutcome::TooLate(state) => Err(ApiError::TooLate(state)),
+        CancelOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
+    }
+}
+
+async fn reschedule(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<MessageId>,
+    JsonBody(request): JsonBody<wire::Reschedule>,
+) -> Reply<wire::MessageDetail> {
+    let now = deps.env.now();
+    let wire::Reschedule { due_at, delay_ms } = request;
+    let due = parse_due(due_at.as_deref(), delay_ms, now).map_err(ApiError::Unprocessable)?;
+    let result = match due.ok_or_else(|| ApiError::Unprocessable(ONE_DUE_TIME.to_owned()))? {
+        Due::At(due_at) => deps.store.reschedule(id, due_at).await?,
+        Due::After(delay) => deps.store.delay(id, delay, now).await?,
+    };
+    match result {
+        RescheduleOutcome::Rescheduled { .. } => {}
+        RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
+        RescheduleOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
+    }
+    detail(&deps, &caller, id).await
+}
+
+async fn redrive(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+    let results = deps.store.redrive(vec![id], deps.env.now()).await?;
+    check_redrive(&deps, id, results.first().copied().unwrap_or(RedriveOutcome::NotFound))?;
+    detail(&deps, &caller, id).await
+}
+
+async fn redrive_batch(
+    State(deps): Deps,
+    caller: Caller,
+    JsonBody(ids): JsonBody<Ids<MessageId>>,
+) -> Reply<wire::BatchResult> {
+    let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
+    let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
+}
+
+fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Result<(), ApiError> {
+    match outcome {
+        RedriveOutcome::Redriven { .. } => Ok(()),
+        RedriveOutcome::NotDead(state) => Err(ApiError::NotDead(state)),
+        RedriveOutcome::Expired(at) => Err(ApiError::Expired(wire::rfc3339(at))),
+        RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
+    }
+}
+
+async fn resolve(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<MessageId>,
+    JsonBody(request): JsonBody<wire::Resolve>,
+) -> Reply<wire::MessageDetail> {
+    let resolution = Resolution::ALL.into_iter().find(|resolution| resolution.as_str() == request.resolution);
+    let resolution =
+        resolution.ok_or_else(|| ApiError::Invalid("`as` must be one of retry, published, dead".to_owned()))?;
+    match deps.store.resolve(id, resolution, deps.env.now()).await? {
+        ResolveOutcome::Resolved => {}
+        ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
+        ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
+    }
+    detail(&deps, &caller, id).await
+}
+
+/// Requested due time of a message.
+pub(super) enum Due {
+    At(Timestamp),
+    /// Relative to the time of the request.
+    After(Duration),
+}
+
+/// Validates the fields `due_at` and `delay_ms`. Returns `None` if neither is set.
+pub(super) fn parse_due(due_at: Option<&str>, delay_ms: Option<u64>, now: Timestamp) -> Result<Option<Due>, String> {
+    match (due_at, delay_ms.map(Duration::from_millis)) {
+        (Some(_), Some(_)) => Err(ONE_DUE_TIME.to_owned()),
+        (Some(text), None) => Ok(Some(Due::At(parse_time("due_at", text, now)?))),
+        (None, Some(delay)) if delay > DELAY_MAX => Err(TOO_FAR.to_owned()),
+        (None, delay) => Ok(delay.map(Due::After)),
+    }
+}
+
+/// Parses the time in `field`. It has the same range as in guest output.
+pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let time: jiff::Timestamp =
+        text.parse().map_err(|_| format!("`{field}` must be an RFC 3339 time, like 2030-01-31T08:00:00Z"))?;
+    match Timestamp::from_millis(time.as_millisecond()) {
+        time if time.as_millis() < 0 => Err("the time must not be before 1970".to_owned()),
+        time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
+        time => Ok(time),
+    }
+}
+
+/// Returns a message as the caller may see it.
+///
+/// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
+async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Reply<wire::MessageDetail> {
+    let message = find(deps, id).await?;
+    let is_hidden = !caller.manages(&message.summary.entry.destination);
+    let mut detail = wire::MessageDetail::from(message);
+    if is_hidden {
+        detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());
+    }
+    Ok(Json(detail))
+}
+
+async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {
+    deps.store.message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))
+}

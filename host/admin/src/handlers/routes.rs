@@ -1,0 +1,61 @@
+//! A tenant's routes, and the webhooks that intake rejected.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::{RouteName, TenantName};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::extract::{Deps, Limit, Query, Reply};
+use crate::operation::{Operation, get};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/routes", "list_routes", list)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists the URLs at which a tenant receives webhooks on this host")
+            .errors(&[codes::NOT_FOUND]),
+        get("/api/v1/rejections", "list_rejections", list_rejections)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Lists webhook requests that this host recently rejected, with their likely cause")
+            .description("The log is in memory, and retains five entries per route and reason."),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Owner {
+    /// Tenant name.
+    tenant: TenantName,
+}
+
+async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<wire::Routes> {
+    let services = deps.synced_services().await?;
+    services.check_tenant(&tenant)?;
+    let intake = &services.intake;
+    let items = intake.table.list(&tenant).iter().map(|entry| intake.describe(entry)).collect();
+    Ok(Json(wire::Routes { items, public_url: intake.public_url.clone() }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RejectionFilter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by route.
+    route: Option<RouteName>,
+    /// Maximum number of entries.
+    #[serde(default)]
+    #[param(inline)]
+    limit: Limit,
+}
+
+async fn list_rejections(State(deps): Deps, Query(filter): Query<RejectionFilter>) -> Reply<wire::Rejections> {
+    if let Ok(services) = deps.services() {
+        deps.rejections.forget_erased(services.resources().tenants());
+    }
+    let entries = deps.rejections.list(filter.tenant.as_ref(), filter.route.as_ref(), filter.limit.0 as usize);
+    Ok(Json(wire::Rejections { items: entries.into_iter().map(Into::into).collect() }))
+}

@@ -1,0 +1,61 @@
+//! A tenant's overrides for the settings of a pack.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::redact::quotable;
+
+use crate::deps::Services;
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Path, Reply};
+use crate::operation::{Operation, get, patch};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/packs/{pack}/settings/{tenant}", "show_settings", show)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Returns a pack's settings in a tenant")
+            .errors(&[codes::CONFLICT]),
+        patch("/api/v1/packs/{pack}/settings/{tenant}", "patch_settings", modify)
+            .requires(Role::Admin, Scope::Tenant)
+            .summary("Overrides a pack's settings in a tenant")
+            .description("Flows that are waiting for steps keep the settings that they started with.")
+            .errors(&[codes::CONFLICT]),
+    ]
+}
+
+async fn show(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    Path(tenant): Path<TenantName, 1>,
+) -> Reply<wire::PackSettings> {
+    find(&*deps.synced_services().await?, &pack, &tenant).map(Json)
+}
+
+async fn modify(
+    State(deps): Deps,
+    Path(pack): Path<PackName>,
+    Path(tenant): Path<TenantName, 1>,
+    JsonBody(wire::SettingsUpdate { overrides }): JsonBody<wire::SettingsUpdate>,
+) -> Reply<wire::PackSettings> {
+    let services = deps.synced_services().await?;
+    let defaults = find(&services, &pack, &tenant)?.defaults;
+    if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
+        let (name, declared) = (quotable(name), Vec::from_iter(defaults.into_keys()).join(", "));
+        return Err(ApiError::Unprocessable(format!(
+            "pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]"
+        )));
+    }
+    services.resources().patch_settings(&tenant, &pack, &overrides).await?;
+    find(&services, &pack, &tenant).map(Json)
+}
+
+fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<wire::PackSettings, ApiError> {
+    services.check_tenant(tenant)?;
+    let manifest = services.supervisor.active_manifest(pack);
+    let manifest = manifest.ok_or_else(|| ApiError::NotFound { resource: format!("active pack `{pack}`") })?;
+    let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
+    Ok(wire::PackSettings { defaults: manifest.settings, overrides })
+}

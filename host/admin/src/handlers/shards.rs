@@ -1,0 +1,94 @@
+//! Delay Shards and their checkpoints.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_delivery::timeline::CheckpointOutcome;
+use forebay_store::{ShardId, StoreError};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::error::ApiError;
+use crate::extract::{Count, Deps, Path, Query, Reply};
+use crate::operation::{Operation, get, post};
+use crate::scope::{Role, Scope};
+use crate::wire;
+
+const GAPS_LISTED_MAX: u32 = 100;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/shards", "list_shards", list)
+            .requires(Role::Read, Scope::Host)
+            .summary("Lists the Delay Shards with their owners, progress and checkpoints"),
+        get("/api/v1/lanes/gaps", "list_service_gaps", gaps)
+            .requires(Role::Read, Scope::Host)
+            .summary("Lists the longest waits of ready lanes for service, as recorded by all hosts"),
+        post("/api/v1/shards/{shard}/checkpoint", "checkpoint_shard", checkpoint)
+            .requires(Role::Operate, Scope::Host)
+            .summary("Creates a checkpoint of a shard")
+            .description("Must be sent to the host that owns the shard. Other hosts reject the request."),
+    ]
+}
+
+type Hours = Count<24, 65_535>;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct GapOptions {
+    /// How far to look back. Records are kept for seven days.
+    #[serde(default)]
+    #[param(inline)]
+    hours: Hours,
+}
+
+async fn gaps(State(deps): Deps, Query(options): Query<GapOptions>) -> Reply<wire::ServiceGaps> {
+    let since = deps.env.now() - Duration::from_hours(options.hours.0.into());
+    let windows = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
+    Ok(Json(wire::ServiceGaps { items: windows.into_iter().map(wire::ServiceGap::from).collect() }))
+}
+
+async fn list(State(deps): Deps) -> Reply<wire::Shards> {
+    let (snapshots, faults) = match deps.services() {
+        Ok(services) => (services.timeline.inspect().await, services.timeline.faults()),
+        Err(_) => (Vec::new(), Vec::new()),
+    };
+    let mut faults: BTreeMap<_, _> = faults.into_iter().map(|fault| (fault.shard, fault)).collect();
+    let mut local_views: BTreeMap<_, _> = snapshots.into_iter().map(|(view, _)| (view.shard, view)).collect();
+    let mut latest_checkpoints = BTreeMap::new();
+    for row in deps.store.checkpoints().await? {
+        latest_checkpoints.entry(row.shard).or_insert(row);
+    }
+    let withdrawals = deps.store.withdrawals().await?;
+    let shards = deps.store.shards().await?.into_iter().map(|row| {
+        let shard_withdrawals = withdrawals.iter().filter(|withdrawal| withdrawal.shard == row.shard).cloned();
+        wire::Shard {
+            checkpoint: latest_checkpoints.remove(&row.shard).map(wire::Checkpoint::from),
+            withdrawals: shard_withdrawals.map(wire::HostWithdrawal::from).collect(),
+            fault: faults.remove(&row.shard).map(wire::ShardFaultStatus::from),
+            local: local_views.remove(&row.shard).map(wire::LocalShardStatus::from),
+            ..wire::Shard::from(row)
+        }
+    });
+    Ok(Json(wire::Shards { items: shards.collect() }))
+}
+
+async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<wire::CheckpointResponse> {
+    let shard = u16::try_from(shard).ok().filter(|shard| *shard < deps.store.shard_count());
+    let Some(shard) = shard.map(ShardId) else { return Err(ApiError::NotFound { resource: "shard".to_owned() }) };
+    let checkpoint = match deps.services()?.timeline.checkpoint(shard).await {
+        CheckpointOutcome::Created(row) => Some(row.into()),
+        CheckpointOutcome::InProgress => None,
+        CheckpointOutcome::Failed(reason) => return Err(StoreError::Unavailable(reason).into()),
+        CheckpointOutcome::NotOwner => {
+            let reason = format!(
+                "this host does not own shard {}: send the request to its owner (see `forebay shard list`)",
+                shard.0
+            );
+            return Err(StoreError::Rejected(reason).into());
+        }
+    };
+    Ok(Json(wire::CheckpointResponse { checkpoint }))
+}

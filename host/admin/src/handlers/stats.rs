@@ -1,0 +1,71 @@
+//! Statistics: counts by state, traffic over time and the progress of retention.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::PackName;
+use forebay_store::HistoryRange;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::error::ApiError;
+use crate::extract::{Deps, Query, Reply};
+use crate::operation::{Operation, get};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/stats", "stats", stats)
+            .requires(Role::Read, Scope::Host)
+            .summary("Counts runs and messages by state")
+            .errors(&[codes::NOT_FOUND]),
+        get("/api/v1/stats/history", "history", history)
+            .requires(Role::Read, Scope::Host)
+            .summary("Returns the throughput, failures and latency of all hosts over time")
+            .description("Hosts report every ten seconds. One that crashes loses what it had not yet reported."),
+        get("/api/v1/retention", "retention", retention)
+            .requires(Role::Read, Scope::Host)
+            .summary("Returns the retention periods, the deletion backlog and this host's progress"),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct StatsOptions {
+    /// Count only this pack's runs. Messages are not filtered.
+    pack: Option<PackName>,
+    /// Count rows instead of reading the counters, and include additional statistics. The cost grows with the number
+    /// of rows.
+    #[serde(default)]
+    exact: bool,
+}
+
+async fn stats(State(deps): Deps, Query(StatsOptions { pack, exact }): Query<StatsOptions>) -> Reply<wire::Stats> {
+    if let Some(pack) = &pack {
+        deps.check_installed(pack).await?;
+    }
+    Ok(Json(match exact {
+        true => deps.store.exact_stats(pack.as_ref(), deps.env.now()).await?.into(),
+        false => deps.store.cheap_stats(pack.as_ref(), deps.env.now()).await?.into(),
+    }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct HistoryOptions {
+    /// Period to cover. Defaults to `day`.
+    #[param(pattern = "^(hour|day|week)$")]
+    range: Option<String>,
+}
+
+async fn history(State(deps): Deps, Query(options): Query<HistoryOptions>) -> Reply<wire::History> {
+    let range = options.range.as_deref().unwrap_or("day");
+    let range = HistoryRange::ALL.into_iter().find(|known| known.as_str() == range);
+    let range = range.ok_or_else(|| ApiError::invalid("parameter `range`: must be one of hour, day, week"))?;
+    Ok(Json(wire::History::new(range, &deps.store.history(range, deps.env.now()).await?)))
+}
+
+async fn retention(State(deps): Deps) -> Reply<wire::Retention> {
+    let status = deps.retention.status().await?;
+    Ok(Json(wire::Retention::new(deps.retention.policy(), &status, &deps.retention.progress())))
+}

@@ -1,0 +1,159 @@
+//! Tenants.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::tenant::{Tenant, TenantState};
+use forebay_tenants::TenantUpdate;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::deps::{AdminDeps, Services};
+use crate::error::ApiError;
+use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
+use crate::operation::{Operation, delete, get, patch, post, put};
+use crate::scope::{Role, Scope};
+use crate::{error_codes as codes, wire};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/tenants", "list_tenants", list).requires(Role::Read, Scope::Host).summary("Lists tenants by name"),
+        get("/api/v1/tenants/{tenant}", "show_tenant", show)
+            .requires(Role::Read, Scope::Tenant)
+            .summary("Returns a tenant"),
+        put("/api/v1/tenants/{tenant}", "put_tenant", replace)
+            .audit_values(&["weight", "packs"])
+            .summary("Creates a tenant or replaces its settings")
+            .description("Omitted keys are reset to their defaults. A suspended tenant stays suspended.")
+            .errors(&[codes::CONFLICT]),
+        patch("/api/v1/tenants/{tenant}", "patch_tenant", modify)
+            .audit_values(&["weight", "packs"])
+            .summary("Changes some of a tenant's settings")
+            .errors(&[codes::CONFLICT]),
+        post("/api/v1/tenants/{tenant}/suspend", "suspend_tenant", set_suspended::<true>)
+            .summary("Holds a tenant's messages, steps, timers and schedules")
+            .description("Its webhooks and messages are still accepted.")
+            .errors(&[codes::CONFLICT]),
+        post("/api/v1/tenants/{tenant}/resume", "resume_tenant", set_suspended::<false>)
+            .summary("Resumes a suspended tenant")
+            .errors(&[codes::CONFLICT]),
+        delete("/api/v1/tenants/{tenant}", "delete_tenant", remove)
+            .summary("Irrevocably deletes a tenant and all of its data")
+            .description("Erasure continues in the background. It is complete when the tenant is no longer found.")
+            .errors(&[codes::CONFLICT]),
+    ]
+}
+
+/// Describes the tenants that still exist.
+async fn describe(
+    deps: &AdminDeps,
+    services: &Services,
+    names: Vec<TenantName>,
+) -> Result<Vec<wire::Tenant>, ApiError> {
+    let directory = services.resources().tenants();
+    let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
+    let mut erasures = deps.store.erasures(&names).await?;
+    let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| wire::Tenant {
+        name: name.to_string(),
+        state: <&str>::from(state).to_owned(),
+        configured: directory.is_configured(name),
+        weight,
+        packs: packs.map(|packs| packs.iter().map(PackName::to_string).collect()),
+        erasure: erasures.remove(name).map(Into::into),
+    };
+    Ok(tenants.into_iter().map(describe).collect())
+}
+
+async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<wire::Tenant> {
+    let resource = format!("tenant `{name}`");
+    describe(deps, services, vec![name]).await?.pop().map(Json).ok_or(ApiError::NotFound { resource })
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Filter {
+    /// Filter by state.
+    state: Option<TenantState>,
+    /// Filter by the start of the name.
+    #[serde(default)]
+    prefix: String,
+}
+
+async fn list(
+    State(deps): Deps,
+    Query(Filter { state, prefix }): Query<Filter>,
+    Query(page): Query<Page<TenantName>>,
+) -> Result<Paged<wire::Tenant>, ApiError> {
+    let services = deps.synced_services().await?;
+    // A prefix of a name is empty or a valid name itself.
+    let first = prefix.parse::<TenantName>().ok();
+    let start = match (&page.after, &first) {
+        (Some(after), _) if page.after >= first => Bound::Excluded(after),
+        (_, first) => first.as_ref().map_or(Bound::Unbounded, Bound::Included),
+    };
+    let mut names = services.resources().tenants().page(state, start, page.lookahead());
+    names.retain(|name| name.as_str().starts_with(&prefix));
+    let next = page.cut(&mut names, TenantName::to_string);
+    Ok(Paged(wire::List { items: describe(&deps, &services, names).await?, next }))
+}
+
+async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+    describe_one(&deps, &*deps.synced_services().await?, name).await
+}
+
+async fn replace(
+    State(deps): Deps,
+    Path(name): Path<TenantName>,
+    JsonBody(settings): JsonBody<wire::TenantSettings>,
+) -> Reply<wire::Tenant> {
+    let TenantUpdate { weight, packs, .. } = parse_update(&deps, settings).await?;
+    let (weight, packs) = (Some(weight.flatten()), Some(packs.flatten()));
+    apply(&deps, name, TenantUpdate { create: true, suspended: None, weight, packs }).await
+}
+
+async fn modify(
+    State(deps): Deps,
+    Path(name): Path<TenantName>,
+    JsonBody(settings): JsonBody<wire::TenantSettings>,
+) -> Reply<wire::Tenant> {
+    apply(&deps, name, parse_update(&deps, settings).await?).await
+}
+
+async fn set_suspended<const SUSPENDED: bool>(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+    apply(&deps, name, TenantUpdate { suspended: Some(SUSPENDED), ..TenantUpdate::default() }).await
+}
+
+/// Rejects unknown packs, because a typo would make intake refuse the tenant's webhooks.
+async fn parse_update(
+    deps: &AdminDeps,
+    wire::TenantSettings { weight, packs }: wire::TenantSettings,
+) -> Result<TenantUpdate, ApiError> {
+    let mut installed = BTreeSet::new();
+    for text in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
+        let pack: PackName = text.parse().map_err(ApiError::invalid)?;
+        if deps.store.generation(&pack, GenerationNumber(1)).await?.is_none() {
+            return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
+        }
+        installed.insert(pack);
+    }
+    Ok(TenantUpdate { weight, packs: packs.map(|packs| packs.and(Some(installed))), ..TenantUpdate::default() })
+}
+
+async fn apply(deps: &AdminDeps, name: TenantName, update: TenantUpdate) -> Reply<wire::Tenant> {
+    let services = deps.synced_services().await?;
+    services.resources().update_tenant(&name, &update).await?;
+    describe_one(deps, &services, name).await
+}
+
+async fn remove(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+    let services = deps.synced_services().await?;
+    // An empty tenant may be gone by the time that the deletion returns.
+    let Json(tenant) = describe_one(&deps, &services, name.clone()).await?;
+    services.resources().delete_tenant(&name).await?;
+    let erased = wire::Tenant { state: <&str>::from(TenantState::Deleting).to_owned(), ..tenant };
+    Ok(Json(describe(&deps, &services, vec![name]).await?.pop().unwrap_or(erased)))
+}

@@ -1,0 +1,221 @@
+//! The declaration of an API operation, from which its route, its access checks and its documentation are generated.
+//!
+//! The parameters, the request body and the response are read from the handler's signature (see [`Describe`]). The
+//! builder methods declare the rest. Write summaries in the third person ("Lists", "Returns", "Pauses"), and keep
+//! descriptions to one or two sentences.
+
+use std::time::Duration;
+
+use axum::handler::Handler;
+use axum::routing::{MethodFilter, MethodRouter, on};
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+use utoipa::openapi::path::{Parameter, ParameterIn};
+use utoipa::openapi::{RefOr, Schema};
+
+use crate::deps::AdminDeps;
+use crate::error_codes::{self, Code};
+use crate::scope::{Role, Scope};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An HTTP method and path, with its handler and everything that is enforced or documented about it.
+pub(crate) struct Operation {
+    pub(crate) method: Method,
+    pub(crate) path: &'static str,
+    pub(crate) handler: MethodRouter<AdminDeps>,
+    /// The OpenAPI `operationId`, which also names the operation in the audit log.
+    pub(crate) id: &'static str,
+    /// One line, without a trailing period.
+    pub(crate) summary: &'static str,
+    pub(crate) description: Option<&'static str>,
+    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) body: Option<Content>,
+    /// The responses other than errors.
+    pub(crate) responses: Vec<(StatusCode, Content)>,
+    /// Error codes in addition to those common to all operations.
+    pub(crate) errors: Vec<Code>,
+    pub(crate) class: Class,
+    /// Role that a token needs, or `None` if any token will do.
+    pub(crate) role: Option<Role>,
+    pub(crate) scope: Scope,
+    pub(crate) timeout: Duration,
+    /// Body fields and query parameters whose values the audit log records, or `None` if calls are not audited.
+    pub(crate) audit: Option<&'static [&'static str]>,
+}
+
+/// Who typically makes a request. Each class has its own limits, so that one cannot starve another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// Needs no token and has no concurrency limit, so it must be cheap.
+    Public,
+    /// An operator's request. This is the default.
+    Operator,
+    /// An application's change to one of its messages. It is audited only if an operator makes it.
+    Application,
+    /// A send. Its handler reads the body under intake's admission rules, which replace the API's limits (SND-3).
+    Send,
+}
+
+/// Content of a request or response body.
+pub(crate) enum Content {
+    /// JSON that conforms to `schema`, which may refer to `components`.
+    Json { schema: Value, components: Vec<(String, RefOr<Schema>)> },
+    /// The given content type, without a schema.
+    Other(&'static str),
+}
+
+impl Content {
+    /// Returns JSON content whose schema refers to no components.
+    pub(crate) fn inline(schema: Value) -> Self {
+        Self::Json { schema, components: Vec::new() }
+    }
+}
+
+/// A type that is sent as JSON. Implement it by hand only if `ToSchema` cannot express the schema.
+pub(crate) trait JsonContent {
+    fn content() -> Content;
+}
+
+impl<T: ToSchema> JsonContent for T {
+    fn content() -> Content {
+        let mut components = vec![(T::name().into_owned(), T::schema())];
+        T::schemas(&mut components);
+        Content::Json { schema: json!({"$ref": format!("#/components/schemas/{}", T::name())}), components }
+    }
+}
+
+/// A handler's argument or return type, which adds what it reads or responds with to the operation.
+pub(crate) trait Describe {
+    fn describe(_operation: &mut Operation) {}
+}
+
+/// A handler whose arguments and return type all implement [`Describe`].
+pub(crate) trait Signature<Arguments> {
+    fn describe(operation: &mut Operation);
+}
+
+macro_rules! signatures {
+    ($(($($argument:ident)*))*) => {$(
+        impl<Function, Reply, $($argument: Describe),*> Signature<($($argument,)*)> for Function
+        where
+            Function: FnOnce($($argument),*) -> Reply,
+            Reply: Future<Output: Describe>,
+        {
+            fn describe(operation: &mut Operation) {
+                $($argument::describe(operation);)*
+                <Reply::Output as Describe>::describe(operation);
+            }
+        }
+    )*};
+}
+
+signatures!(() (A) (A B) (A B C) (A B C D) (A B C D E));
+
+macro_rules! methods {
+    ($($name:ident = $method:ident;)*) => {$(
+        #[doc = concat!("Declares a `", stringify!($method), "` operation.")]
+        pub(crate) fn $name<H, T: 'static, Arguments>(path: &'static str, id: &'static str, handler: H) -> Operation
+        where
+            H: Handler<T, AdminDeps> + Signature<Arguments>,
+        {
+            let mut operation = Operation::new(Method::$method, path, id, on(MethodFilter::$method, handler));
+            H::describe(&mut operation);
+            operation
+        }
+    )*};
+}
+
+methods! {
+    get = GET;
+    post = POST;
+    put = PUT;
+    patch = PATCH;
+    delete = DELETE;
+}
+
+impl Operation {
+    fn new(method: Method, path: &'static str, id: &'static str, handler: MethodRouter<AdminDeps>) -> Self {
+        let is_change = method != Method::GET;
+        Self {
+            method,
+            path,
+            handler,
+            id,
+            summary: "",
+            description: None,
+            parameters: Vec::new(),
+            body: None,
+            responses: Vec::new(),
+            errors: if is_change { error_codes::WRITE_ERRORS.to_vec() } else { Vec::new() },
+            class: Class::Operator,
+            role: Some(Role::Admin),
+            scope: Scope::Host,
+            timeout: DEFAULT_TIMEOUT,
+            audit: is_change.then_some(&[]),
+        }
+    }
+
+    pub(crate) fn summary(self, summary: &'static str) -> Self {
+        Self { summary, ..self }
+    }
+
+    pub(crate) fn description(self, description: &'static str) -> Self {
+        Self { description: Some(description), ..self }
+    }
+
+    /// Documents a request body that the handler reads by itself.
+    pub(crate) fn body(self, content: Content) -> Self {
+        Self { body: Some(content), ..self }
+    }
+
+    /// Documents a response of a handler that returns an untyped `Response`.
+    pub(crate) fn response(mut self, status: StatusCode, content: Content) -> Self {
+        self.responses.push((status, content));
+        self
+    }
+
+    /// Documents error codes that neither the method nor the handler's signature implies.
+    pub(crate) fn errors(mut self, codes: &[Code]) -> Self {
+        self.errors.extend_from_slice(codes);
+        self
+    }
+
+    /// Declares who may call the operation. By default, only an admin of all tenants may.
+    pub(crate) fn requires(self, role: Role, scope: Scope) -> Self {
+        Self { role: Some(role), scope, ..self }
+    }
+
+    /// Allows every valid token. The response must reveal nothing about the host or other callers.
+    pub(crate) fn any_token(self) -> Self {
+        Self { role: None, scope: Scope::Handler, ..self }
+    }
+
+    /// Allows requests without a token.
+    pub(crate) fn public(self) -> Self {
+        self.any_token().class(Class::Public)
+    }
+
+    pub(crate) fn class(self, class: Class) -> Self {
+        Self { class, ..self }
+    }
+
+    pub(crate) fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.
+    pub(crate) fn audit_values(self, names: &'static [&'static str]) -> Self {
+        Self { audit: Some(names), ..self }
+    }
+
+    /// Exempts an operation from the audit log, because it changes nothing or is called once per message.
+    pub(crate) fn unaudited(self) -> Self {
+        Self { audit: None, ..self }
+    }
+
+    pub(crate) fn has_query_parameter(&self, name: &str) -> bool {
+        self.parameters.iter().any(|known| known.name == name && known.parameter_in == ParameterIn::Query)
+    }
+}
