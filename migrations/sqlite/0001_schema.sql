@@ -684,7 +684,7 @@ CREATE TABLE legacy_event (
     CONSTRAINT legacy_event_fence CHECK (execution_owner = 'event' OR status = 'skipped')
 ) STRICT;
 
--- The last two columns let `cutover status` count without reading the rows.
+-- The last two columns let `forebay cutover` count without reading the rows.
 CREATE INDEX legacy_event_poll ON legacy_event (pack, status, received_at, ordinal, mirror, execution_owner);
 CREATE INDEX legacy_event_mirror ON legacy_event (mirror, pack, received_at, ordinal);
 CREATE INDEX legacy_event_source ON legacy_event (source_key, status, received_at);

@@ -102,7 +102,7 @@ pub(crate) enum ApiError {
     #[error("the pack has no active generation: activate one, or name the generation to replay on")]
     NoActiveGeneration,
     /// A replay names a generation that its pack does not have.
-    #[error("the pack has no generation {0}: see `forebay pack list`")]
+    #[error("the pack has no generation {0}: see `forebay pack show`")]
     UnknownGeneration(GenerationNumber),
     /// The change would strand or reorder pending messages.
     #[error("{0}")]

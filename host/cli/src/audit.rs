@@ -2,14 +2,11 @@
 
 use clap::Args;
 use forebay_admin::wire::AuditEntry;
-use forebay_core::model::names::TenantName;
-use jiff::Timestamp;
 
-use super::client::{HostArguments, Query};
+use super::client::HostArguments;
 use super::exit::CliError;
 use super::output::{NONE, Table};
 use super::search;
-use super::time::parse_time_or_age;
 
 const HELP: &str = "\
 A request without a status is running or was interrupted, and may have taken effect. --json shows entries in full.
@@ -22,21 +19,14 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Filter by tenant
-    #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
+    #[command(flatten)]
+    scope: search::Scope,
     /// Filter by caller: NAME or TENANT/NAME of a token, or admin.token
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
     /// Filter by API operation
     #[arg(long, value_name = "ID")]
     operation: Option<String>,
-    /// Filter by time: at or after this RFC 3339 time or age, such as 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    since: Option<Timestamp>,
-    /// Filter by time: before this time or age
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    until: Option<Timestamp>,
     #[command(flatten)]
     page: search::Page,
     #[command(flatten)]
@@ -44,12 +34,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let query = Query::new("/api/v1/audit")
-        .param("tenant", args.tenant)
-        .param("actor", args.actor)
-        .param("operation", args.operation)
-        .param("since", args.since)
-        .param("until", args.until);
+    let query = args.scope.into_query("/api/v1/audit").param("actor", args.actor).param("operation", args.operation);
     search::list(&args.host, query, args.page, table).await
 }
 

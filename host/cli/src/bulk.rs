@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 
+use clap::Args;
 use forebay_admin::wire;
 use forebay_core::model::ids::WorkItemId;
 use forebay_store::PAGE_ROWS_MAX;
@@ -16,10 +17,25 @@ use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{print, print_json, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
-use super::work_item::ReplayOptions;
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
 const TARGETS_MAX: usize = 5_000_000;
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct ReplayOptions {
+    /// Run on this generation instead of the active one
+    #[arg(long, value_name = "N")]
+    generation: Option<u32>,
+    /// Send every step again, instead of reusing those that the dead run completed
+    #[arg(long)]
+    from_start: bool,
+}
+
+impl ReplayOptions {
+    pub(super) fn query(self, path: &str) -> Query {
+        Query::new(path).param("generation", self.generation).param("from_start", self.from_start.then_some(true))
+    }
+}
 
 /// A bulk operation against one host.
 pub(super) struct Bulk<'a> {
@@ -52,8 +68,8 @@ impl<'a> Bulk<'a> {
 
     /// Replays the matching events.
     ///
-    /// `resume` is the newest work item that an earlier run selected. IDs sort by creation time, so ignoring later ones
-    /// excludes the replays that the run created, including those whose confirmation it never received.
+    /// `resume` is the newest run that an earlier invocation selected. IDs sort by creation time, so ignoring later ones
+    /// excludes the replays that it created, including those whose confirmation it never received.
     pub(super) async fn replay(
         &self,
         mut filter: EventFilter,
@@ -75,7 +91,7 @@ impl<'a> Bulk<'a> {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
         let path = options.query("/api/v1/work-items/replay");
-        self.apply(path.as_str(), &targets, "work items", "replayed").await
+        self.apply(path.as_str(), &targets, "runs", "replayed").await
     }
 
     /// Redrives the matching dead messages.

@@ -54,6 +54,7 @@ pub(super) struct Client {
     /// Scheme and authority of the admin API.
     origin: String,
     token: Option<String>,
+    timeout: Duration,
 }
 
 /// A buffered response body.
@@ -64,6 +65,11 @@ pub(super) struct ApiResponse {
 impl Client {
     pub(super) fn new(args: &HostArguments) -> Result<Self, CliError> {
         Self::with_url(&args.admin, args.ca_file.as_deref())
+    }
+
+    /// Creates a client for requests that load, compile or run packs, which may take minutes.
+    pub(super) fn for_packs(args: &HostArguments) -> Result<Self, CliError> {
+        Ok(Self { timeout: PACK_TIMEOUT, ..Self::new(args)? })
     }
 
     /// Creates a client for the admin API at `admin`.
@@ -79,7 +85,7 @@ impl Client {
         let roots = ca_file.map(read_ca_file).transpose()?;
         let http = http_client(admin, roots).map_err(|error| CliError::Failed(with_sources(&error)))?;
         let token = std::env::var(TOKEN_ENV_VAR).ok().filter(|token| !token.is_empty());
-        Ok(Self { http, origin: format!("{scheme}://{authority}"), token })
+        Ok(Self { http, origin: format!("{scheme}://{authority}"), token, timeout: TIMEOUT })
     }
 
     /// Sends a GET request. A non-2xx status is an error.
@@ -154,7 +160,7 @@ impl Client {
             .http
             .request(method, format!("{}{path}", self.origin))
             .header(header::CONTENT_TYPE, "application/json")
-            .timeout(if path.starts_with("/api/v1/packs") { PACK_TIMEOUT } else { TIMEOUT })
+            .timeout(self.timeout)
             .body(body);
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);

@@ -1,9 +1,8 @@
 //! `forebay completions`: prints a shell completion script.
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use clap_complete::Shell;
 
-use super::Cli;
 use super::exit::CliError;
 use super::output::print;
 
@@ -21,9 +20,9 @@ pub(super) struct Arguments {
     shell: Shell,
 }
 
-pub(super) fn run(args: &Arguments) -> Result<(), CliError> {
+pub(super) fn run(args: &Arguments, mut forebay: Command) -> Result<(), CliError> {
     // Use a buffer, because the generator panics on a broken pipe.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "forebay", &mut script);
+    clap_complete::generate(args.shell, &mut forebay, "forebay", &mut script);
     Ok(print(&String::from_utf8_lossy(&script))?)
 }

@@ -18,9 +18,9 @@ A destination sends the credential that its `credential` key names. Each tenant 
 Examples:
   forebay credential set crm --tenant acme bearer
   forebay destination set crm url=https://api.crm.example credential=crm
-  forebay credential list
+  forebay credential show
   forebay credential show crm --tenant acme
-  forebay credential remove crm --tenant acme
+  forebay credential delete crm --tenant acme
   forebay credential rekey";
 
 /// Input beyond this size would exceed the API's request limit.
@@ -29,16 +29,20 @@ const SECRET_BYTES_MAX: u64 = 64 * 1_024;
 /// Subcommands of `forebay credential`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List credentials and their states
-    List {
+    /// List credentials and their states, or show one; secrets cannot be read back
+    Show {
+        /// Credential name; omit it to list credentials
+        #[arg(requires = "owner")]
+        name: Option<CredentialName>,
         /// Filter by tenant
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "NAME", group = "owner")]
         tenant: Option<TenantName>,
+        /// Select the shared credential of this name
+        #[arg(long, group = "owner", requires = "name")]
+        shared: bool,
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Show a credential's state; its secret cannot be read back
-    Show(Target),
     /// Create or replace a credential, reading its secret from standard input
     #[command(subcommand_value_name = "TYPE", subcommand_help_heading = "Types")]
     Set {
@@ -51,7 +55,7 @@ pub(super) enum Command {
     #[command(after_help = authorize::HELP)]
     Authorize(authorize::Arguments),
     /// Delete a credential, without revoking it at the provider
-    Remove(Target),
+    Delete(Target),
     /// Re-encrypt all credentials and stored secrets with the first key in credentials.key
     Rekey(HostArguments),
 }
@@ -126,11 +130,12 @@ impl Target {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List { tenant, host } => {
+        Command::Show { name: None, tenant, host, .. } => {
             let list = Client::new(&host)?.get_all(Query::new("/api/v1/credentials").param("tenant", tenant)).await?;
             Ok(if host.json { print_json(&list) } else { print(&credential_table(&list.items)) }?)
         }
-        Command::Show(target) => {
+        Command::Show { name: Some(name), tenant, shared, host } => {
+            let target = Target { name, tenant, shared, host };
             Client::new(&target.host)?.get(&target.path("")).await?.print(&target.host, format_credential)
         }
         Command::Set { target, kind } => {
@@ -138,9 +143,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             response.print(&target.host, format_credential)
         }
         Command::Authorize(args) => authorize::run(args).await,
-        Command::Remove(target) => {
+        Command::Delete(target) => {
             let response = Client::new(&target.host)?.delete(&target.path("")).await?;
-            response.print(&target.host, |credential: Credential| format!("removed {}\n", credential.name))
+            response.print(&target.host, |credential: Credential| format!("deleted {}\n", credential.name))
         }
         Command::Rekey(host) => rekey(&host).await,
     }
@@ -192,7 +197,7 @@ async fn rekey(host: &HostArguments) -> Result<(), CliError> {
             (0, 0) => return Ok(print(&format!("all credentials use key {key_id}\n"))?),
             (0, _) => {
                 return Err(CliError::Conflict(format!(
-                    "{remaining} credentials are unreadable: see `forebay credential list`"
+                    "{remaining} credentials are unreadable: see `forebay credential show`"
                 )));
             }
             _ => eprintln!("re-encrypted {total}, {remaining} remaining"),

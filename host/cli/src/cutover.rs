@@ -2,7 +2,8 @@
 
 use std::io::{self, Write};
 
-use clap::{Args, Subcommand};
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use forebay_admin::wire;
 use forebay_core::compat::CutoverStep;
 use forebay_core::model::names::PackName;
@@ -12,61 +13,41 @@ use super::exit::CliError;
 use super::output::{Table, sanitize};
 use super::time::parse_delay_ms;
 
-pub(super) const HELP: &str = "\
-A legacy worker is a program that polls an inbox table. The steps are start, backfill, drain and finish. A step that \
-is out of order or blocked changes nothing.
+const STEPS: [&str; 5] = ["start", "backfill", "drain", "finish", "rollback"];
+
+const HELP: &str = "\
+A legacy worker is a program that polls an inbox table. Without a step, the command shows the mode, who owns how many \
+events, and what blocks the next step. A step that is out of order or blocked changes nothing.
+
+Steps:
+  start     stop running the pack, and give its new events to legacy workers
+  backfill  create the missing runs, then let the pack compete for events
+  drain     give new events to the pack only
+  finish    end the cutover, unless legacy work remains
+  rollback  stop running the pack again, and return new events to legacy workers
 
 Examples:
-  forebay cutover start orders --lease 5m
-  forebay cutover status orders
-  forebay cutover backfill orders
-  forebay cutover drain orders
-  forebay cutover finish orders
-  forebay cutover rollback orders";
+  forebay cutover orders start --lease 5m
+  forebay cutover orders
+  forebay cutover orders backfill";
 
-/// Subcommands of `forebay cutover`.
-#[derive(Debug, Subcommand)]
-pub(super) enum Command {
-    /// Show the mode, who owns how many events, and what blocks the next step
-    Status(Target),
-    /// Stop running the pack, and give its new events to legacy workers
-    Start(StepArguments),
-    /// Create the missing work items, then let the pack compete for events
-    Backfill(StepArguments),
-    /// Give new events to the pack only
-    Drain(StepArguments),
-    /// End the cutover, unless legacy work remains
-    Finish(StepArguments),
-    /// Stop running the pack again, and return new events to legacy workers
-    Rollback(StepArguments),
-}
-
+/// Arguments for `forebay cutover`.
 #[derive(Debug, Args)]
-pub(super) struct Target {
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
     /// Pack name
     pack: PackName,
+    /// Step to take
+    #[arg(value_parser = PossibleValuesParser::new(STEPS).try_map(|step| step.parse::<CutoverStep>()))]
+    step: Option<CutoverStep>,
+    /// Time after which a legacy worker's claim is stale; use the worker's own timeout (initially 5m)
+    #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms, requires = "step")]
+    lease: Option<u64>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct StepArguments {
-    /// Time after which a legacy worker's claim is stale; use the worker's own timeout (initially 5m)
-    #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms)]
-    lease: Option<u64>,
-    #[command(flatten)]
-    target: Target,
-}
-
-pub(super) async fn run(command: Command) -> Result<(), CliError> {
-    let (step, StepArguments { lease, target: Target { pack, host } }) = match command {
-        Command::Status(target) => (None, StepArguments { lease: None, target }),
-        Command::Start(arguments) => (Some(CutoverStep::Start), arguments),
-        Command::Backfill(arguments) => (Some(CutoverStep::Backfill), arguments),
-        Command::Drain(arguments) => (Some(CutoverStep::Drain), arguments),
-        Command::Finish(arguments) => (Some(CutoverStep::Finish), arguments),
-        Command::Rollback(arguments) => (Some(CutoverStep::Rollback), arguments),
-    };
+pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Result<(), CliError> {
     let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/cutover"));
     let response = loop {
         let Some(step) = step else { break client.get(&path).await? };
@@ -96,7 +77,7 @@ fn format_status(pack: &PackName, status: &wire::Cutover) -> String {
     if mode == "native" {
         return text + "no cutover is in progress\n";
     }
-    text += &format!("events without a work item: {uncovered}\nnext: forebay cutover {next_step} {pack}\n");
+    text += &format!("events without a run: {uncovered}\nnext: forebay cutover {pack} {next_step}\n");
     text.extend(blockers.iter().map(|blocker| format!("blocked: {}\n", sanitize(blocker))));
     text
 }

@@ -1,4 +1,4 @@
-//! `forebay destination`: inspects, sets and removes destinations at runtime.
+//! `forebay destination`: inspects, sets and deletes destinations at runtime.
 
 use std::fmt::Write;
 
@@ -17,44 +17,40 @@ use super::output::{NONE, Table, format_fields, plural, print, print_json, sanit
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List destinations
-    #[command(after_help = LIST_HELP)]
-    List(ListArguments),
-    /// Show a destination and its pending message count
-    #[command(after_help = "Example:\n  forebay destination show crm\n\nExit code 3: the destination does not exist.")]
-    Show(TargetArguments),
+    /// List destinations, or show one with its pending message count or its bindings
+    #[command(after_help = SHOW_HELP)]
+    Show(ShowArguments),
     /// Create or update a destination on all hosts, without a restart
     #[command(after_help = SET_HELP)]
     Set(SetArguments),
-    /// Remove a destination created with `set`
-    #[command(after_help = REMOVE_HELP)]
-    Remove(RemoveArguments),
+    /// Delete a destination created with `set`
+    #[command(after_help = DELETE_HELP)]
+    Delete(DeleteArguments),
     /// Let a tenant's tokens send to a destination, and replace its base URL, credential and rate limit
     Bind(BindArguments),
-    /// Remove a tenant's binding; its pending messages go to the destination's own URL
-    Unbind(BindingArguments),
-    /// List a destination's bindings
-    Bindings(TargetArguments),
 }
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay destination list
+  forebay destination show
   forebay destination set crm url=https://crm.example/hooks secret=crm-signing
   forebay destination set acme.hooks url=https://acme.example/hooks subscribe=invoice.paid
   forebay destination bind shop --tenant acme --url https://acme.shop.example/api
-  forebay destination bindings shop
-  forebay destination unbind shop --tenant acme";
+  forebay destination show shop --bindings
+  forebay destination bind shop --tenant acme --delete";
 
-const LIST_HELP: &str = "\
+const SHOW_HELP: &str = "\
 Origins:
   configuration  defined in the host's configuration file
   set            created with `forebay destination set` and stored in the database
-  removed        removed, but its pending messages wait for it to be recreated
+  removed        deleted, but its pending messages wait for it to be recreated
 
 Examples:
-  forebay destination list
-  forebay destination list --json";
+  forebay destination show
+  forebay destination show crm --json
+  forebay destination show shop --bindings
+
+Exit code 3: the destination does not exist.";
 
 const SET_HELP: &str = "\
 Accepts the same keys as [destinations.NAME] in the configuration file. Omitted keys are unchanged, and an empty value \
@@ -71,18 +67,24 @@ Examples:
 
 Exit code 4: version mismatch, the destination is defined in the configuration, or messages would be reordered.";
 
-const REMOVE_HELP: &str = "\
-Fails if the destination has pending messages. With --pending wait, it is removed anyway and the messages wait until \
+const DELETE_HELP: &str = "\
+Fails if the destination has pending messages. With --pending wait, it is deleted anyway and the messages wait until \
 it is recreated, as `forebay message why` will report. Messages are never discarded.
 
 Examples:
-  forebay destination remove crm
-  forebay destination remove crm --pending wait
+  forebay destination delete crm
+  forebay destination delete crm --pending wait
 
 Exit code 4: messages are pending, version mismatch, or the destination is defined in the configuration.";
 
 #[derive(Debug, Args)]
-pub(super) struct ListArguments {
+pub(super) struct ShowArguments {
+    /// Destination name, or TENANT.NAME for a tenant's own; omit it to list destinations
+    #[arg(conflicts_with = "tenant")]
+    name: Option<DestinationName>,
+    /// List the destination's bindings
+    #[arg(long, requires = "name")]
+    bindings: bool,
     /// List this tenant's own destinations instead of the shared ones
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
@@ -118,30 +120,24 @@ pub(super) struct SetArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct RemoveArguments {
+pub(super) struct DeleteArguments {
     #[command(flatten)]
     target: TargetArguments,
-    /// Remove even if messages are pending; they wait until the destination is recreated
+    /// Delete even if messages are pending; they wait until the destination is recreated
     #[arg(long, value_name = "wait")]
     pending: Option<PendingPolicy>,
-    /// Remove only if the current version is N
+    /// Delete only if the current version is N
     #[arg(long, value_name = "N")]
     version: Option<u64>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct BindingArguments {
+pub(super) struct BindArguments {
     #[command(flatten)]
     target: TargetArguments,
     /// Tenant that the binding applies to
     #[arg(long, value_name = "NAME")]
     tenant: TenantName,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct BindArguments {
-    #[command(flatten)]
-    binding: BindingArguments,
     /// Base URL
     #[arg(long)]
     url: Option<String>,
@@ -151,6 +147,9 @@ pub(super) struct BindArguments {
     /// Request rate, such as 100/10s
     #[arg(long, value_name = "RATE")]
     rate_limit: Option<String>,
+    /// Delete the binding; the tenant's pending messages go to the destination's own URL
+    #[arg(long, conflicts_with_all = ["url", "credential", "rate_limit"])]
+    delete: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -166,28 +165,26 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { tenant, host }) => list(tenant, &host).await,
-        Command::Show(TargetArguments { name, host }) => show(&name, &host).await,
-        Command::Set(args) => set(args).await,
-        Command::Remove(args) => remove(args).await,
-        Command::Bind(BindArguments { binding, url, credential, rate_limit }) => {
-            set_binding(binding, Some(BindingUpdate { url, credential, rate_limit })).await
-        }
-        Command::Unbind(binding) => set_binding(binding, None).await,
-        Command::Bindings(TargetArguments { name, host }) => {
+        Command::Show(ShowArguments { name: None, tenant, host, .. }) => list(tenant, &host).await,
+        Command::Show(ShowArguments { name: Some(name), bindings: false, host, .. }) => show(&name, &host).await,
+        Command::Show(ShowArguments { name: Some(name), bindings: true, host, .. }) => {
             let list = Client::new(&host)?.get_all(Query::new(format!("/api/v1/destinations/{name}/bindings"))).await?;
             Ok(if host.json { print_json(&list) } else { print(&binding_table(&list.items)) }?)
         }
+        Command::Set(args) => set(args).await,
+        Command::Delete(args) => delete(args).await,
+        Command::Bind(args) => bind(args).await,
     }
 }
 
-async fn set_binding(args: BindingArguments, update: Option<BindingUpdate>) -> Result<(), CliError> {
-    let BindingArguments { target: TargetArguments { name, host }, tenant } = args;
+async fn bind(args: BindArguments) -> Result<(), CliError> {
+    let BindArguments { target: TargetArguments { name, host }, tenant, url, credential, rate_limit, delete } = args;
     let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{tenant}"));
-    match update {
-        Some(update) => client.put(&path, &update).await?.print(&host, |binding| binding_table(&[binding])),
-        None => client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {tenant}\n")),
+    if delete {
+        return client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {tenant}\n"));
     }
+    let response = client.put(&path, &BindingUpdate { url, credential, rate_limit }).await?;
+    response.print(&host, |binding| binding_table(&[binding]))
 }
 
 fn binding_table(bindings: &[Binding]) -> String {
@@ -242,8 +239,8 @@ async fn set(args: SetArguments) -> Result<(), CliError> {
     })
 }
 
-async fn remove(args: RemoveArguments) -> Result<(), CliError> {
-    let RemoveArguments { target: TargetArguments { name, host }, pending, version } = args;
+async fn delete(args: DeleteArguments) -> Result<(), CliError> {
+    let DeleteArguments { target: TargetArguments { name, host }, pending, version } = args;
     let pending = pending.map(|PendingPolicy::Wait| "wait");
     let query = Query::new(format!("/api/v1/destinations/{name}")).param("pending", pending).param("version", version);
     let response = Client::new(&host)?.delete(query.as_str()).await?;
@@ -253,7 +250,7 @@ async fn remove(args: RemoveArguments) -> Result<(), CliError> {
             PendingMessages { messages: 1, has_more: false } => "1 message waits until it is set again".to_owned(),
             pending => format!("{} wait until it is set again", format_pending(pending)),
         };
-        format!("removed {name}; {waiting}\n")
+        format!("deleted {name}; {waiting}\n")
     })
 }
 

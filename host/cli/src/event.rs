@@ -4,22 +4,23 @@ mod fixture;
 mod verify;
 
 use std::fmt::Write;
+use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use forebay_admin::wire;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
-use super::bulk::Bulk;
+use super::bulk::{Bulk, ReplayOptions};
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::message::message_table;
-use super::output::{NONE, Table, format_fields, format_generation, plural, sanitize_multiline};
+use super::output::{NONE, Table, format_fields, format_generation, format_headers_and_body};
+use super::run::format_run;
 use super::search::{self, EventFilter};
-use super::work_item::{ReplayOptions, format_work_item, replay};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay event list --state dead       list failed events, newest first
+  forebay event show --state dead       list failed events, newest first
   forebay event show evt_019a…          show its last failure, steps and messages
   forebay event replay evt_019a…        replay it after fixing the cause
   forebay event verify --last 100       check that re-running gives the same output";
@@ -27,21 +28,16 @@ Examples:
 /// Subcommands of `forebay event`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List events, newest first
-    #[command(
-        after_help = "Examples:\n  forebay event list --state dead\n  forebay event list --pack github --limit 10 --json"
-    )]
-    List(ListArguments),
-    /// Show one event with its work items, messages and body
+    /// List events, newest first, or show one with its runs, messages and body
     #[command(after_help = SHOW_HELP)]
     Show(ShowArguments),
-    /// Run an event's work item ahead of the rest of the queue
-    #[command(after_help = RUN_HELP)]
-    Run(ShowArguments),
-    /// Replay one finished event, or all that match the filters
+    /// Run an event ahead of the rest of the queue
+    #[command(after_help = PRIORITIZE_HELP)]
+    Prioritize(PrioritizeArguments),
+    /// Replay one finished event or run, or all events that match the filters
     #[command(after_help = REPLAY_HELP)]
     Replay(ReplayArguments),
-    /// Re-run finished work items with the same inputs and generation, and compare the outputs
+    /// Repeat finished runs with the same inputs and generation, and compare the outputs
     #[command(after_help = verify::HELP)]
     Verify(verify::Arguments),
     /// Print a stored event and its journal as a fixture for `pack test`
@@ -50,36 +46,44 @@ pub(super) enum Command {
 }
 
 const SHOW_HELP: &str = "\
-Event IDs appear in the webhook response, in `forebay event list` and in the host's log.
+Event IDs appear in the webhook response, in the list and in the host's log.
 
 Examples:
+  forebay event show --state dead
+  forebay event show --pack github --limit 10 --json
   forebay event show evt_019a…
-  forebay event show evt_019a… --json
 
 Exit code 3: the event does not exist.";
 
 const REPLAY_HELP: &str = "\
-A replay is a new work item on the same event. It runs on the active generation and emits new messages. With filters, all \
-matching dead events are replayed in source order; use --state done for those that succeeded.
+A replay is a new run of the same event. It runs on the active generation, at the end of its source's lane, and emits \
+new messages. An event ID selects the event's latest run. A run can be replayed once: repeating the command with its \
+ID shows the same replay.
+
+With filters, all matching dead events are replayed in source order; use --state done for those that succeeded.
 
 Examples:
   forebay event replay evt_019a…
+  forebay event replay run_019a… --generation 3
   forebay event replay --state dead --dry-run
   forebay event replay --pack github --failure panic --since 2d
 
-Exit code 4: a work item has not finished or has no generation to run on, or a legacy host replayed its event.";
+Exit code 4: a run has not finished or has no generation to run on, or a legacy host replayed its event.";
 
-const RUN_HELP: &str = "\
-The host claims the work item before all others if a worker is free and the limiter allows it. Lanes, delays and leases still \
-apply. To run a finished event again, use `forebay event replay`. `forebay queue peek` shows the head of the queue.
+const PRIORITIZE_HELP: &str = "\
+The host claims the run before all others if an executor is free and the limiter allows it. Lanes, delays and leases still \
+apply. To run a finished event again, use `forebay event replay`. `forebay run show --pack NAME` shows the head of the queue.
 
 Example:
-  forebay event run evt_019a…
+  forebay event prioritize evt_019a…
 
-Exit code 4: the work item cannot be claimed now; the error explains why.";
+Exit code 4: the run cannot be claimed now; the error explains why.";
 
 #[derive(Debug, Args)]
-pub(super) struct ListArguments {
+pub(super) struct ShowArguments {
+    /// Event ID; omit it to list events
+    #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
+    id: Option<EventId>,
     #[command(flatten)]
     filter: EventFilter,
     #[command(flatten)]
@@ -89,7 +93,7 @@ pub(super) struct ListArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ShowArguments {
+pub(super) struct PrioritizeArguments {
     /// Event ID
     #[arg(value_name = "ID")]
     id: EventId,
@@ -99,9 +103,9 @@ pub(super) struct ShowArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct ReplayArguments {
-    /// Event ID; omit it to select events with filters
+    /// Event ID or run ID; omit it to select events with filters
     #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
-    id: Option<EventId>,
+    id: Option<ReplayTarget>,
     #[command(flatten)]
     filter: EventFilter,
     /// Count the matches without changing anything
@@ -109,21 +113,36 @@ pub(super) struct ReplayArguments {
     dry_run: bool,
     #[command(flatten)]
     options: ReplayOptions,
-    /// Continue an interrupted run, using the token that it printed
+    /// Continue an interrupted replay, using the token that it printed
     #[arg(long, value_name = "TOKEN", conflicts_with = "id")]
     resume: Option<WorkItemId>,
     #[command(flatten)]
     host: HostArguments,
 }
 
+#[derive(Debug, Clone, Copy)]
+enum ReplayTarget {
+    Event(EventId),
+    Run(WorkItemId),
+}
+
+impl FromStr for ReplayTarget {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let target = text.parse().map(Self::Event).or_else(|_| text.parse().map(Self::Run));
+        target.map_err(|_| "expected an event ID or a run ID")
+    }
+}
+
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { filter, page, host }) => {
+        Command::Show(ShowArguments { id: None, filter, page, host }) => {
             search::list(&host, filter.into_query(), page, event_table).await
         }
-        Command::Show(args) => show(args).await,
-        Command::Run(args) => run_next(args).await,
-        Command::Replay(ReplayArguments { id: Some(id), options, host, .. }) => replay_last(id, options, host).await,
+        Command::Show(ShowArguments { id: Some(id), host, .. }) => show(id, &host).await,
+        Command::Prioritize(args) => prioritize(args).await,
+        Command::Replay(ReplayArguments { id: Some(id), options, host, .. }) => replay(id, options, &host).await,
         Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
             Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
         }
@@ -132,21 +151,27 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-async fn run_next(ShowArguments { id, host }: ShowArguments) -> Result<(), CliError> {
+async fn prioritize(PrioritizeArguments { id, host }: PrioritizeArguments) -> Result<(), CliError> {
     let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/run")).await?;
-    response.print(&host, |item: wire::WorkItem| format_work_item(&item))
+    response.print(&host, |item: wire::WorkItem| format_run(&item))
 }
 
-async fn replay_last(id: EventId, options: ReplayOptions, host: HostArguments) -> Result<(), CliError> {
-    let client = Client::new(&host)?;
-    let event: wire::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
-    match event.work_items.iter().rfind(|item| item.replayed_at.is_none()) {
-        Some(last) => replay(&last.id, options, &host).await,
-        None => {
-            let text = format!("event {id} has no work item yet: `forebay doctor` lists such events");
-            Err(CliError::NotFound(text))
+async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
+    let client = Client::new(host)?;
+    let id = match target {
+        ReplayTarget::Run(id) => id.to_string(),
+        ReplayTarget::Event(id) => {
+            let event: wire::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
+            let missing =
+                || CliError::NotFound(format!("event {id} has no run yet: `forebay doctor` lists such events"));
+            event.work_items.into_iter().rfind(|run| run.replayed_at.is_none()).ok_or_else(missing)?.id
         }
-    }
+    };
+    let response = client.post(options.query(&format!("/api/v1/work-items/{id}/replay")).as_str()).await?;
+    response.print(host, |wire::Replay { already_replayed, work_item }: wire::Replay| {
+        let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
+        format!("{outcome}\n{}", format_run(&work_item))
+    })
 }
 
 fn event_table(events: &[wire::EventSummary]) -> String {
@@ -161,7 +186,7 @@ fn event_table(events: &[wire::EventSummary]) -> String {
         "REPLAYED",
         "ATTEMPT",
         "BYTES",
-        "DELIVERY",
+        "DEDUP KEY",
         "ANOMALIES",
     ]);
     for event in events {
@@ -187,9 +212,9 @@ fn format_anomalies(names: &[String]) -> Option<String> {
     (!names.is_empty()).then(|| names.join(","))
 }
 
-async fn show(ShowArguments { id, host }: ShowArguments) -> Result<(), CliError> {
-    let response = Client::new(&host)?.get(&format!("/api/v1/events/{id}")).await?;
-    response.print(&host, |event: wire::EventDetail| format_event(&event))
+async fn show(id: EventId, host: &HostArguments) -> Result<(), CliError> {
+    let response = Client::new(host)?.get(&format!("/api/v1/events/{id}")).await?;
+    response.print(host, |event: wire::EventDetail| format_event(&event))
 }
 
 fn format_event(event: &wire::EventDetail) -> String {
@@ -201,7 +226,7 @@ fn format_event(event: &wire::EventDetail) -> String {
         ("pack", Some(&format_generation(&event.pack, event.generation))),
         ("route", Some(&event.route)),
         ("type", event.event_type.as_deref()),
-        ("delivery", Some(&event.dedup_key)),
+        ("dedup key", Some(&event.dedup_key)),
         ("duplicates", Some(&event.duplicates.to_string())),
         ("anomalies", format_anomalies(&event.anomalies).as_deref()),
         ("source", event.source_key.as_deref()),
@@ -209,7 +234,7 @@ fn format_event(event: &wire::EventDetail) -> String {
         ("sha256", Some(&event.payload_sha256)),
     ]);
     for item in &event.work_items {
-        let _ = write!(text, "\n{}", format_work_item(item));
+        let _ = write!(text, "\n{}", format_run(item));
     }
     if !event.messages.is_empty() {
         let _ = write!(text, "\n{}", message_table(&event.messages));
@@ -219,29 +244,9 @@ fn format_event(event: &wire::EventDetail) -> String {
         let fields = format_fields(&[
             ("variant", Some(&variant.received_at)),
             ("type", variant.event_type.as_deref()),
-            ("deliveries", Some(&variant.count.to_string())),
+            ("requests", Some(&variant.count.to_string())),
         ]);
         let _ = write!(text, "\n{fields}{}", format_headers_and_body(&[], &variant.body));
     }
-    text
-}
-
-/// Formats headers and a body, which the host may have redacted or truncated.
-pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire::Body) -> String {
-    let mut text = String::from("\n");
-    for header in headers {
-        let value = header.value.as_deref().unwrap_or("(redacted)");
-        let _ = writeln!(text, "{}: {}", sanitize_multiline(&header.name), sanitize_multiline(value));
-    }
-    if !headers.is_empty() {
-        text.push('\n');
-    }
-    let _ = writeln!(text, "{}", sanitize_multiline(&body.data));
-    let encoding = match body.encoding {
-        wire::Encoding::Utf8 => "",
-        wire::Encoding::Base64 => ", shown in base64",
-    };
-    let truncated = if body.truncated { ", truncated" } else { "" };
-    let _ = writeln!(text, "({}{encoding}{truncated})", plural(body.bytes, "byte"));
     text
 }

@@ -13,48 +13,35 @@ use super::output::{NONE, Table, format_fields, plural, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay lane list --degraded
-  forebay lane pause acme/sink --reason 'maintenance until 18:00'";
+  forebay lane show --degraded
+  forebay lane set acme/sink paused --reason 'maintenance until 18:00'";
 
 /// Subcommands of `forebay lane`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List the lanes on this host's shards, and all paused or closed gates
-    #[command(after_help = "Examples:\n  forebay lane list\n  forebay lane list --tenant acme")]
-    List(ListArguments),
-    /// Show a destination's lanes, optionally for one tenant
-    #[command(after_help = "Example:\n  forebay lane show acme/sink")]
-    Show(TargetArguments),
-    /// List the longest waits of ready lanes for service, as recorded by all hosts
-    #[command(after_help = "Each row covers about a minute of one shard.\n\nExample:\n  forebay lane gaps --hours 168")]
-    Gaps(GapsArguments),
-    /// Pause delivery; pending messages are retained
-    #[command(after_help = PAUSE_HELP)]
-    Pause(GateArguments),
-    /// Resume delivery on a paused or closed lane
-    #[command(
-        after_help = "Resuming a whole destination resumes the lanes of every tenant.\n\nExample:\n  forebay lane resume acme/sink"
-    )]
-    Resume(TargetArguments),
-    /// Stop delivery indefinitely; pending messages stay visible, and `resume` reopens the lane
-    #[command(after_help = CLOSE_HELP)]
-    Close(GateArguments),
+    /// List the lanes on this host's shards and all paused or closed gates, or show one in detail
+    #[command(after_help = SHOW_HELP)]
+    Show(ShowArguments),
+    /// Pause, close or reopen a lane; its pending messages are kept
+    #[command(after_help = SET_HELP)]
+    Set(SetArguments),
 }
 
-const PAUSE_HELP: &str = "\
-Takes effect on all hosts within a second and persists across restarts. In-flight attempts complete. Messages can \
-still expire while the lane is paused.
+const SHOW_HELP: &str = "\
+Examples:
+  forebay lane show --degraded
+  forebay lane show acme/sink
+  forebay lane show --gaps --hours 168";
+
+const SET_HELP: &str = "\
+Takes effect on all hosts within a second and persists across restarts. In-flight attempts complete, and waiting \
+messages can still expire. `closed` has the same effect as `paused`, but says that the stop is indefinite. Opening a \
+whole destination opens the lanes of every tenant.
 
 Examples:
-  forebay lane pause sink --reason 'maintenance until 18:00'
-  forebay lane pause acme/sink";
-
-const CLOSE_HELP: &str = "\
-Takes effect on all hosts within a second and persists across restarts. In-flight attempts complete. Messages can \
-still expire while the lane is closed.
-
-Example:
-  forebay lane close acme/sink --reason 'customer left'";
+  forebay lane set sink paused --reason 'maintenance until 18:00'
+  forebay lane set acme/sink closed --reason 'customer left'
+  forebay lane set acme/sink open";
 
 /// A `[TENANT/]DESTINATION` argument. Without a tenant, it selects all of the destination's lanes.
 #[derive(Debug, Clone)]
@@ -79,7 +66,10 @@ impl FromStr for LaneSelector {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ListArguments {
+pub(super) struct ShowArguments {
+    /// TENANT/DESTINATION, or DESTINATION for all tenants; omit it to list lanes
+    #[arg(conflicts_with_all = ["tenant", "destination", "degraded"])]
+    lane: Option<LaneSelector>,
     /// Filter by tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
@@ -89,51 +79,42 @@ pub(super) struct ListArguments {
     /// Show only lanes that are paused, closed or throttled, or whose circuit has tripped
     #[arg(long)]
     degraded: bool,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct GapsArguments {
-    /// How far to look back; records are kept for seven days
-    #[arg(long, value_name = "N", default_value_t = 24)]
+    /// List the longest waits of ready lanes for service instead, per shard and minute, from all hosts
+    #[arg(long, conflicts_with_all = ["lane", "tenant", "destination", "degraded"])]
+    gaps: bool,
+    /// How far to look back for gaps; they are kept for seven days
+    #[arg(long, value_name = "N", default_value_t = 24, requires = "gaps")]
     hours: u16,
     #[command(flatten)]
     host: HostArguments,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct TargetArguments {
+pub(super) struct SetArguments {
     /// TENANT/DESTINATION, or DESTINATION for all tenants
-    #[arg(value_name = "LANE")]
-    target: LaneSelector,
+    lane: LaneSelector,
+    /// New state of the lane's gate
+    #[arg(value_parser = ["open", "paused", "closed"])]
+    gate: String,
+    /// Reason to display in `forebay lane show`
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct GateArguments {
-    #[command(flatten)]
-    lane: TargetArguments,
-    /// Reason to display in `forebay lane list`
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
-}
-
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(ListArguments { tenant, destination, degraded, host }) => {
-            let query = query(tenant, destination).param("degraded", degraded.then_some(true));
-            Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: wire::Lanes| lane_table(&lanes))
-        }
-        Command::Show(TargetArguments { target, host }) => show(target, &host).await,
-        Command::Gaps(GapsArguments { hours, host }) => {
+        Command::Show(ShowArguments { lane: Some(lane), host, .. }) => show(lane, &host).await,
+        Command::Show(ShowArguments { gaps: true, hours, host, .. }) => {
             let query = Query::new("/api/v1/lanes/gaps").param("hours", Some(hours));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |gaps: wire::ServiceGaps| gap_table(&gaps))
         }
-        Command::Pause(GateArguments { lane, reason }) => set_gate(lane, "paused", reason).await,
-        Command::Resume(lane) => set_gate(lane, "open", None).await,
-        Command::Close(GateArguments { lane, reason }) => set_gate(lane, "closed", reason).await,
+        Command::Show(ShowArguments { tenant, destination, degraded, host, .. }) => {
+            let query = query(tenant, destination).param("degraded", degraded.then_some(true));
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: wire::Lanes| lane_table(&lanes))
+        }
+        Command::Set(args) => set_gate(args).await,
     }
 }
 
@@ -225,10 +206,10 @@ fn footer(lanes: &wire::Lanes) -> String {
     text
 }
 
-async fn set_gate(lane: TargetArguments, gate: &str, reason: Option<String>) -> Result<(), CliError> {
-    let TargetArguments { target: LaneSelector { tenant, destination }, host } = lane;
+async fn set_gate(args: SetArguments) -> Result<(), CliError> {
+    let SetArguments { lane: LaneSelector { tenant, destination }, gate, reason, host } = args;
     let (tenant, destination) = (tenant.as_ref().map(TenantName::to_string), destination.to_string());
-    let request = wire::SetGate { destination, tenant, gate: gate.to_owned(), reason };
+    let request = wire::SetGate { destination, tenant, gate, reason };
     let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
     response.print(&host, |result: wire::SetGate| {
         format!("{} is {}\n", lane_name(result.tenant.as_deref(), &result.destination), result.gate)

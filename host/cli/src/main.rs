@@ -18,21 +18,20 @@ mod event;
 mod exit;
 mod fixture;
 mod forward;
+mod help;
 mod lane;
 mod message;
 mod migrate;
 mod output;
 mod pack;
-mod queue;
-mod rejections;
-mod retention;
 mod routes;
+mod run;
 mod search;
 mod secret;
 mod serve;
 mod shard;
 mod state;
-mod stats;
+mod status;
 mod store;
 mod tenant;
 #[cfg(test)]
@@ -40,29 +39,18 @@ mod tests;
 mod time;
 mod token;
 mod usage;
-mod work_item;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use exit::CliError;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const EXIT_CODES: &str = "\
-Exit codes:
-  0  success
-  1  failure
-  2  invalid usage or configuration
-  3  not found
-  4  conflict with the object's current state
-  5  host unreachable
-  6  a comparison found a difference";
-
 /// Receive webhooks durably, run connectors on them, and deliver the messages that they emit
 #[derive(Debug, Parser)]
-#[command(name = "forebay", version, max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "forebay", version, max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -82,19 +70,14 @@ enum Command {
     /// Inspect, replay and verify events
     #[command(subcommand, after_help = event::HELP)]
     Event(event::Command),
-    /// List the URLs at which a tenant receives webhooks
+    /// Show a tenant's webhook URLs, or recently rejected webhooks
     Routes(routes::Arguments),
-    /// List recently rejected webhooks and their likely cause
-    Rejections(rejections::Arguments),
-    /// Inspect, skip and replay work items
-    #[command(subcommand, after_help = work_item::HELP)]
-    WorkItem(work_item::Command),
-    /// View and delete the state that packs keep per source
+    /// Inspect a pack's queue and its runs, and skip dead runs
+    #[command(subcommand, after_help = run::HELP)]
+    Run(run::Command),
+    /// Inspect and delete the state that packs keep per source
     #[command(subcommand, after_help = state::HELP)]
     State(state::Command),
-    /// Inspect a pack's queue
-    #[command(subcommand, after_help = queue::HELP)]
-    Queue(queue::Command),
     /// Send, inspect, cancel, reschedule and redrive outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
@@ -110,25 +93,22 @@ enum Command {
     /// Manage the credentials that the host sends to destinations
     #[command(subcommand, after_help = credential::HELP)]
     Credential(credential::Command),
-    /// Inspect, pause, close and resume Destination Lanes
+    /// Inspect, pause and resume delivery to destinations
     #[command(subcommand, after_help = lane::HELP)]
     Lane(lane::Command),
-    /// Inspect and checkpoint Delay Shards
+    /// Checkpoint Delay Shards, or change their number
     #[command(subcommand, after_help = shard::HELP)]
     Shard(shard::Command),
     /// Move from a worker that polls an inbox table to a pack
-    #[command(subcommand, after_help = cutover::HELP)]
-    Cutover(cutover::Command),
-    /// Create, list and revoke API tokens
+    Cutover(cutover::Arguments),
+    /// Create and delete API tokens
     #[command(subcommand, after_help = token::HELP)]
     Token(token::Command),
-    /// List who changed what through the API
+    /// Show who changed what through the API
     Audit(audit::Arguments),
-    /// Count work items and messages by state
-    Stats(stats::Arguments),
-    /// Show retention periods and cleanup progress
-    Retention(retention::Arguments),
-    /// Apply schema migrations and repair missing work items
+    /// Count runs and messages, or report on traffic, shards or retention
+    Status(status::Arguments),
+    /// Apply schema migrations and repair missing runs
     #[command(after_help = migrate::HELP)]
     Migrate(store::StoreArguments),
     /// Back up the embedded store, even while a host is running
@@ -146,7 +126,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match help::with_overview(Cli::command()).try_get_matches().and_then(|args| Cli::from_arg_matches(&args))
+    {
         Ok(cli) => cli,
         Err(error) => return usage::report(&error),
     };
@@ -172,10 +153,8 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Pack(command) => pack::run(command).await,
         Command::Event(command) => event::run(command).await,
         Command::Routes(args) => routes::run(args).await,
-        Command::Rejections(args) => rejections::run(args).await,
-        Command::WorkItem(command) => work_item::run(command).await,
+        Command::Run(command) => run::run(command).await,
         Command::State(command) => state::run(command).await,
-        Command::Queue(command) => queue::run(command).await,
         Command::Message(command) => message::run(command).await,
         Command::Tenant(command) => tenant::run(command).await,
         Command::Secret(command) => secret::run(command).await,
@@ -183,16 +162,15 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Credential(command) => credential::run(command).await,
         Command::Lane(command) => lane::run(command).await,
         Command::Shard(command) => shard::run(command).await,
-        Command::Cutover(command) => cutover::run(command).await,
+        Command::Cutover(args) => cutover::run(args).await,
         Command::Token(command) => token::run(command).await,
         Command::Audit(args) => audit::run(args).await,
-        Command::Stats(args) => stats::run(args).await,
-        Command::Retention(args) => retention::run(args).await,
+        Command::Status(args) => status::run(args).await,
         Command::Migrate(args) => migrate::run(args).await,
         Command::Backup(args) => backup::backup(args).await,
         Command::Restore(args) => backup::restore(args).await,
         Command::Doctor(args) => doctor::run(args).await,
         Command::Config(args) => config::run(args),
-        Command::Completions(args) => completions::run(&args),
+        Command::Completions(args) => completions::run(&args, Cli::command()),
     }
 }

@@ -11,15 +11,14 @@ use forebay_store::Resolution;
 
 use super::bulk::Bulk;
 use super::client::{Client, HostArguments};
-use super::event::format_headers_and_body;
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, format_generation, plural};
+use super::output::{NONE, Table, format_fields, format_generation, format_headers_and_body, plural};
 use super::search::{self, MessageFilter};
-use super::time::parse_delay_ms;
+use super::time::{parse_delay_ms, parse_time};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay message list --state retry_wait     list messages whose last attempt failed
+  forebay message show --state retry_wait     list messages whose last attempt failed
   forebay message why msg_019a…               explain why a message has not been sent
   forebay message redrive --state dead        resend all dead messages";
 
@@ -28,12 +27,9 @@ Examples:
 pub(super) enum Command {
     /// Send or schedule a message, or a batch
     Send(Box<send::Arguments>),
-    /// List messages, newest first
-    #[command(after_help = LIST_HELP)]
-    List(ListArguments),
-    /// Show one message and its attempt log
-    #[command(after_help = "Example:\n  forebay message show msg_019a…")]
-    Show(TargetArguments),
+    /// List messages, newest first, or show one with its attempts
+    #[command(after_help = SHOW_HELP)]
+    Show(ShowArguments),
     /// Cancel one pending message, or all that match the filters
     #[command(after_help = CANCEL_HELP)]
     Cancel(SelectionArguments),
@@ -51,10 +47,11 @@ pub(super) enum Command {
     Resolve(ResolveArguments),
 }
 
-const LIST_HELP: &str = "\
+const SHOW_HELP: &str = "\
 Examples:
-  forebay message list --state scheduled
-  forebay message list --event evt_019a…";
+  forebay message show --state scheduled
+  forebay message show --event evt_019a…
+  forebay message show msg_019a…";
 
 const CANCEL_HELP: &str = "\
 Examples:
@@ -127,7 +124,10 @@ pub(super) struct ResolveArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ListArguments {
+pub(super) struct ShowArguments {
+    /// Message ID; omit it to list messages
+    #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
+    id: Option<MessageId>,
     #[command(flatten)]
     filter: MessageFilter,
     #[command(flatten)]
@@ -170,10 +170,10 @@ struct DueTime {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Send(args) => send::run(*args).await,
-        Command::List(ListArguments { filter, page, host }) => {
+        Command::Show(ShowArguments { id: None, filter, page, host }) => {
             search::list(&host, filter.into_query(), page, message_table).await
         }
-        Command::Show(TargetArguments { id, host }) => {
+        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}")).await?;
             response.print(&host, format_message)
         }
@@ -219,11 +219,6 @@ fn format_diagnosis(diagnosis: &wire::MessageDiagnosis) -> String {
         ("why", Some(&diagnosis.explanation)),
         ("advice", diagnosis.advice.as_deref()),
     ])
-}
-
-/// Parses an RFC 3339 timestamp.
-fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
-    text.parse().map_err(|_| "use an RFC 3339 time like 2030-01-31T08:00:00Z, less than ten years away".to_owned())
 }
 
 /// Formats messages as a table.
@@ -276,7 +271,7 @@ fn format_message(message: wire::MessageDetail) -> String {
         ("message", Some(&summary.id)),
         ("type", summary.event_type.as_deref()),
         ("event", summary.event_id.as_deref()),
-        ("work item", summary.work_item_id.as_deref()),
+        ("run", summary.work_item_id.as_deref()),
         ("tenant", Some(&summary.tenant)),
         ("destination", Some(&summary.destination)),
         ("adapter", Some(&summary.adapter)),

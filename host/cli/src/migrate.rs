@@ -1,4 +1,4 @@
-//! `forebay migrate`: applies schema migrations, creates missing work items and repairs counters.
+//! `forebay migrate`: applies schema migrations, creates missing runs and repairs counters.
 //!
 //! Works on a shared database, or on a data directory that is not in use.
 
@@ -18,7 +18,7 @@ use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
 Applies pending migrations to a shared database, or to a data directory that is not in use, as startup would. Then \
-creates missing work items and repairs counters. Migrations cannot be reverted, so take a backup first.
+creates missing runs and repairs counters. Migrations cannot be reverted, so take a backup first.
 
 Examples:
   forebay migrate --data /var/lib/forebay
@@ -29,9 +29,9 @@ struct Report {
     from: i64,
     to: i64,
     applied: Vec<AppliedMigration>,
-    /// Number of missing work items created.
+    /// Number of missing runs created.
     repaired: u64,
-    /// Number of events that still have no work item.
+    /// Number of events that still have no run.
     uncovered: u64,
     /// Number of counters corrected.
     recounted: usize,
@@ -52,7 +52,7 @@ pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
     match repair.coverage.skipped {
         0 => Ok(()),
         remaining => Err(CliError::Failed(format!(
-            "{remaining} events still have no work item: their tenant or pack generation is missing from the store"
+            "{remaining} events still have no run: their tenant or pack generation is missing from the store"
         ))),
     }
 }
@@ -78,7 +78,7 @@ fn format_text(report: &MigrationReport, repair: &RepairReport) -> String {
         }
     };
     if repair.coverage.repaired > 0 {
-        let _ = writeln!(text, "{} missing work items created", repair.coverage.repaired);
+        let _ = writeln!(text, "{} missing runs created", repair.coverage.repaired);
     }
     for CounterMismatch { name, value, rows } in &repair.corrected_counters {
         let _ = writeln!(text, "{name}: corrected counter from {value} to {rows}");

@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 
+use forebay_admin::wire;
+
 /// Length at which table cells are truncated.
 const CELL_CHARS_MAX: usize = 60;
 /// Placeholder for a missing value.
@@ -69,6 +71,26 @@ pub(super) fn format_fields(pairs: &[(&str, Option<&str>)]) -> String {
             let _ = writeln!(text, "{name:<width$}  {}", sanitize(value));
         }
     }
+    text
+}
+
+/// Formats headers and a body, which the host may have redacted or truncated.
+pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire::Body) -> String {
+    let mut text = String::from("\n");
+    for header in headers {
+        let value = header.value.as_deref().unwrap_or("(redacted)");
+        let _ = writeln!(text, "{}: {}", sanitize_multiline(&header.name), sanitize_multiline(value));
+    }
+    if !headers.is_empty() {
+        text.push('\n');
+    }
+    let _ = writeln!(text, "{}", sanitize_multiline(&body.data));
+    let encoding = match body.encoding {
+        wire::Encoding::Utf8 => "",
+        wire::Encoding::Base64 => ", shown in base64",
+    };
+    let truncated = if body.truncated { ", truncated" } else { "" };
+    let _ = writeln!(text, "({}{encoding}{truncated})", plural(body.bytes, "byte"));
     text
 }
 

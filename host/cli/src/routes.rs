@@ -1,40 +1,79 @@
-//! `forebay routes`: lists the URLs at which a tenant receives webhooks.
+//! `forebay routes`: lists the URLs at which a tenant receives webhooks, or the webhooks that were rejected.
 
 use clap::Args;
-use forebay_admin::wire::Routes;
-use forebay_core::model::names::TenantName;
+use forebay_admin::wire::{Rejection, Rejections, Routes};
+use forebay_core::model::names::{RouteName, TenantName};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, sanitize};
+use super::output::{NONE, Table, format_fields, sanitize};
 
 const HELP: &str = "\
 URLs start with `intake.public_url`, or else with the listener's address.
 
+Each host keeps its own log of rejections in memory. Header values and bodies are never recorded.
+
 Examples:
-  forebay routes --tenant acme";
+  forebay routes --tenant acme
+  forebay routes --rejections
+  forebay routes --rejections --tenant acme --route github --json";
 
 /// Arguments for `forebay routes`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Tenant whose routes to list
-    #[arg(long, value_name = "NAME", default_value = "default")]
-    tenant: TenantName,
+    /// Filter by tenant; the URLs are otherwise those of `default`
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
+    /// List recently rejected webhooks and their likely cause
+    #[arg(long)]
+    rejections: bool,
+    /// Filter the rejections by route
+    #[arg(long, value_name = "NAME", requires = "rejections")]
+    route: Option<RouteName>,
+    /// Maximum number of rejections
+    #[arg(long, value_name = "N", requires = "rejections")]
+    #[arg(default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: u32,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { tenant, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new("/api/v1/routes").param("tenant", Some(tenant));
-    Client::new(&host)?.get(query.as_str()).await?.print(&host, |routes: Routes| {
-        let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
-        let mut problems = String::new();
-        for route in &routes.items {
-            table.row([&route.url, &route.pack, &route.verification, route.secret.as_deref().unwrap_or(NONE)]);
-            problems
-                .extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
-        }
-        table.render() + &problems
-    })
+pub(super) async fn run(Arguments { tenant, rejections, route, limit, host }: Arguments) -> Result<(), CliError> {
+    let client = Client::new(&host)?;
+    if rejections {
+        let query = Query::new("/api/v1/rejections").param("tenant", tenant).param("route", route);
+        return client.get(query.param("limit", Some(limit)).as_str()).await?.print(&host, format_rejections);
+    }
+    let query =
+        Query::new("/api/v1/routes").param("tenant", Some(tenant.as_ref().map_or("default", TenantName::as_str)));
+    client.get(query.as_str()).await?.print(&host, format_routes)
+}
+
+fn format_routes(Routes { items, .. }: Routes) -> String {
+    let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
+    let mut problems = String::new();
+    for route in &items {
+        table.row([&route.url, &route.pack, &route.verification, route.secret.as_deref().unwrap_or(NONE)]);
+        problems.extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
+    }
+    table.render() + &problems
+}
+
+fn format_rejections(Rejections { items }: Rejections) -> String {
+    if items.is_empty() {
+        return "no matching rejections since this host started\n".to_owned();
+    }
+    items.into_iter().map(format_rejection).collect::<Vec<_>>().join("\n")
+}
+
+fn format_rejection(entry: Rejection) -> String {
+    let route = entry.tenant.zip(entry.route).map(|(tenant, route)| format!("{tenant}/{route}"));
+    format_fields(&[
+        ("route", route.as_deref()),
+        ("response", Some(&format!("{} {}", entry.status, entry.reason))),
+        ("requests", Some(&format!("{}, last at {}", entry.count, entry.last_at))),
+        ("headers", Some(&entry.header_names.join(", "))),
+        ("likely cause", Some(&entry.likely_cause)),
+    ])
 }

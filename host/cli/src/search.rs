@@ -1,4 +1,4 @@
-//! Search filters and pagination, shared by the `list` commands and the bulk operations.
+//! Search filters and pagination, shared by the commands that list and the bulk operations.
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
@@ -17,34 +17,48 @@ use super::exit::CliError;
 use super::output::{next_page_hint, print, print_json};
 use super::time::parse_time_or_age;
 
-/// Maximum number of pages that `list` requests before it prints a cursor. Covers two million rows.
+/// Maximum number of pages that [`list`] requests before it prints a cursor. Covers two million rows.
 const LIST_PAGES_MAX: usize = 100;
 
+/// The filters that every search has.
 #[derive(Debug, Args)]
-#[group(id = "filter")]
-pub(super) struct EventFilter {
+pub(super) struct Scope {
     /// Filter by tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
+    /// Filter by creation time: at or after this RFC 3339 time or age, such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    since: Option<Timestamp>,
+    /// Filter by creation time: before this time or age
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    until: Option<Timestamp>,
+}
+
+impl Scope {
+    pub(super) fn into_query(self, path: &str) -> Query {
+        Query::new(path).param("tenant", self.tenant).param("since", self.since).param("until", self.until)
+    }
+}
+
+// Clap does not fill the group of a struct that flattens another, so both filters list their arguments.
+#[derive(Debug, Args)]
+#[group(id = "filter", args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "state", "failure"])]
+pub(super) struct EventFilter {
+    #[command(flatten)]
+    scope: Scope,
     /// Filter by pack
     #[arg(long, value_name = "NAME")]
     pub(super) pack: Option<PackName>,
     /// Filter by route
     #[arg(long, value_name = "NAME")]
     route: Option<RouteName>,
-    /// Filter by time received: at or after this RFC 3339 time or age, such as 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    since: Option<Timestamp>,
-    /// Filter by time received: before this time or age
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    until: Option<Timestamp>,
     /// Filter by event type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
     /// Filter by dedup key or source key
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Filter by the state of the latest work item
+    /// Filter by the state of the latest run
     #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(WorkState::ALL.map(WorkState::as_str)))]
     pub(super) state: Option<String>,
     /// Filter by the class of its most recent failure
@@ -58,12 +72,10 @@ fn failure_classes() -> PossibleValuesParser {
 
 impl EventFilter {
     pub(super) fn into_query(self) -> Query {
-        Query::new("/api/v1/events")
-            .param("tenant", self.tenant)
+        self.scope
+            .into_query("/api/v1/events")
             .param("pack", self.pack)
             .param("route", self.route)
-            .param("since", self.since)
-            .param("until", self.until)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("state", self.state)
@@ -72,23 +84,16 @@ impl EventFilter {
 }
 
 #[derive(Debug, Args)]
-#[group(id = "filter")]
+#[group(id = "filter", args = ["tenant", "since", "until", "destination", "event", "event_type", "key", "state", "failure"])]
 pub(super) struct MessageFilter {
-    /// Filter by tenant
-    #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
+    #[command(flatten)]
+    scope: Scope,
     /// Filter by destination
     #[arg(long, value_name = "NAME")]
     destination: Option<DestinationName>,
     /// Filter by originating event
     #[arg(long, value_name = "ID")]
     event: Option<EventId>,
-    /// Filter by time emitted: at or after this RFC 3339 time or age, such as 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    since: Option<Timestamp>,
-    /// Filter by time emitted: before this time or age
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
-    until: Option<Timestamp>,
     /// Filter by event type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
@@ -105,12 +110,10 @@ pub(super) struct MessageFilter {
 
 impl MessageFilter {
     pub(super) fn into_query(self) -> Query {
-        Query::new("/api/v1/messages")
-            .param("tenant", self.tenant)
+        self.scope
+            .into_query("/api/v1/messages")
             .param("destination", self.destination)
             .param("event", self.event)
-            .param("since", self.since)
-            .param("until", self.until)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("state", self.state)
@@ -118,8 +121,9 @@ impl MessageFilter {
     }
 }
 
-/// Pagination options of a `list` command.
+/// Pagination options of a list.
 #[derive(Debug, Args)]
+#[group(id = "page")]
 pub(super) struct Page {
     /// Continue after this cursor, which the previous page printed
     #[arg(long, value_name = "CURSOR")]

@@ -14,18 +14,18 @@ Stored secrets are encrypted, cannot be read back, and take precedence over file
 
 Examples:
   forebay secret set github --tenant acme
-  forebay secret list --tenant acme
-  forebay secret remove github --tenant acme";
+  forebay secret show --tenant acme
+  forebay secret delete github --tenant acme";
 
 /// Subcommands of `forebay secret`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List a tenant's stored secrets
-    List(Owner),
+    /// List a tenant's stored secrets, without their values
+    Show(Owner),
     /// Create or replace a secret from standard input: one value per line, newest first
     Set(Target),
     /// Delete a stored secret
-    Remove(Target),
+    Delete(Target),
 }
 
 #[derive(Debug, Args)]
@@ -46,11 +46,11 @@ pub(super) struct Target {
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
-    let (Command::List(owner) | Command::Set(Target { owner, .. }) | Command::Remove(Target { owner, .. })) = &command;
+    let (Command::Show(owner) | Command::Set(Target { owner, .. }) | Command::Delete(Target { owner, .. })) = &command;
     let Owner { tenant, host } = owner;
     let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{tenant}/secrets"));
     match &command {
-        Command::List(_) => {
+        Command::Show(_) => {
             let list = client.get_all(Query::new(path)).await?;
             Ok(if host.json { print_json(&list) } else { print(&secret_table(&list.items)) }?)
         }
@@ -61,8 +61,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
                 .await?
                 .print(host, |secret| secret_table(&[secret]))
         }
-        Command::Remove(Target { name, .. }) => {
-            client.delete(&format!("{path}/{name}")).await?.print(host, |_: StoredSecret| format!("removed {name}\n"))
+        Command::Delete(Target { name, .. }) => {
+            client.delete(&format!("{path}/{name}")).await?.print(host, |_: StoredSecret| format!("deleted {name}\n"))
         }
     }
 }

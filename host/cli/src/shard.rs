@@ -1,6 +1,4 @@
-//! `forebay shard`: lists Delay Shards, triggers checkpoints and changes the number of shards.
-
-use std::fmt::Write;
+//! `forebay shard`: checkpoints Delay Shards and changes their number.
 
 use clap::{Args, Subcommand};
 use forebay_admin::wire;
@@ -8,22 +6,18 @@ use forebay_store::{SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
-use super::output::{NONE, Table, print, print_json, sanitize};
+use super::output::{print, print_json};
 use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
-Examples:
-  forebay shard list
+`forebay status shards` lists the shards.
+
+Example:
   forebay shard checkpoint 0";
 
 /// Subcommands of `forebay shard`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List Delay Shards with their owner, epoch, progress and latest checkpoint
-    #[command(
-        after_help = "Progress is only shown for shards that this host owns.\n\nExamples:\n  forebay shard list\n  forebay shard list --json"
-    )]
-    List(HostArguments),
     /// Checkpoint a shard; must be sent to the host that owns it
     #[command(after_help = "Example:\n  forebay shard checkpoint 0")]
     Checkpoint(CheckpointArguments),
@@ -61,75 +55,14 @@ pub(super) struct CheckpointArguments {
 }
 
 fn parse_shard(text: &str) -> Result<u16, String> {
-    text.parse().map_err(|_| "expected a shard number; see `forebay shard list`".to_owned())
+    text.parse().map_err(|_| "expected a shard number; see `forebay status shards`".to_owned())
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List(host) => list(host).await,
         Command::Checkpoint(args) => checkpoint(args).await,
         Command::Resize(args) => resize(*args).await,
     }
-}
-
-async fn list(host: HostArguments) -> Result<(), CliError> {
-    let response = Client::new(&host)?.get("/api/v1/shards").await?;
-    response.print(&host, |shards: wire::Shards| shard_table(&shards.items))
-}
-
-fn shard_table(shards: &[wire::Shard]) -> String {
-    let mut table = Table::new([
-        "SHARD",
-        "OWNER",
-        "EPOCH",
-        "LEASED UNTIL",
-        "APPLIED",
-        "LAG",
-        "PENDING",
-        "IN FLIGHT",
-        "LANES",
-        "CHECKPOINT",
-        "BLOCKED",
-    ]);
-    for shard in shards {
-        let local_stat = |value: fn(&wire::LocalShardStatus) -> u64| match &shard.local {
-            Some(local) => value(local).to_string(),
-            None => NONE.to_owned(),
-        };
-        table.row([
-            &shard.shard.to_string(),
-            shard.owner.as_deref().unwrap_or(NONE),
-            &shard.epoch.to_string(),
-            &shard.lease_until,
-            &local_stat(|local| local.applied),
-            &local_stat(|local| local.lag),
-            &local_stat(|local| local.pending),
-            &local_stat(|local| local.in_flight),
-            &local_stat(|local| local.lanes),
-            shard.checkpoint.as_ref().map_or(NONE, |checkpoint| checkpoint.created_at.as_str()),
-            &format_blocked(shard.local.as_ref()),
-        ]);
-    }
-    let mut text = table.render();
-    for shard in shards {
-        let number = shard.shard;
-        for wire::HostWithdrawal { host, until, reason } in &shard.withdrawals {
-            let line = format!("host {host} failed to open shard {number} and will retry after {until}: {reason}");
-            let _ = writeln!(text, "{}", sanitize(&line));
-        }
-        if let Some(fault) = &shard.fault {
-            let _ = writeln!(text, "{}", sanitize(&fault.describe(number)));
-        }
-    }
-    text
-}
-
-/// Formats the reason a shard is blocked, and any resources under pressure.
-fn format_blocked(local: Option<&wire::LocalShardStatus>) -> String {
-    let Some(local) = local else { return NONE.to_owned() };
-    let pressure = local.pressure.iter().map(|entry| format!("{} {}", entry.resource, entry.level));
-    let reasons: Vec<String> = local.blocked_by.iter().cloned().chain(pressure).collect();
-    if reasons.is_empty() { NONE.to_owned() } else { reasons.join(", ") }
 }
 
 async fn checkpoint(CheckpointArguments { shard, host }: CheckpointArguments) -> Result<(), CliError> {
@@ -139,7 +72,7 @@ async fn checkpoint(CheckpointArguments { shard, host }: CheckpointArguments) ->
             format!("checkpointed shard {shard}: {} bytes at feed sequence {}\n", checkpoint.bytes, checkpoint.applied)
         }
         None => {
-            format!("checkpoint of shard {shard} is in progress; check `forebay shard list`\n")
+            format!("checkpoint of shard {shard} is in progress; check `forebay status shards`\n")
         }
     })
 }

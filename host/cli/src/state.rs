@@ -1,18 +1,17 @@
-//! `forebay state`: views and deletes what packs remember about their sources.
+//! `forebay state`: inspects and deletes what packs remember about their sources.
 
 use clap::{Args, Subcommand};
 use forebay_admin::wire;
 use forebay_core::model::names::{PackName, TenantName};
 
 use super::client::{Client, HostArguments, Query};
-use super::event::format_headers_and_body;
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields};
+use super::output::{NONE, Table, format_fields, format_headers_and_body};
 use super::search;
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay state list pr-bot --tenant acme
+  forebay state show pr-bot --tenant acme
   forebay state delete poller issues --tenant acme    reset the cursor of the schedule `issues`";
 
 const DELETE_HELP: &str = "\
@@ -26,20 +25,25 @@ Exit code 3: the source has no state.";
 /// Subcommands of `forebay state`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List the sources of a pack that have state
-    #[command(after_help = "Example:\n  forebay state list pr-bot --tenant acme")]
-    List {
+    /// List the sources of a pack that have state, or show the state of one
+    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --tenant acme")]
+    Show {
         #[command(flatten)]
         owner: OwnerArguments,
+        /// Source key, or the name of a schedule; omit it to list the sources
+        #[arg(conflicts_with = "page")]
+        key: Option<String>,
         #[command(flatten)]
         page: search::Page,
     },
-    /// Show the state of one source
-    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --tenant acme")]
-    Show(SourceArguments),
     /// Delete the state of one source, and print it
     #[command(after_help = DELETE_HELP)]
-    Delete(SourceArguments),
+    Delete {
+        #[command(flatten)]
+        owner: OwnerArguments,
+        /// Source key, or the name of a schedule
+        key: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -54,15 +58,6 @@ pub(super) struct OwnerArguments {
     host: HostArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct SourceArguments {
-    #[command(flatten)]
-    owner: OwnerArguments,
-    /// Source key, or the name of a schedule
-    #[arg(value_name = "KEY")]
-    key: String,
-}
-
 impl OwnerArguments {
     fn query(&self, path: &str) -> Query {
         Query::new(path).param("tenant", Some(&self.tenant)).param("pack", Some(&self.pack))
@@ -71,14 +66,14 @@ impl OwnerArguments {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::List { owner, page } => {
+        Command::Show { owner, key: None, page } => {
             search::list(&owner.host, owner.query("/api/v1/states"), page, state_table).await
         }
-        Command::Show(SourceArguments { owner, key }) => {
+        Command::Show { owner, key: Some(key), .. } => {
             let query = owner.query("/api/v1/state").param("key", Some(key));
             Client::new(&owner.host)?.get(query.as_str()).await?.print(&owner.host, |state| format_state(&state))
         }
-        Command::Delete(SourceArguments { owner, key }) => {
+        Command::Delete { owner, key } => {
             let query = owner.query("/api/v1/state").param("key", Some(key));
             let response = Client::new(&owner.host)?.delete(query.as_str()).await?;
             response.print(&owner.host, |state| format!("deleted\n{}", format_state(&state)))

@@ -7,18 +7,16 @@ use forebay_admin::wire::{Erasure, Tenant, TenantSettings};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 
-use crate::client::{Client, HostArguments, Query};
+use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table, format_fields, print, print_json};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay tenant create acme --packs github,dunning
-  forebay tenant set acme --weight 4
-  forebay tenant list --state suspended
+  forebay tenant set acme --packs github,dunning --weight 4
+  forebay tenant set acme --state suspended
+  forebay tenant show --state suspended
   forebay tenant show acme
-  forebay tenant suspend acme
-  forebay tenant resume acme
   forebay tenant delete acme --yes";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,24 +24,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `forebay tenant`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List tenants
-    List {
+    /// List tenants, or show one and the progress of its deletion
+    Show {
+        /// Tenant name; omit it to list tenants
+        name: Option<TenantName>,
         /// Filter by state
-        #[arg(long, value_parser = ["active", "suspended", "deleting"])]
+        #[arg(long, value_parser = ["active", "suspended", "deleting"], conflicts_with = "name")]
         state: Option<String>,
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Show a tenant, and the progress of its deletion
-    Show(Target),
-    /// Create a tenant on all hosts
-    Create(SetArguments),
-    /// Change a tenant's weight or packs
+    /// Create, change, suspend or resume a tenant on all hosts
     Set(SetArguments),
-    /// Hold a tenant's deliveries, timers and schedules; its webhooks are still accepted
-    Suspend(Target),
-    /// Resume a suspended tenant
-    Resume(Target),
     /// Delete a tenant and erase all of its data, including undelivered messages
     Delete {
         #[command(flatten)]
@@ -69,7 +61,7 @@ pub(super) struct Target {
 pub(super) struct SetArguments {
     #[command(flatten)]
     target: Target,
-    /// Share of the workers and deliveries while tenants compete, from 1 to 1000
+    /// Share of the executors and deliveries while tenants compete, from 1 to 1000
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
     /// Serve only the routes and schedules of these packs, separated by commas; '' for none
@@ -78,6 +70,12 @@ pub(super) struct SetArguments {
     /// Serve all packs, including future ones (the default). A tenant created at runtime gets no forwards this way
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
+    /// Suspend or resume an existing tenant; suspension holds its deliveries, timers and schedules, but not its webhooks
+    #[arg(long, value_parser = ["active", "suspended"])]
+    state: Option<String>,
+    /// Fail if the tenant already exists
+    #[arg(long, conflicts_with = "state")]
+    new: bool,
 }
 
 impl Target {
@@ -105,32 +103,43 @@ impl SetArguments {
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
-    let (target, response) = match &command {
-        Command::List { state, host } => {
-            let list = Client::new(host)?.get_all(Query::new("/api/v1/tenants").param("state", state.as_ref())).await?;
-            return Ok(if host.json { print_json(&list) } else { print(&tenant_table(&list.items)) }?);
+    match command {
+        Command::Show { name: None, state, host } => {
+            let list = Client::new(&host)?.get_all(Query::new("/api/v1/tenants").param("state", state)).await?;
+            Ok(if host.json { print_json(&list) } else { print(&tenant_table(&list.items)) }?)
         }
-        Command::Show(target) => (target, target.client()?.get(&target.path("")).await?),
-        Command::Create(args @ SetArguments { target, .. }) => {
-            if let Some(Tenant { name, state, .. }) = target.find().await? {
-                return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
-            }
-            (target, target.client()?.put(&target.path(""), &args.settings()).await?)
+        Command::Show { name: Some(name), host, .. } => {
+            let target = Target { name, host };
+            target.client()?.get(&target.path("")).await?.print(&target.host, |tenant| format_tenant(&tenant))
         }
-        Command::Set(args @ SetArguments { target, .. }) => {
-            (target, target.client()?.patch(&target.path(""), &args.settings()).await?)
-        }
-        Command::Suspend(target) => (target, target.client()?.post(&target.path("/suspend")).await?),
-        Command::Resume(target) => (target, target.client()?.post(&target.path("/resume")).await?),
+        Command::Set(args) => set(&args).await?.print(&args.target.host, |tenant| format_tenant(&tenant)),
         Command::Delete { target, no_wait, .. } => {
             let response = target.client()?.delete(&target.path("")).await?;
-            if !no_wait {
-                return follow_erasure(target).await;
+            if no_wait {
+                response.print(&target.host, |tenant| format_tenant(&tenant))
+            } else {
+                follow_erasure(&target).await
             }
-            (target, response)
         }
+    }
+}
+
+async fn set(args: &SetArguments) -> Result<ApiResponse, CliError> {
+    let (target, settings) = (&args.target, args.settings());
+    let client = target.client()?;
+    let response = match target.find().await? {
+        Some(Tenant { name, state, .. }) if args.new => {
+            return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
+        }
+        // Suspending a mistyped name must fail instead of creating a tenant.
+        None if args.state.is_none() => client.put(&target.path(""), &settings).await?,
+        _ => client.patch(&target.path(""), &settings).await?,
     };
-    response.print(&target.host, |tenant| format_tenant(&tenant))
+    match args.state.as_deref() {
+        Some("suspended") => client.post(&target.path("/suspend")).await,
+        Some(_) => client.post(&target.path("/resume")).await,
+        None => Ok(response),
+    }
 }
 
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {

@@ -1,3 +1,5 @@
+mod documentation;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -115,18 +117,18 @@ fn missing_argument_error_lists_alternatives() {
 #[test]
 fn parses_valid_commands() {
     let event = "evt_0192f00000007000800000000000000a";
-    let work_item = "run_0192f00000007000800000000000000a";
+    let run = "run_0192f00000007000800000000000000a";
     let id = "msg_0192f00000007000800000000000000a";
     for line in [
         "forebay serve",
         "forebay serve --config f.toml --data d --intake 127.0.0.1:0 --admin 127.0.0.1:0 --pack a.fpk --pack b.fpk --secrets s",
-        "forebay event list --tenant acme --pack github --route github --state dead --limit 5 --json",
+        "forebay event show --tenant acme --pack github --route github --state dead --limit 5 --json",
         &format!("forebay event show {event} --admin http://127.0.0.1:9"),
-        &format!("forebay work-item show {work_item}"),
-        &format!("forebay work-item skip {work_item}"),
-        &format!("forebay work-item replay {work_item} --json"),
+        &format!("forebay run show {run}"),
+        &format!("forebay run skip {run}"),
+        &format!("forebay event replay {run} --json"),
         &format!("forebay event replay {event} --json"),
-        &format!("forebay message list --destination crm --state retry_wait --event {event} --after {id}"),
+        &format!("forebay message show --destination crm --state retry_wait --event {event} --after {id}"),
         &format!("forebay message show {id} --json"),
         &format!("forebay message cancel {id}"),
         &format!("forebay message reschedule {id} --at 2030-01-31T08:00:00Z"),
@@ -134,15 +136,18 @@ fn parses_valid_commands() {
         &format!("forebay message why {id} --json"),
         &format!("forebay message redrive {id}"),
         "forebay message redrive --destination sink --json",
+        "forebay message redrive --tenant acme",
+        "forebay event replay --since 2h",
+        "forebay credential show --tenant acme",
         &format!("forebay message resolve {id} --as published"),
-        "forebay lane list --tenant acme --destination sink --json",
+        "forebay lane show --tenant acme --destination sink --json",
         "forebay lane show acme/sink",
-        "forebay lane pause sink --reason maintenance",
-        "forebay lane resume sink",
-        "forebay lane close acme/sink --json",
-        "forebay shard list --json",
-        "forebay stats --json",
-        "forebay retention --json",
+        "forebay lane set sink paused --reason maintenance",
+        "forebay lane set sink open",
+        "forebay lane set acme/sink closed --json",
+        "forebay status shards --json",
+        "forebay status --json",
+        "forebay status retention --json",
         "forebay migrate --data d --json",
         "forebay doctor --config f.toml --data d --pack a.fpk --secrets s --admin http://127.0.0.1:9 --json",
         "forebay config --check f.toml",
@@ -159,9 +164,9 @@ fn rejects_invalid_commands() {
         "forebay",
         "forebay sevre",
         "forebay event show 42",
-        "forebay event list --state finished",
-        "forebay event list --tenant Acme",
-        "forebay event list --limit 0",
+        "forebay event show --state finished",
+        "forebay event show --tenant Acme",
+        "forebay event show --limit 0",
         &format!("forebay message reschedule {id}"),
         &format!("forebay message reschedule {id} --in 90s --at 2030-01-31T08:00:00Z"),
         &format!("forebay message reschedule {id} --at tomorrow"),
@@ -170,12 +175,21 @@ fn rejects_invalid_commands() {
         "forebay message redrive",
         "forebay message cancel",
         "forebay event replay --generation 2",
-        "forebay event list --since yesterday",
+        "forebay event show --since yesterday",
         &format!("forebay message cancel {id} --dry-run"),
         &format!("forebay message redrive {id} --destination sink"),
         &format!("forebay message resolve {id} --as lost"),
-        "forebay lane pause Acme/sink",
-        "forebay lane show",
+        "forebay lane set Acme/sink paused",
+        "forebay lane show sink --gaps",
+        "forebay lane show --hours 3",
+        "forebay lane set sink",
+        "forebay status shards --exact",
+        "forebay routes --route github",
+        "forebay credential show crm",
+        "forebay cutover orders --lease 5m",
+        "forebay pack activate orders@latest",
+        &format!("forebay message show {id} --limit 5"),
+        &format!("forebay message show {id} --since 2h"),
         "forebay config",
         "forebay config --reference --check f.toml",
     ] {
@@ -202,10 +216,10 @@ fn output_is_aligned_and_sanitized() {
     "#]]
     .assert_eq(&table.render());
     expect![[r#"
-        event      evt_1
-        work item  a�b
+        event  evt_1
+        run    a�b
     "#]]
-    .assert_eq(&format_fields(&[("event", Some("evt_1")), ("note", None), ("work item", Some("a\tb"))]));
+    .assert_eq(&format_fields(&[("event", Some("evt_1")), ("note", None), ("run", Some("a\tb"))]));
     assert_eq!(sanitize_multiline("a\n\tb\u{7}"), "a\n\tb\u{fffd}");
 }
 
@@ -228,9 +242,9 @@ async fn api_status_determines_exit_code() {
     let admin = format!("http://{}", running.admin_addr());
     for args in [
         "event show evt_00000000000000000000000000000000",
-        "work-item show run_00000000000000000000000000000000",
-        "work-item skip run_00000000000000000000000000000000",
-        "work-item replay run_00000000000000000000000000000000",
+        "run show run_00000000000000000000000000000000",
+        "run skip run_00000000000000000000000000000000",
+        "event replay run_00000000000000000000000000000000",
         "event replay evt_00000000000000000000000000000000",
         "message show msg_00000000000000000000000000000000",
         "message cancel msg_00000000000000000000000000000000",
@@ -239,21 +253,23 @@ async fn api_status_determines_exit_code() {
         "message redrive msg_00000000000000000000000000000000",
         "message resolve msg_00000000000000000000000000000000 --as retry",
         "lane show sink",
-        "lane pause sink",
-        "lane resume sink",
+        "lane set sink paused",
+        "lane set sink open",
     ] {
         let error = run(parse(&format!("forebay {args} --admin {admin}")).unwrap().command).await.unwrap_err();
         assert!(matches!(error, CliError::NotFound(_)), "{args}: {error:?}");
     }
-    for args in ["lane list", "shard list", "retention", "message redrive --destination sink"] {
+    for args in
+        ["lane show", "status shards", "status retention", "status last-day", "message redrive --destination sink"]
+    {
         for format in ["", " --json"] {
             run(parse(&format!("forebay {args}{format} --admin {admin}")).unwrap().command).await.unwrap();
         }
     }
     running.shutdown(Duration::from_secs(25)).await.unwrap();
-    let error = run(parse(&format!("forebay stats --admin {admin}")).unwrap().command).await.unwrap_err();
+    let error = run(parse(&format!("forebay status --admin {admin}")).unwrap().command).await.unwrap_err();
     assert!(matches!(error, CliError::Unreachable(_)), "{error:?}");
-    let error = run(parse("forebay stats --admin ftp://127.0.0.1").unwrap().command).await.unwrap_err();
+    let error = run(parse("forebay status --admin ftp://127.0.0.1").unwrap().command).await.unwrap_err();
     assert!(matches!(error, CliError::Usage(_)), "{error:?}");
 }
 
@@ -265,11 +281,11 @@ async fn unknown_names_return_not_found() {
     let admin = format!("http://{}", running.admin_addr());
     let run_cli = async |args: &str| run(parse(&format!("forebay {args} --admin {admin}")).unwrap().command).await;
     for (args, expected) in [
-        ("lane pause acmee/sink", "tenant `acmee` not found"),
-        ("lane close acmee/sink", "tenant `acmee` not found"),
-        ("lane resume acmee/sink", "tenant `acmee` not found"),
-        ("lane resume nope", "destination `nope`"),
-        ("queue peek --pack nope", "pack `nope`"),
+        ("lane set acmee/sink paused", "tenant `acmee` not found"),
+        ("lane set acmee/sink closed", "tenant `acmee` not found"),
+        ("lane set acmee/sink open", "tenant `acmee` not found"),
+        ("lane set nope open", "destination `nope`"),
+        ("run show --pack nope", "pack `nope`"),
         ("event verify --last 5 --pack nope", "pack `nope`"),
     ] {
         match run_cli(args).await.unwrap_err() {
@@ -279,7 +295,7 @@ async fn unknown_names_return_not_found() {
     }
     let gates = forebay_testkit::http::get(running.admin_addr(), "/api/v1/lanes").await.unwrap().json().unwrap();
     assert_eq!(gates["gates"], serde_json::json!([]), "no gate should be set");
-    for args in ["lane pause acme/sink", "lane resume acme/sink", "lane pause sink", "lane resume sink"] {
+    for args in ["lane set acme/sink paused", "lane set acme/sink open", "lane set sink paused", "lane set sink open"] {
         run_cli(args).await.unwrap();
     }
     running.shutdown(Duration::from_secs(25)).await.unwrap();
@@ -345,7 +361,7 @@ async fn doctor_fails_when_host_is_unreachable() {
 async fn unauthorized_error_mentions_token_variable() {
     let data = tempfile::tempdir().unwrap();
     let running = start_host(data.path(), "admin.token = 'a-token-of-20-letters'").await;
-    let line = format!("forebay stats --admin http://{}", running.admin_addr());
+    let line = format!("forebay status --admin http://{}", running.admin_addr());
     match run(parse(&line).unwrap().command).await.unwrap_err() {
         CliError::Failed(text) => assert!(text.contains("FOREBAY_ADMIN_TOKEN"), "{text}"),
         other => panic!("{other:?}"),

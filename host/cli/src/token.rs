@@ -17,7 +17,7 @@ use super::time::parse_delay_ms;
 pub(super) const HELP: &str = "\
 Examples:
   forebay token create billing --role send --tenant acme --expires-in 90d
-  forebay token revoke billing --tenant acme";
+  forebay token delete billing --tenant acme";
 
 const CREATE_HELP: &str = "\
 Prints only the token. It cannot be shown again, because the host stores just its hash.
@@ -49,20 +49,20 @@ pub(super) enum Command {
         expires_in: Option<u64>,
     },
     /// List tokens, without their secrets
-    #[command(after_help = "Example:\n  forebay token list --tenant acme")]
-    List {
+    #[command(after_help = "Examples:\n  forebay token show --tenant acme\n  forebay token show --current")]
+    Show {
         /// Filter by tenant
         #[arg(long, value_name = "NAME")]
         tenant: Option<TenantName>,
+        /// Show only the token in FOREBAY_ADMIN_TOKEN; any role may do so
+        #[arg(long, conflicts_with = "tenant")]
+        current: bool,
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Revoke a token on all hosts
-    #[command(after_help = "Example:\n  forebay token revoke billing --tenant acme")]
-    Revoke(Target),
-    /// Describe the token in FOREBAY_ADMIN_TOKEN
-    #[command(after_help = "Example:\n  forebay token whoami")]
-    Whoami(HostArguments),
+    /// Delete a token, which revokes it on all hosts
+    #[command(after_help = "Example:\n  forebay token delete billing --tenant acme")]
+    Delete(Target),
 }
 
 #[derive(Debug, Args)]
@@ -87,15 +87,17 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let response = Client::new(&host)?.post_json(tokens.param("tenant", tenant).as_str(), &request).await?;
             response.print(&host, |created: wire::Token| sanitize(&created.token.unwrap_or_default()) + "\n")
         }
-        Command::List { tenant, host } => {
+        Command::Show { current: true, host, .. } => {
+            Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity)
+        }
+        Command::Show { tenant, host, .. } => {
             let list = Client::new(&host)?.get_all::<wire::Token>(tokens.param("tenant", tenant)).await?;
             Ok(if host.json { print_json(&list) } else { print(&table(&list.items)) }?)
         }
-        Command::Revoke(Target { name, tenant, host }) => {
+        Command::Delete(Target { name, tenant, host }) => {
             let query = Query::new(format!("/api/v1/tokens/{name}")).param("tenant", tenant);
-            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: wire::Token| format!("revoked {name}\n"))
+            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: wire::Token| format!("deleted {name}\n"))
         }
-        Command::Whoami(host) => Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity),
     }
 }
 

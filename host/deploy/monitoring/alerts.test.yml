@@ -62,7 +62,7 @@ tests:
           - exp_labels: {severity: critical, job: forebay}
             exp_annotations:
               summary: More than 1% of webhooks are refused with 503
-              description: Some providers never retry. Run `forebay rejections` for the reason.
+              description: Some providers never retry. Run `forebay routes --rejections` for the reason.
 
   - interval: 1m
     input_series:
@@ -78,7 +78,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: More than 10% of webhooks have a wrong or stale signature
-              description: A secret or the clock may be wrong. Run `forebay rejections`.
+              description: A secret or the clock may be wrong. Run `forebay routes --rejections`.
 
   - interval: 1m
     input_series:
@@ -110,7 +110,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Work items have failed for good
-              description: Run `forebay event list --state dead`, fix the cause and replay them.
+              description: Run `forebay event show --state dead`, fix the cause and replay them.
 
   - interval: 1m
     input_series:
@@ -126,7 +126,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Messages have failed for good
-              description: Run `forebay message list --state dead`, fix the cause and redrive them.
+              description: Run `forebay message show --state dead`, fix the cause and redrive them.
 
   - interval: 1m
     input_series:
@@ -140,7 +140,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: A message with an unknown outcome is waiting for an operator
-              description: Run `forebay message list --state uncertain` and resolve it.
+              description: Run `forebay message show --state uncertain` and resolve it.
 
   - interval: 1m
     input_series:
@@ -156,7 +156,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Events arrive faster than they are processed
-              description: Run `forebay stats`. Add executors or hosts.
+              description: Run `forebay status`. Add executors or hosts.
 
   - interval: 1m
     input_series:
@@ -174,7 +174,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, destination: crm}
             exp_annotations:
               summary: More than 25% of the attempts to crm fail
-              description: Run `forebay message list --state retry_wait` and inspect a message.
+              description: Run `forebay message show --state retry_wait` and inspect a message.
 
   - interval: 1m
     input_series:
@@ -190,7 +190,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Delivery to a failing destination is suspended
-              description: Messages are kept. Run `forebay lane list --degraded`.
+              description: Messages are kept. Run `forebay lane show --degraded`.
 
   - interval: 1m
     input_series:
@@ -206,7 +206,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Requests are waiting for a missing, failing or revoked credential
-              description: Run `forebay credential list`.
+              description: Run `forebay credential show`.
 
   - interval: 1m
     input_series:
@@ -308,4 +308,4 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Messages are waiting for an unknown destination
-              description: Find it with `forebay lane list`. Define it on all hosts, or cancel them.
+              description: Find it with `forebay lane show`. Define it on all hosts, or cancel them.

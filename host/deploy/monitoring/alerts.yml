@@ -37,7 +37,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: More than 1% of webhooks are refused with 503
-          description: Some providers never retry. Run `forebay rejections` for the reason.
+          description: Some providers never retry. Run `forebay routes --rejections` for the reason.
 
       - alert: ForebaySignaturesRejected
         expr: |
@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 10% of webhooks have a wrong or stale signature
-          description: A secret or the clock may be wrong. Run `forebay rejections`.
+          description: A secret or the clock may be wrong. Run `forebay routes --rejections`.
 
       - alert: ForebaySendsFailing
         expr: |
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Work items have failed for good
-          description: Run `forebay event list --state dead`, fix the cause and replay them.
+          description: Run `forebay event show --state dead`, fix the cause and replay them.
 
       - alert: ForebayDeadMessages
         expr: |
@@ -77,14 +77,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Messages have failed for good
-          description: Run `forebay message list --state dead`, fix the cause and redrive them.
+          description: Run `forebay message show --state dead`, fix the cause and redrive them.
 
       - alert: ForebayUncertainMessages
         expr: max by (job) (forebay_oldest_uncertain_seconds) > 900
         labels: {severity: warning}
         annotations:
           summary: A message with an unknown outcome is waiting for an operator
-          description: Run `forebay message list --state uncertain` and resolve it.
+          description: Run `forebay message show --state uncertain` and resolve it.
 
       - alert: ForebayBacklog
         expr: max by (job) (forebay_work_items{state="ready"}) > 1000
@@ -92,7 +92,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Events arrive faster than they are processed
-          description: Run `forebay stats`. Add executors or hosts.
+          description: Run `forebay status`. Add executors or hosts.
 
       - alert: ForebayDestinationFailing
         expr: |
@@ -103,7 +103,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 25% of the attempts to {{ $labels.destination }} fail
-          description: Run `forebay message list --state retry_wait` and inspect a message.
+          description: Run `forebay message show --state retry_wait` and inspect a message.
 
       - alert: ForebayCircuitOpen
         expr: sum by (job) (forebay_timeline_circuits{state=~"open|half_open"}) > 0
@@ -111,7 +111,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Delivery to a failing destination is suspended
-          description: Messages are kept. Run `forebay lane list --degraded`.
+          description: Messages are kept. Run `forebay lane show --degraded`.
 
       - alert: ForebayDestinationUnknown
         expr: sum by (job) (forebay_timeline_blocked_messages{reason="capability"}) > 0
@@ -119,7 +119,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Messages are waiting for an unknown destination
-          description: Find it with `forebay lane list`. Define it on all hosts, or cancel them.
+          description: Find it with `forebay lane show`. Define it on all hosts, or cancel them.
 
       - alert: ForebayCredentialUnusable
         expr: sum by (job) (rate(forebay_requests_held_total{reason="unusable"}[5m])) > 0
@@ -127,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Requests are waiting for a missing, failing or revoked credential
-          description: Run `forebay credential list`.
+          description: Run `forebay credential show`.
 
       - alert: ForebayClockUntrusted
         expr: max by (job, instance) (forebay_timeline_clock_untrusted) > 0

@@ -140,12 +140,12 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
-        IncidentKind::DeadWorkItem => ("Dead work items", "pack", "event list --state dead"),
-        IncidentKind::DeadMessage => ("Dead messages", "destination", "message list --state dead"),
-        IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message list --state uncertain"),
-        IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane list"),
-        IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane list"),
-        IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential list"),
+        IncidentKind::DeadWorkItem => ("Dead work items", "pack", "event show --state dead"),
+        IncidentKind::DeadMessage => ("Dead messages", "destination", "message show --state dead"),
+        IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message show --state uncertain"),
+        IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
+        IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
+        IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),
     };
     let item = |(key, occurrences): &Incident<'_>| {
         json!({

@@ -57,7 +57,7 @@ pub enum RolloutError {
     #[error("{0}")]
     Rejected(String),
     /// The pack or generation does not exist.
-    #[error("{0} not found: run `forebay pack list` to see the installed packs")]
+    #[error("{0} not found: run `forebay pack show` to see the installed packs")]
     NotFound(String),
     /// The operation conflicts with the pack's current state.
     #[error("{0}")]

@@ -101,7 +101,7 @@ async fn validate_startup_packs(
                     removed.push(pack);
                     continue;
                 }
-                tracing::warn!(%pack, "serving another host's forward: add its table, or run `forebay pack deactivate`");
+                tracing::warn!(%pack, "serving another host's forward: add its table, or run `forebay pack activate {pack}@none`");
             }
             generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
         }

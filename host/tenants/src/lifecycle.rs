@@ -92,7 +92,7 @@ impl ResourceCache {
     pub async fn delete_tenant(&self, tenant: &TenantName) -> Result<(), TenantError> {
         if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
-                "tenant `{tenant}` is in the configuration: run `forebay tenant suspend {tenant}`, remove it \
+                "tenant `{tenant}` is in the configuration: run `forebay tenant set {tenant} --state suspended`, remove it \
                  from `tenants`, restart all hosts, and delete it then"
             )));
         }

@@ -35,8 +35,8 @@ pub(super) fn hints_while_running(deployment: &Deployment) {
     let binary = deployment.host.binary.display();
     println!("\nNext steps");
     line(format_args!("{}    web console", console_url("http", admin)));
-    line(format_args!("{binary} event list --admin http://{admin}"));
-    line(format_args!("{binary} stats --admin http://{admin}"));
+    line(format_args!("{binary} event show --admin http://{admin}"));
+    line(format_args!("{binary} status --admin http://{admin}"));
     line(format_args!("curl http://{admin}/metrics"));
     line(format_args!("log file: {}", deployment.host.log.display()));
     println!("Send a webhook (bash)");

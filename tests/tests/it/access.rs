@@ -95,11 +95,11 @@ async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
     assert_eq!(root.cli("token create billing --role read --tenant demo").0, 4);
     harness.kill().await?;
     harness.restart().await?;
-    assert!(lasting.cli("token whoami").1.contains("demo/billing"));
-    assert!(root.cli("token list").1.contains("read,send"));
+    assert!(lasting.cli("token show --current").1.contains("demo/billing"));
+    assert!(root.cli("token show").1.contains("read,send"));
     let secret = lasting.token.rsplit('.').next().unwrap();
     assert!(is_on_disk(&harness, "billing") && !is_on_disk(&harness, secret));
-    assert!(!root.cli("token list --json").1.contains(secret));
+    assert!(!root.cli("token show --json").1.contains(secret));
     assert!(brief.wait_until_rejected().await?.to_string().contains("expired"));
     Ok(())
 }
@@ -122,7 +122,7 @@ async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
     client.expect(404, &format!("POST messages/msg_{:032}/redrive", 0), Value::Null).await;
     assert_eq!(first.get("audit?actor=demo/ci").await["items"][0]["status"], 404);
     assert_eq!(second.get("audit?operation=create_token").await["items"][0]["status"], 200);
-    assert_eq!(first.cli("token revoke ci --tenant demo").0, 0);
+    assert_eq!(first.cli("token delete ci --tenant demo").0, 0);
     client.wait_until_rejected().await?;
     Ok(())
 }
@@ -249,7 +249,7 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
         });
         finished.await.map(|message| message["state"].clone())
     };
-    assert_eq!(root.cli("destination unbind sink --tenant demo").0, 0);
+    assert_eq!(root.cli("destination bind sink --tenant demo --delete").0, 0);
     tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
     assert_eq!(state().await?, "dead");
     assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
@@ -303,7 +303,7 @@ async fn withholding_the_body_does_not_outlast_revocation() -> anyhow::Result<()
         root.expect(200, "DELETE tokens/leaked", Value::Null).await;
         stream.write_all(body.as_bytes())?;
         assert_eq!(lines.next().unwrap(), "HTTP/1.1 401 Unauthorized", "{path}");
-        assert!(root.with_token(&token).cli("token whoami").1.contains("revoked"));
+        assert!(root.with_token(&token).cli("token show --current").1.contains("revoked"));
     }
     Ok(())
 }

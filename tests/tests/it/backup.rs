@@ -92,13 +92,13 @@ async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()>
     let settings = format!("[checkpoints]\ndirectory = {:?}\n", checkpoints.path());
     let mut harness = Harness::start_with(&["scripted"], &settings).await?;
     let (data, backup) = (harness.deployment.host.data.clone(), harness.deployment.path().join("backup"));
-    operate(&harness, "lane pause sink").await?;
+    operate(&harness, "lane set sink paused").await?;
     send(&harness).await?;
     wait::until("the message is stored", async || harness.admin().messages().await, |all| all.len() == 1).await?;
     operate(&harness, "shard checkpoint 0").await?;
     forebay("backup", &data, &backup).await?;
 
-    operate(&harness, "lane resume sink").await?;
+    operate(&harness, "lane set sink open").await?;
     harness.settle().await?;
     send(&harness).await?;
     harness.settle().await?;
@@ -111,7 +111,7 @@ async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()>
     assert_eq!(scalar(&replaced.join(DATABASE), COUNT_EVENTS).await?, 2);
     harness.restart().await?;
     assert_eq!(harness.admin().events().await?.len(), 1);
-    operate(&harness, "lane resume sink").await?;
+    operate(&harness, "lane set sink open").await?;
     harness.settle().await?;
     // This message reuses a feed position that the old index had passed.
     send(&harness).await?;

@@ -26,10 +26,13 @@ pub(crate) fn json(harness: &Harness, args: &[&str]) -> (Option<i32>, Value) {
 async fn rejections_diagnose_a_wrong_secret() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
     harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
-    let (code, log) = json(&harness, &["rejections", "--tenant", "demo", "--route", "github", "--json"]);
+    let (code, log) = json(&harness, &["routes", "--rejections", "--tenant", "demo", "--route", "github", "--json"]);
     assert_eq!((code, log["items"][0]["reason"].as_str()), (Some(0), Some("signature_mismatch")));
-    assert_eq!(json(&harness, &["rejections", "--route", "other", "--json"]).1["items"], Value::Array(Vec::new()));
-    let text = String::from_utf8(forebay(&harness, &["rejections"]).stdout)?;
+    assert_eq!(
+        json(&harness, &["routes", "--rejections", "--route", "other", "--json"]).1["items"],
+        Value::Array(Vec::new())
+    );
+    let text = String::from_utf8(forebay(&harness, &["routes", "--rejections"]).stdout)?;
     assert!(text.contains("The secret `github` differs") && text.contains("x-hub-signature-256"), "{text}");
     Ok(())
 }
@@ -43,15 +46,15 @@ fn errors_and_help_never_echo_credentials() -> anyhow::Result<()> {
         ("FOREBAY_DATABASE_URL=mysql://u:1/hunter@127.0.0.1/a doctor", "percent-encode"),
         ("FOREBAY_DATABASE_URL=mysql://u:hunter@127.0.0.1:1/a migrate", "cannot be reached"),
         ("FOREBAY_DATABASE_URL=mysql://u:hunter@db/a migrate --help", "FOREBAY_DATABASE_URL"),
-        ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 stats --help", "FOREBAY_ADMIN_URL"),
-        ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 stats", "FOREBAY_ADMIN_TOKEN"),
-        ("FOREBAY_ADMIN_URL=http://u:hunter^@127.0.0.1:1 stats", "--admin"),
+        ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 status --help", "FOREBAY_ADMIN_URL"),
+        ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 status", "FOREBAY_ADMIN_TOKEN"),
+        ("FOREBAY_ADMIN_URL=http://u:hunter^@127.0.0.1:1 status", "--admin"),
         ("FOREBAY_ADMIN_TOKEN=hunter\n stats", "header"),
         ("FOREBAY_ADMIN_TOKEN_FILE=hunter serve", "cannot be read"),
         ("FOREBAY_ADMIN_TOKNE=hunter doctor", "did you mean `FOREBAY_ADMIN_TOKEN`"),
         ("migrate --database-url=oracle://u:hunter@db/a", "unsupported URL scheme"),
         ("migrate mysql://u:hunter@db/a", "unexpected argument"),
-        ("stats --token=hunter", "unexpected argument '--token'"),
+        ("status --token=hunter", "unexpected argument '--token'"),
         ("destination set crm whsec_hunter", "KEY=VALUE"),
         ("destination set url=https://a.example/hunter weight=1", "destination name"),
     ] {
@@ -71,25 +74,25 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
     let event = event_ids(&harness.deliver(&delivery).await?)?.remove(0);
     harness.settle().await?;
 
-    let (code, stats) = json(&harness, &["stats", "--json"]);
+    let (code, stats) = json(&harness, &["status", "--json"]);
     assert_eq!((code, &stats), (Some(0), &harness.admin().stats().await?));
-    let (code, events) = json(&harness, &["event", "list", "--json"]);
+    let (code, events) = json(&harness, &["event", "show", "--json"]);
     assert_eq!((code, &events["items"][0]["id"]), (Some(0), &Value::from(event.as_str())));
     let (code, detail) = json(&harness, &["event", "show", &event, "--json"]);
     assert_eq!((code, &detail["dedup_key"]), (Some(0), &Value::from("one")));
-    let (code, messages) = json(&harness, &["message", "list", "--json"]);
+    let (code, messages) = json(&harness, &["message", "show", "--json"]);
     assert_eq!(code, Some(0));
     let message = messages["items"][0]["id"].as_str().expect("missing message ID").to_owned();
     let (code, detail) = json(&harness, &["message", "show", &message, "--json"]);
     assert_eq!((code, &detail["event_id"]), (Some(0), &Value::from(event.as_str())));
 
     let expectations: [(&[&str], &str); 7] = [
-        (&["stats"], "retry_wait"),
-        (&["event", "list"], &event),
+        (&["status"], "retry_wait"),
+        (&["event", "show"], &event),
         (&["event", "show", &event], "github@1"),
         (&["message", "show", &message], "http"),
-        (&["queue", "peek", "--pack", "github"], "blocked behind lane heads"),
-        (&["lane", "list", "--tenant", "demo"], "ELIGIBLE FROM"),
+        (&["run", "show", "--pack", "github"], "blocked behind lane heads"),
+        (&["lane", "show", "--tenant", "demo"], "ELIGIBLE FROM"),
         (&["message", "why", "--help"], "retry_backoff"),
     ];
     for (args, text) in expectations {
@@ -97,9 +100,9 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success() && stdout.contains(text), "{args:?}: {stdout}");
     }
-    let (code, queue) = json(&harness, &["queue", "peek", "--pack", "github", "--json"]);
+    let (code, queue) = json(&harness, &["run", "show", "--pack", "github", "--json"]);
     assert_eq!((code, &queue["items"]), (Some(0), &Value::Array(Vec::new())));
-    let (code, lanes) = json(&harness, &["lane", "list", "--degraded", "--json"]);
+    let (code, lanes) = json(&harness, &["lane", "show", "--degraded", "--json"]);
     assert_eq!((code, &lanes["items"]), (Some(0), &Value::Array(Vec::new())));
     Ok(())
 }
@@ -119,7 +122,7 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
     assert_eq!(replay["work_item"]["replay_of"], parent);
     harness.settle().await?;
-    let (code, repeated) = json(&harness, &["work-item", "replay", parent, "--json"]);
+    let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
     assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");
     assert_eq!(repeated["work_item"]["id"], replay["work_item"]["id"]);
 
@@ -128,7 +131,7 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     let emitted = before["messages"].as_array().map_or(0, Vec::len);
     assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
     assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
-    let output = forebay(&harness, &["work-item", "replay", &format!("run_{}", "0".repeat(32))]);
+    let output = forebay(&harness, &["event", "replay", &format!("run_{}", "0".repeat(32))]);
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     Ok(())
 }
@@ -163,7 +166,7 @@ async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
     harness.deliver(&signed("one", "pull_request", cases::github_body("pull_request"))).await?;
     harness.settle().await?;
-    let (code, shards) = json(&harness, &["shard", "list", "--json"]);
+    let (code, shards) = json(&harness, &["status", "shards", "--json"]);
     assert_eq!((code, shards["items"].as_array().map(Vec::len)), (Some(0), Some(1)), "{shards}");
     let shard = &shards["items"][0];
     assert!(shard["owner"].is_string() && shard["local"]["applied"].as_u64() > Some(0), "{shard}");
@@ -185,7 +188,7 @@ async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
     let (code, result) = json(&harness, &["shard", "checkpoint", "0", "--json"]);
     assert_eq!(code, Some(0), "{result}");
     assert_eq!(result["checkpoint"]["applied"], shard["local"]["applied"], "{result}");
-    let (_, shards) = json(&harness, &["shard", "list", "--json"]);
+    let (_, shards) = json(&harness, &["status", "shards", "--json"]);
     assert_eq!(shards["items"][0]["checkpoint"], result["checkpoint"], "{shards}");
 
     let run = |args: &[&str]| {
@@ -194,7 +197,7 @@ async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
     };
     let (code, text) = run(&["shard", "checkpoint", "0"]);
     assert!(code == Some(0) && text.starts_with("checkpointed shard 0: "), "{code:?} {text}");
-    let (code, table) = run(&["shard", "list"]);
+    let (code, table) = run(&["status", "shards"]);
     let header =
         ["SHARD", "OWNER", "EPOCH", "APPLIED", "LAG", "PENDING", "IN FLIGHT", "LANES", "CHECKPOINT", "BLOCKED"];
     assert!(code == Some(0) && header.iter().all(|column| table.contains(column)), "{table}");
@@ -252,7 +255,7 @@ async fn exit_codes_match_error_kind() -> anyhow::Result<()> {
         assert!(code == 0 || !output.stderr.is_empty(), "{args:?} printed no error");
     }
     assert!(harness.stop().await?.success());
-    assert_eq!(forebay(&harness, &["stats"]).status.code(), Some(5), "the host is unreachable");
+    assert_eq!(forebay(&harness, &["status"]).status.code(), Some(5), "the host is unreachable");
     Ok(())
 }
 

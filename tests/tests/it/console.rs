@@ -147,7 +147,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     browser.open(&format!("{}#/lanes", console_url(&harness))).await?;
     browser.click_button("Pause…").await?;
     browser.fill("reason", "it's down").await?;
-    browser.wait_for_text(r"forebay lane pause demo/notifications --reason 'it'\''s down'").await?;
+    browser.wait_for_text(r"forebay lane set demo/notifications paused --reason 'it'\''s down'").await?;
     browser.click_dialog_button("Pause").await?;
     browser.wait_for_text("The gate of demo/notifications is paused").await?;
     browser.click_dialog_button("Close").await?;

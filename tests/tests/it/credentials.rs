@@ -172,7 +172,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     assert_eq!(provider.stats().await?["errors"], 1, "a revoked grant is tried once");
 
     cli(&first, &set, CLIENT_SECRET).await?;
-    assert!(cli(&second, "credential list", "").await?.contains("ready"));
+    assert!(cli(&second, "credential show", "").await?.contains("ready"));
     assert_eq!(results(&first, &start_flow(&first, 0, &requests).await?).await?, ["200 "; 2]);
     assert_eq!(provider.stats().await?["client_credentials"], 1);
     assert!(first.sink.received().iter().all(|request| request.id == events[0].id), "both hosts sent an event");
@@ -191,7 +191,7 @@ async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
     let bind = "destination bind api --tenant demo --url";
     assert!(cli(&host, &format!("{bind} http://169.254.169.254/"), "").await.is_err());
     cli(&host, &format!("{bind} http://{}/v1?account=7", api.address), "").await?;
-    assert!(cli(&host, "destination bindings api", "").await?.contains("/…"));
+    assert!(cli(&host, "destination show api --bindings", "").await?.contains("/…"));
     assert!(cli(&host, "pack settings scripted --tenant demo valeu=1", "").await.is_err());
     cli(&host, "pack settings scripted --tenant demo value=old", "").await?;
     let requests = [json!({"path": "/{setting}"})];

@@ -232,9 +232,9 @@ async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()
 async fn operator_cuts_over_from_a_worker_that_uses_the_api() -> anyhow::Result<()> {
     let harness = Harness::start(&["hostile"]).await?;
     let admin = harness.admin();
-    let step = |step: &str| cli_json(&harness, &["cutover", step, "hostile", "--json"]);
-    assert_eq!(forebay(&harness, &["cutover", "start", "missing"]).status.code(), Some(3));
-    assert_eq!(forebay(&harness, &["cutover", "start", "hostile", "--lease", "1ms"]).status.code(), Some(2));
+    let step = |step: &str| cli_json(&harness, &["cutover", "hostile", step, "--json"]);
+    assert_eq!(forebay(&harness, &["cutover", "missing", "start"]).status.code(), Some(3));
+    assert_eq!(forebay(&harness, &["cutover", "hostile", "start", "--lease", "1ms"]).status.code(), Some(2));
     assert_eq!(step("drain").0, Some(4));
     assert_eq!(step("start").1["mode"], "legacy");
     send_batches(harness.deployment.host.intake, 0..1).await?;
@@ -248,7 +248,7 @@ async fn operator_cuts_over_from_a_worker_that_uses_the_api() -> anyhow::Result<
     assert_eq!(step("backfill").1["mode"], "mixed");
     assert_eq!(step("drain").1["mode"], "draining");
     assert_eq!(step("finish").0, Some(4));
-    let status = String::from_utf8(forebay(&harness, &["cutover", "status", "hostile"]).stdout)?;
+    let status = String::from_utf8(forebay(&harness, &["cutover", "hostile"]).stdout)?;
     assert!(status.contains("blocked: 1 events are held by legacy workers"), "{status}");
     for expected in [200, 409] {
         let update = json!({"worker": "w", "attempts": 1, "action": "complete"});

@@ -39,9 +39,9 @@ async fn wait_for_messages(harness: &Harness, count: usize) -> anyhow::Result<()
     Ok(())
 }
 
-/// Asserts that `destination list` and `show` succeed, and that an unknown name is not found.
+/// Asserts that `destination show` succeeds with and without a name, and that an unknown name is not found.
 fn assert_list_and_show(harness: &Harness) {
-    for args in [&["destination", "list"][..], &["destination", "show", "notifications"]] {
+    for args in [&["destination", "show"][..], &["destination", "show", "notifications"]] {
         let output = forebay(harness, args);
         assert!(output.status.success() && !output.stdout.is_empty(), "{args:?}: {output:?}");
     }
@@ -50,11 +50,11 @@ fn assert_list_and_show(harness: &Harness) {
 
 /// Asserts that a removed destination with pending messages can be paused and resumed, but an unknown one cannot.
 fn assert_pause_and_resume(harness: &Harness) {
-    for command in ["pause", "resume"] {
-        let (code, _, error) = run(harness, &["lane", command, "notifications", "--json"]);
-        assert_eq!(code, Some(0), "{command}: {error}");
+    for gate in ["paused", "open"] {
+        let (code, _, error) = run(harness, &["lane", "set", "notifications", gate, "--json"]);
+        assert_eq!(code, Some(0), "{gate}: {error}");
     }
-    assert_eq!(run(harness, &["lane", "pause", "nowhere", "--json"]).0, Some(3));
+    assert_eq!(run(harness, &["lane", "set", "nowhere", "paused", "--json"]).0, Some(3));
 }
 
 // LAN-6, OBS-4
@@ -85,7 +85,7 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
         assert!(code == Some(2) && error.contains(reason) && !error.contains("hunter2"), "{keys:?}: {error}");
     }
     assert_eq!(run(&harness, &["destination", "set", "Big.name", &url]).0, Some(2));
-    let (_, list, _) = run(&harness, &["destination", "list", "--json"]);
+    let (_, list, _) = run(&harness, &["destination", "show", "--json"]);
     assert_eq!(list["items"], Value::Array(Vec::new()), "rejected commands must have no effect");
 
     let set = ["destination", "set", "notifications", &url, "secret=notifications", "--version", "0", "--json"];
@@ -102,13 +102,13 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     assert_eq!(settings["url"], format!("http://{}/…", harness.sink.address()), "the URL path should be redacted");
 
     // The message due tomorrow is still pending.
-    let (code, _, error) = run(&harness, &["destination", "remove", "notifications"]);
+    let (code, _, error) = run(&harness, &["destination", "delete", "notifications"]);
     assert!(code == Some(4) && error.contains("1 message is pending for `notifications`"), "{error}");
     let (code, _, error) = run(&harness, &["destination", "set", "notifications", "ordering=exact"]);
     assert!(code == Some(4) && error.contains("1 message is pending"), "{error}");
-    let (code, response, _) = run(&harness, &["destination", "remove", "notifications", "--pending", "wait", "--json"]);
+    let (code, response, _) = run(&harness, &["destination", "delete", "notifications", "--pending", "wait", "--json"]);
     assert_eq!((code, &response["pending"]["messages"]), (Some(0), &1.into()));
-    assert_eq!(run(&harness, &["destination", "list", "--json"]).1["items"][0]["origin"], "removed");
+    assert_eq!(run(&harness, &["destination", "show", "--json"]).1["items"][0]["origin"], "removed");
 
     harness.kill().await?;
     harness.restart().await?;
@@ -131,9 +131,9 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_destination_is_read_only() -> anyhow::Result<()> {
     let harness = Harness::start(&["github"]).await?;
-    let (code, list, _) = run(&harness, &["destination", "list", "--json"]);
+    let (code, list, _) = run(&harness, &["destination", "show", "--json"]);
     assert_eq!((code, &list["items"][0]["origin"]), (Some(0), &"configuration".into()));
-    for args in [&["destination", "set", "sink", "weight=2"][..], &["destination", "remove", "sink"]] {
+    for args in [&["destination", "set", "sink", "weight=2"][..], &["destination", "delete", "sink"]] {
         let (code, _, error) = run(&harness, args);
         assert!(code == Some(4) && error.contains("edit the file and restart"), "{args:?}: {error}");
     }

@@ -206,7 +206,7 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
 async fn flows_survive_a_kill_between_and_during_steps() -> anyhow::Result<()> {
     const STEPS: usize = 4;
     let mut env = TestEnv::start("").await?;
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     // At the time of the kill, one flow stands before each step.
     let mut events = Vec::new();
     for position in 0..STEPS {
@@ -220,7 +220,7 @@ async fn flows_survive_a_kill_between_and_during_steps() -> anyhow::Result<()> {
     wait::until("both requests are in flight", async || Ok(env.count("/sent")), |count| count.0 == 2).await?;
 
     env.crash().await?;
-    env.forebay("lane resume sink").await?;
+    env.forebay("lane set sink open").await?;
     for event in &events {
         assert_eq!(env.results(event).await?.iter().filter(|result| result.starts_with("200")).count(), STEPS);
     }
@@ -265,12 +265,12 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
         assert_eq!(env.finished(&event, 0).await?["state"], "dead");
         events.push(event);
     }
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     let pinned = env.send("pinned", json!([call_sink(), call("/{setting}")])).await?;
     env.waiting_at(&pinned, 0).await?;
     let fixed = write_pack(&env.harness, "[settings]\nvalue = 'fixed'")?;
     env.forebay(&format!("pack install {} --activate", fixed.display())).await?;
-    env.forebay("lane resume sink").await?;
+    env.forebay("lane set sink open").await?;
     assert_eq!(env.results(&pinned).await?, ["200 ", "200 buggy"]);
 
     for (event, (option, reused)) in events.iter().zip([("", 3), ("", 1), (" --from-start", 0)]) {
@@ -327,7 +327,7 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_expire_at_the_maximum_age() -> anyhow::Result<()> {
     let env = TestEnv::start("flow_age_seconds = 2").await?;
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     let endless = env.send("a", json!([{"forever": {"to": "sink"}}])).await?;
     let late_retry =
         env.send("b", json!([{"call": {"path": "/busy", "retry_on": "busy", "retry_ms": 600_000}}])).await?;
@@ -341,7 +341,7 @@ async fn steps_expire_at_the_maximum_age() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     let env = TestEnv::start("").await?;
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     env.send("a/b", json!([call_sink()])).await?;
     // The backlog mixes flows that finish at once, wait for a step, and fail.
     for _ in 0..4 {
@@ -349,7 +349,7 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
             env.send("a/b", json!(["increment", last])).await?;
         }
     }
-    env.forebay("lane resume sink").await?;
+    env.forebay("lane set sink open").await?;
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
     let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
     let journal = format!("/api/v1/work-items/{}/journal", failed["id"].as_str().unwrap());
@@ -358,15 +358,15 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     assert_eq!(env.results(&intruder).await?, [""]);
     let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;
     assert!(env.finished(&keyless, 0).await?["failure"].to_string().contains("no source key"));
-    assert!(env.forebay("state list scripted --tenant demo").await?.contains("a/b"));
+    assert!(env.forebay("state show scripted --tenant demo").await?.contains("a/b"));
     let shown = env.forebay("state show scripted a/b --tenant demo").await?;
     assert!(shown.contains("\"12\"") && shown.contains("expires"), "{shown}");
 
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     let waiting = env.send("a/b", json!([call("/{state}"), call_sink(), "get_state"])).await?;
     env.waiting_at(&waiting, 1).await?;
     env.forebay("state delete scripted a/b --tenant demo").await?;
-    env.forebay("lane resume sink").await?;
+    env.forebay("lane set sink open").await?;
     assert_eq!(env.results(&waiting).await?, ["200 12", "200 ", "12"], "a resumed flow keeps the state that it saw");
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, [""]);
     Ok(())
@@ -384,13 +384,13 @@ async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
     assert!(env.harness.admin().scheduled_messages().await?.is_empty());
 
     // The timer fires while the flow that cancels it is ahead of it in the lane.
-    env.forebay("lane pause api").await?;
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set api paused").await?;
+    env.forebay("lane set sink paused").await?;
     let setting = env.send("k", json!([call("/ok"), timer("nudge", 0, &never)])).await?;
     env.send("k", json!([call_sink(), {"cancel_timer": "nudge"}])).await?;
-    env.forebay("lane resume api").await?;
+    env.forebay("lane set api open").await?;
     env.item(&setting, 1, |item| item["state"] == "blocked").await?;
-    env.forebay("lane resume sink").await?;
+    env.forebay("lane set sink open").await?;
     assert_eq!(env.finished(&setting, 1).await?["ignored"], true);
     env.forebay(&format!("event verify {setting}")).await?;
     assert_eq!(env.count("/never"), (0, 0));
@@ -474,7 +474,7 @@ async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
 async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
     let Some(browser) = Browser::start().await? else { return Ok(()) };
     let env = TestEnv::start("").await?;
-    env.forebay("lane pause sink").await?;
+    env.forebay("lane set sink paused").await?;
     let event = env.send("k", json!([call("/ok"), call("/huge"), {"call": {"to": "sink", "path": "/held"}}])).await?;
     let step = env.waiting_at(&event, 2).await?;
     browser.open(&format!("http://{}/console/#/events/{event}", env.harness.deployment.host.admin)).await?;

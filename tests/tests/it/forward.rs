@@ -86,9 +86,7 @@ async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
     restart(&mut harness, "'push'", "'ping'").await?;
     let preview = json!({"generation": 2, "last": 10, "against": "1"});
     assert_eq!(harness.admin().post("/api/v1/packs/forward-github/preview", preview).await?.json()?["changed"], 1);
-    assert!(
-        forebay(&harness, &["work-item", "replay", ignored["work_items"][0]["id"].as_str().unwrap()]).status.success()
-    );
+    assert!(forebay(&harness, &["event", "replay", ignored["work_items"][0]["id"].as_str().unwrap()]).status.success());
     ping(&harness, "2").await?;
     assert_eq!(received::messages(&harness.sink).len(), 4);
     assert_eq!(harness.admin().post("/api/v1/events/verify", json!({"last": 10})).await?.json()?["same"], 3);
@@ -237,7 +235,7 @@ async fn only_a_host_that_had_the_forward_closes_it() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[forward.shop]\nverify = 'plain'\nto = ['sink']").await?;
-    for (command, status) in [("tenant create acme", 404), ("tenant set acme --packs forward-shop", 202)] {
+    for (command, status) in [("tenant set acme", 404), ("tenant set acme --packs forward-shop", 202)] {
         assert!(forebay(&harness, &command.split(' ').collect::<Vec<_>>()).status.success());
         assert_eq!(post(harness.deployment.host.intake, "/in/acme/shop", &[], "{}".into()).await?, status);
     }

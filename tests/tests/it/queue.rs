@@ -16,10 +16,10 @@ async fn start((from, to): (&str, &str)) -> anyhow::Result<Harness> {
     Ok(harness)
 }
 
-/// Runs `forebay event run` and returns its exit code, JSON output and stderr.
+/// Runs `forebay event prioritize` and returns its exit code, JSON output and stderr.
 fn run(harness: &Harness, event: &str) -> (Option<i32>, Value, String) {
     let mut command = Command::new(paths::binary());
-    command.args(["event", "run", event, "--json"]);
+    command.args(["event", "prioritize", event, "--json"]);
     command.env("FOREBAY_ADMIN_URL", format!("http://{}", harness.deployment.host.admin));
     let output = command.output().expect("failed to run forebay");
     let stdout = serde_json::from_slice(&output.stdout).unwrap_or(Value::Null);
@@ -62,7 +62,7 @@ async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CLM-1, CLM-3, SCH-3: `event run` rejects blocked and delayed items and says why. A backlog of such items must not
+// CLM-1, CLM-3, SCH-3: `event prioritize` rejects blocked and delayed items and says why. A backlog of such items must not
 // trigger a scheduler rebuild.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {

@@ -102,7 +102,7 @@ async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
     let events = deliver(&harness, 3, json!({"do": "act", "after_ms": 3_600_000})).await?;
     assert_eq!(forebay(&harness, "message cancel --since 1h --dry-run").await?.0["matched"], 3);
     assert_eq!(forebay(&harness, &format!("message cancel --event {}", events[0])).await?.0["applied"], 1);
-    for line in ["pack deactivate hostile", "pack drain hostile@1 --dead-letter", "pack activate hostile@1"] {
+    for line in ["pack activate hostile@none", "pack drain hostile@1 --dead-letter", "pack activate hostile@1"] {
         forebay(&harness, line).await?;
     }
     assert_eq!(forebay(&harness, "message redrive --until 1h").await?.0["matched"], 0);

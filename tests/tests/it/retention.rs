@@ -54,11 +54,11 @@ async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<
     backdate(&harness).await?;
 
     harness.restart().await?;
-    let retention = async || Ok(json(&harness, &["retention", "--json"]));
+    let retention = async || Ok(json(&harness, &["status", "retention", "--json"]));
     let has_run = |status: &Value| status["removed"]["events"] == 1 && !status["last_pass"].is_null();
     let status = wait::until("the expired event is deleted", retention, has_run).await?;
     assert_eq!(status["phase"], "idle", "{status}");
-    let output = forebay(&harness, &["retention"]);
+    let output = forebay(&harness, &["status", "retention"]);
     assert!(String::from_utf8_lossy(&output.stdout).contains("until resolved"), "{output:?}");
     let missing = forebay(&harness, &["event", "show", &expired]);
     let stderr = String::from_utf8_lossy(&missing.stderr);
@@ -70,7 +70,7 @@ async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<
     }
     let messages = harness.admin().event(&live).await?["messages"].clone();
     assert_eq!(messages.as_array().map(Vec::len), Some(1), "the published message should be deleted: {messages}");
-    let exact = json(&harness, &["stats", "--exact", "--json"]);
+    let exact = json(&harness, &["status", "--exact", "--json"]);
     assert_eq!((&exact["exact"]["counters_agree"], &exact["exact"]["uncovered_events"]), (&true.into(), &0.into()));
 
     assert_eq!(deliver(&harness, "live", "pull_request").await?, (live, true), "a retained event still deduplicates");

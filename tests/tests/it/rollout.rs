@@ -103,7 +103,7 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     };
     wait::until("one generation is in memory", loaded, |loaded| *loaded == (1.0, 0.0)).await?;
 
-    let (code, rolled_back) = pack(&harness, &["rollback", "github"]).await;
+    let (code, rolled_back) = pack(&harness, &["activate", "github@previous"]).await;
     assert_eq!((code, &rolled_back["active"]), (Some(0), &Value::from(ACTIVATIONS)));
     let active = format!("github@{ACTIVATIONS}");
     let (code, preview) = pack(&harness, &["preview", &active, "--last", "20", "--fail-on-change"]).await;

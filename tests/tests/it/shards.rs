@@ -60,7 +60,7 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     };
 
     let host = deployment.host.start(&Env::system()).await?;
-    assert_eq!(items(&["shard", "list"])?.len(), 16);
+    assert_eq!(items(&["status", "shards"])?.len(), 16);
     let mut round_trips = vec![deliver(0).await?, deliver(1).await?];
     proxy.set_latency(LATENCY);
     while round_trips.iter().all(|count| *count > 20) {
@@ -75,8 +75,8 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     let resized = forebay(&["shard", "resize", "3"])?;
     assert!(resized.status.success(), "{resized:?}");
     let host = deployment.host.start(&Env::system()).await?;
-    assert_eq!(items(&["shard", "list"])?.len(), 3);
-    assert_eq!(items(&["lane", "gaps"])?[0]["destination"], "notifications");
+    assert_eq!(items(&["status", "shards"])?.len(), 3);
+    assert_eq!(items(&["lane", "show", "--gaps"])?[0]["destination"], "notifications");
     deliver(round_trips.len()).await?;
     host.kill().await
 }

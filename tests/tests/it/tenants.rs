@@ -76,15 +76,15 @@ async fn received(host: &Harness, count: usize) -> Result<Vec<String>> {
 async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     let mut host = start(Harness::prepare(&["scripted"], "").await?).await?;
     assert_eq!(script(&host, "acme", json!([])).await?, 404);
-    assert_eq!(run(&host, "tenant create acme --weight 3")?["weight"], 3);
-    run(&host, "tenant create globex")?;
+    assert_eq!(run(&host, "tenant set acme --weight 3")?["weight"], 3);
+    run(&host, "tenant set globex")?;
     run_with_input(&host, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&host, "acme.billing", "invoice.* secret=signing")?;
     subscribe(&host, "acme.all", "* secret=signing")?;
     subscribe(&host, "acme.users", "invoice,user.*")?;
     subscribe(&host, "globex.all", "*")?;
 
-    run(&host, "tenant suspend acme")?;
+    run(&host, "tenant set acme --state suspended")?;
     let timer = |name: &str, ms: u64| json!({"set_timer": {"name": name, "ms": ms, "ops": [{"emit": "sink"}]}});
     let ops = json!(["increment", {"emit": "type:invoice.paid"}, timer("now", 0), timer("later", 3_600_000)]);
     assert_eq!(script(&host, "acme", ops).await?, 202);
@@ -95,7 +95,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     assert_eq!(received(&host, 1).await?, ["/globex.all"]);
     assert_eq!(host.admin().scheduled_messages().await?.len(), 4);
 
-    run(&host, "tenant resume acme")?;
+    run(&host, "tenant set acme --state active")?;
     assert_eq!(received(&host, 4).await?, ["/acme.all", "/acme.billing", "/globex.all", "/sink"]);
     for request in host.sink.received().iter().filter(|request| request.path.starts_with("/acme")) {
         assert!(request.is_signed_with(SIGNING_SECRET) && !request.is_signed_with(DESTINATION_SECRET));
@@ -109,14 +109,14 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     host.restart().await?;
     wait::until(
         "the erasure ends",
-        async || run(&host, "tenant list --state deleting"),
+        async || run(&host, "tenant show --state deleting"),
         |list| list["items"] == json!([]),
     )
     .await?;
     assert_eq!((host.admin().events().await?.len(), host.admin().messages().await?.len()), (1, 1));
-    assert_eq!(run(&host, "tenant create acme")?["weight"], 1);
+    assert_eq!(run(&host, "tenant set acme")?["weight"], 1);
     for kind in ["secret", "destination"] {
-        assert_eq!(run(&host, &format!("{kind} list --tenant acme"))?["items"], json!([]));
+        assert_eq!(run(&host, &format!("{kind} show --tenant acme"))?["items"], json!([]));
     }
     Ok(())
 }
@@ -129,24 +129,24 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
         let request = Webhook::signed(secret.as_bytes(), "1", "ping", "{}").request("host", "/in/acme/github")?;
         Ok(Connection::open(host.deployment.host.intake).await?.send(request).await?.status.as_u16())
     };
-    assert_fails(&host, "tenant create acme --packs gitbub", "not installed");
-    assert_fails(&host, "tenant create acme --weight 0", "from 1 to 1000");
-    assert_fails(&host, "tenant suspend acme", "not found");
+    assert_fails(&host, "tenant set acme --packs gitbub", "not installed");
+    assert_fails(&host, "tenant set acme --weight 0", "from 1 to 1000");
+    assert_fails(&host, "tenant set acme --state suspended", "not found");
     assert_fails(&host, "tenant delete demo --yes", "is in the configuration");
-    run(&host, "tenant create acme --packs=")?;
-    assert_fails(&host, "tenant create acme", "already exists");
+    run(&host, "tenant set acme --packs=")?;
+    assert_fails(&host, "tenant set acme --new", "already exists");
     assert_eq!(status(GITHUB_SECRET).await?, 404);
 
     run(&host, "tenant set acme --packs github")?;
     let stored = run_with_input(&host, "secret set github --tenant acme", "newer\nolder\n")?;
     assert!(stored["values"] == 2 && !stored.to_string().contains("newer"), "{stored}");
     assert_eq!([status("newer").await?, status("older").await?, status(GITHUB_SECRET).await?], [202, 202, 401]);
-    run(&host, "secret remove github --tenant acme")?;
+    run(&host, "secret delete github --tenant acme")?;
     assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [401, 202]);
 
     assert_ne!(run(&host, "rejections --tenant acme")?["items"], json!([]));
     run(&host, "tenant delete acme --yes")?;
-    run(&host, "tenant create acme")?;
+    run(&host, "tenant set acme")?;
     assert_eq!(run(&host, "rejections --tenant acme")?["items"], json!([]));
     Ok(())
 }
@@ -157,7 +157,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     let host = Harness::start(&["scripted"]).await?;
     let (address, port) = (host.sink.address(), host.sink.address().port());
     assert_fails(&host, "destination set acme.x url=https://acme.example", "not found");
-    run(&host, "tenant create acme")?;
+    run(&host, "tenant set acme")?;
     assert_fails(&host, &format!("destination set acme.x url=http://{address}"), "not a public network");
     for (setting, reason) in [
         ("secret=notifications", "missing secret"),
@@ -196,7 +196,7 @@ async fn other_hosts_follow_a_tenant() -> Result<()> {
     let settings = format!("[database]\nurl = '{url}'\n[store]\nshards = 2\n");
     let mut first = start(Harness::prepare(&["scripted"], &settings).await?).await?;
     let second = start(Harness::prepare_with_sink(first.sink.clone(), &[], &settings)?).await?;
-    run(&first, "tenant create acme --packs=")?;
+    run(&first, "tenant set acme --packs=")?;
     run_with_input(&first, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&first, "acme.hooks", "* secret=signing")?;
     run(&first, "tenant set acme --all-packs")?;

@@ -63,12 +63,12 @@ async fn listeners_serve_https_and_reload_certificates() -> anyhow::Result<()> {
             -H content-type:application/json -H x-github-event:ping -H x-github-delivery:$version \
             -H x-hub-signature-256:sha256=$signature https://$intake/in/demo/github; done";
     assert_eq!(run(&harness, deliver).await?.matches("evt_").count(), 2);
-    let events = run(&harness, "$forebay event list --admin https://$admin --ca-file first.pem").await?;
+    let events = run(&harness, "$forebay event show --admin https://$admin --ca-file first.pem").await?;
     assert_eq!(events.matches("evt_").count(), 2);
     for (script, expected) in [
-        ("$forebay stats --admin https://$admin --ca-file second.pem", "with --ca-file"),
-        ("$forebay stats --admin https://localhost:${admin#*:} --ca-file first.pem", "not valid for name"),
-        ("$forebay stats --admin http://$admin", "pass an https URL"),
+        ("$forebay status --admin https://$admin --ca-file second.pem", "with --ca-file"),
+        ("$forebay status --admin https://localhost:${admin#*:} --ca-file first.pem", "not valid for name"),
+        ("$forebay status --admin http://$admin", "pass an https URL"),
         ("FOREBAY_ADMIN_TLS_KEY_FILE=second.key $forebay serve --config forebay.toml", "does not match"),
         ("FOREBAY_INTAKE_TLS_KEY_FILE=first.key $forebay serve", "set both"),
     ] {

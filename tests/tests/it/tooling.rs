@@ -73,7 +73,7 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     fs::create_dir_all(dir.join("fixtures"))?;
     fs::write(dir.join("pack.toml"), pack.manifest_text + "[build]\nkind = 'component'\n")?;
     fs::write(dir.join("component.wasm"), pack.component)?;
-    let timer_run = format!(" --work-item {}", event["work_items"][1]["id"].as_str().context("no ID")?);
+    let timer_run = format!(" --run {}", event["work_items"][1]["id"].as_str().context("no ID")?);
     for (run, flags) in ["", &timer_run].into_iter().enumerate() {
         let fixture = cli(&host, &format!("event fixture {id}{flags}")).await?;
         fs::write(dir.join(format!("fixtures/{run}.request.json")), fixture)?;

@@ -62,7 +62,7 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
     {
         return Ok(Diagnosis {
             explanation: "The tenant is suspended or being deleted.".to_owned(),
-            advice: Some(format!("To end a suspension: forebay tenant resume {tenant}")),
+            advice: Some(format!("To end a suspension: forebay tenant set {tenant} --state active")),
             ..diagnose_blocked(BlockReason::LanePaused, entry)
         });
     }
@@ -153,11 +153,11 @@ fn diagnose_state(detail: &MessageDetail, state: MessageState) -> Diagnosis {
         MessageState::Published => ("The message was published.".to_owned(), None),
         MessageState::HandedOff if detail.payload.step.is_some() => (
             format!("The step failed, and its flow received the error: {last_error}."),
-            detail.summary.entry.work_item_id.map(|id| format!("See forebay work-item show {id}")),
+            detail.summary.entry.work_item_id.map(|id| format!("See forebay run show {id}")),
         ),
         MessageState::HandedOff => {
             let work_item = detail.action.as_ref().and_then(|action| action.work_item);
-            let advice = work_item.map(|id| format!("See forebay work-item show {id}"));
+            let advice = work_item.map(|id| format!("See forebay run show {id}"));
             ("The message is an action and was handed off to its pack.".to_owned(), advice)
         }
         MessageState::Cancelled => ("The message was cancelled.".to_owned(), None),
@@ -177,15 +177,15 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
     let show_lane = format!("See forebay lane show {lane}");
     let (explanation, advice) = match reason {
         BlockReason::LaneClosed => {
-            ("The lane is closed.".to_owned(), format!("To open it: forebay lane resume {lane}"))
+            ("The lane is closed.".to_owned(), format!("To open it: forebay lane set {lane} open"))
         }
         BlockReason::LanePaused => {
-            ("The lane is paused.".to_owned(), format!("To resume it: forebay lane resume {lane}"))
+            ("The lane is paused.".to_owned(), format!("To resume it: forebay lane set {lane} open"))
         }
         BlockReason::OrderingHead => (
             "The lane is ordered, and an earlier message has not finished.".to_owned(),
             format!(
-                "Look for an earlier message in retry_wait or uncertain: forebay message list --tenant {tenant} \
+                "Look for an earlier message in retry_wait or uncertain: forebay message show --tenant {tenant} \
                  --destination {destination}"
             ),
         ),
@@ -195,7 +195,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         ),
         BlockReason::Recovering => (
             "The shard has no owner, or its owner is still catching up.".to_owned(),
-            "See forebay shard list".to_owned(),
+            "See forebay status shards".to_owned(),
         ),
         BlockReason::Capability => (
             format!(
@@ -228,7 +228,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             "The shard or the host has reached its in-flight limit, the store is not accepting Publish Admissions, or \
              the host is low on a resource."
                 .to_owned(),
-            "See forebay shard list and /readyz, or raise timeline.claimed_max and publish.in_flight_max.".to_owned(),
+            "See forebay status shards and /readyz, or raise timeline.claimed_max and publish.in_flight_max."
+                .to_owned(),
         ),
         BlockReason::Fairness => ("The lane is waiting for its turn behind other lanes.".to_owned(), show_lane),
     };

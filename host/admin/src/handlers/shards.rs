@@ -84,7 +84,7 @@ async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<wire::Ch
         CheckpointOutcome::Failed(reason) => return Err(StoreError::Unavailable(reason).into()),
         CheckpointOutcome::NotOwner => {
             let reason = format!(
-                "this host does not own shard {}: send the request to its owner (see `forebay shard list`)",
+                "this host does not own shard {}: send the request to its owner (see `forebay status shards`)",
                 shard.0
             );
             return Err(StoreError::Rejected(reason).into());

@@ -75,7 +75,7 @@ async fn gate_is_listed_and_reported_as_block_reason() {
     let diagnosis = server.diagnosis(id).await;
     assert_eq!(diagnosis["reason"], json!("lane_paused"));
     assert!(
-        diagnosis["advice"].as_str().unwrap().contains(&format!("forebay lane resume {tenant}/crm")),
+        diagnosis["advice"].as_str().unwrap().contains(&format!("forebay lane set {tenant}/crm open")),
         "{diagnosis}"
     );
     let close = json!({"destination": "crm", "tenant": tenant.as_str(), "gate": "closed"});

@@ -20,15 +20,15 @@ Examples:
 pub(crate) struct Arguments {
     /// Event ID
     id: EventId,
-    /// Export this work item, such as a timer's, instead of the event's latest run
+    /// Export this run, such as a timer's, instead of the event's latest
     #[arg(long, value_name = "ID")]
-    work_item: Option<WorkItemId>,
+    run: Option<WorkItemId>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn export(Arguments { id, work_item, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new(format!("/api/v1/events/{id}/fixture")).param("work_item", work_item);
+pub(super) async fn export(Arguments { id, run, host }: Arguments) -> Result<(), CliError> {
+    let query = Query::new(format!("/api/v1/events/{id}/fixture")).param("work_item", run);
     let scenario: Scenario = Client::new(&host)?.get(query.as_str()).await?.json()?;
     Ok(print(&format!("{}\n", serde_json::to_string_pretty(&scenario).map_err(anyhow::Error::from)?))?)
 }

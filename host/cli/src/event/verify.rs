@@ -1,4 +1,4 @@
-//! `forebay event verify`: re-runs finished work items and compares their outputs.
+//! `forebay event verify`: repeats finished runs and compares their outputs.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ use crate::exit::CliError;
 use crate::output::{print, sanitize_multiline};
 
 pub(super) const HELP: &str = "\
-Re-runs each work item on its original generation, using the recorded reads. This is a dry run: nothing is stored, \
+Repeats each run on its original generation, using the recorded reads. This is a dry run: nothing is stored, \
 sent, fetched or logged.
 
 Examples:

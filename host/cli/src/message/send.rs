@@ -7,11 +7,10 @@ use clap::{ArgGroup, Args};
 use forebay_admin::wire;
 use forebay_core::model::names::TenantName;
 
-use super::parse_time;
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table};
-use crate::time::parse_delay_ms;
+use crate::time::{parse_delay_ms, parse_time};
 
 const HELP: &str = r#"Examples:
   forebay message send --to crm --body '{"order":7}' --in 2h --idempotency-key order-7

@@ -7,7 +7,7 @@ use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack,
 use serde::Serialize;
 
 use crate::exit::CliError;
-use crate::output::{format_fields, print};
+use crate::output::{format_fields, print, print_json};
 
 pub(super) const BUILD_HELP: &str = "\
 Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
@@ -24,6 +24,7 @@ it compiles and starts within its limits. The imports list all of the pack's cap
 Examples:
   forebay pack check orders.fpk
   forebay pack check orders.fpk --json
+  forebay pack check --schema > pack.schema.json
 
 Exit code 1: the pack is invalid or incompatible with this version.";
 
@@ -46,8 +47,11 @@ pub(crate) struct BuildArguments {
 #[derive(Debug, Args)]
 pub(crate) struct CheckArguments {
     /// Pack file
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
+    #[arg(value_name = "FILE", required_unless_present = "schema")]
+    file: Option<PathBuf>,
+    /// Print the JSON Schema that pack.toml is checked against, for editors
+    #[arg(long, conflicts_with = "file")]
+    schema: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -85,9 +89,9 @@ pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
 }
 
 pub(super) fn check(args: &CheckArguments) -> Result<(), CliError> {
-    let file_error = |reason: String| CliError::Failed(format!("{}: {reason}", args.file.display()));
-    let report = check_pack_file(&args.file).map_err(|error| file_error(error.to_string()))?;
-    print_report(Report::new(&report, args.file.display().to_string()), args.json)
+    let Some(file) = &args.file else { return Ok(print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?) };
+    let report = check_pack_file(file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
+    print_report(Report::new(&report, file.display().to_string()), args.json)
 }
 
 impl Report {
@@ -120,8 +124,7 @@ impl Report {
 
 fn print_report(report: Report, json: bool) -> Result<(), CliError> {
     if json {
-        let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
-        return Ok(print(&format!("{text}\n"))?);
+        return Ok(print_json(&report)?);
     }
     let readers = (!report.readers.is_empty()).then(|| report.readers.join("; "));
     let schedules = (!report.schedules.is_empty()).then(|| report.schedules.join("; "));

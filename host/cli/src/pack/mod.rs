@@ -42,24 +42,15 @@ pub(super) enum Command {
     /// Validate a pack file and show its routes and capabilities
     #[command(after_help = build::CHECK_HELP)]
     Check(build::CheckArguments),
-    /// Print the JSON Schema of pack.toml, for editors
-    #[command(after_help = "Examples:\n  forebay pack schema > pack.schema.json")]
-    Schema,
     /// Install a pack file on a running host as a new generation
     #[command(after_help = rollout::INSTALL_HELP)]
     Install(rollout::InstallArguments),
     /// List generations with their stages and unfinished work
-    #[command(after_help = rollout::LIST_HELP)]
-    List(rollout::ListArguments),
-    /// Activate a generation, so that it handles new events
+    #[command(after_help = rollout::SHOW_HELP)]
+    Show(rollout::ShowArguments),
+    /// Choose the generation that handles new events, roll back, or deactivate the pack
     #[command(after_help = rollout::ACTIVATE_HELP)]
     Activate(rollout::ActivateArguments),
-    /// Reactivate the previously active generation
-    #[command(after_help = rollout::ROLLBACK_HELP)]
-    Rollback(rollout::RollbackArguments),
-    /// Close a pack's routes; events already accepted are still processed
-    #[command(after_help = rollout::DEACTIVATE_HELP)]
-    Deactivate(rollout::DeactivateArguments),
     /// Move a generation's pending work to another generation, or dead-letter it
     #[command(after_help = rollout::DRAIN_HELP)]
     Drain(rollout::DrainArguments),
@@ -77,12 +68,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Test(args) => test::test(args).await,
         Command::Build(args) => build::build(&args),
         Command::Check(args) => build::check(&args),
-        Command::Schema => Ok(crate::output::print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?),
         Command::Install(args) => rollout::install(args).await,
-        Command::List(args) => rollout::list(args).await,
+        Command::Show(args) => rollout::show(args).await,
         Command::Activate(args) => rollout::activate(args).await,
-        Command::Rollback(args) => rollout::rollback(args).await,
-        Command::Deactivate(args) => rollout::deactivate(args).await,
         Command::Drain(args) => rollout::drain(args).await,
         Command::Settings(args) => settings::run(args).await,
         Command::Preview(args) => preview::preview(args).await,
@@ -102,7 +90,7 @@ impl FromStr for GenerationName {
     fn from_str(text: &str) -> Result<Self, String> {
         let (pack, number) = text
             .split_once('@')
-            .ok_or_else(|| format!("expected PACK@N, such as {text}@1; see `forebay pack list`"))?;
+            .ok_or_else(|| format!("expected PACK@N, such as {text}@1; see `forebay pack show`"))?;
         let pack = pack.parse().map_err(|error| format!("{error}"))?;
         match number.parse() {
             Ok(number @ 1..) => Ok(Self { pack, number }),

@@ -47,7 +47,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     if !is_alphanumeric {
         return Err(CliError::Usage("--against must be `active`, `recorded` or a generation number".to_owned()));
     }
-    let client = Client::new(&host)?;
+    let client = Client::for_packs(&host)?;
     // An existing file takes precedence over a generation of the same name.
     let response = match candidate.parse::<GenerationName>() {
         Ok(GenerationName { pack, number }) if !std::path::Path::new(&candidate).exists() => {

@@ -7,7 +7,7 @@ use forebay_admin::wire;
 use forebay_core::model::names::PackName;
 
 use super::{GenerationName, read_file};
-use crate::client::{ApiResponse, Client, HostArguments, Query};
+use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table, format_generation, plural};
 
@@ -19,7 +19,7 @@ Examples:
   forebay pack install orders-1.2.0.fpk
   forebay pack install orders-1.2.0.fpk --activate";
 
-pub(super) const LIST_HELP: &str = "\
+pub(super) const SHOW_HELP: &str = "\
 Stages:
   staged    installed but never activated
   active    handles new events
@@ -27,29 +27,20 @@ Stages:
   retired   inactive with no remaining work; can be reactivated
 
 Examples:
-  forebay pack list
-  forebay pack list orders --json";
+  forebay pack show
+  forebay pack show orders --json";
 
 pub(super) const ACTIVATE_HELP: &str = "\
 The host loads the generation first, and nothing changes if that fails. Events already accepted finish on their \
 original generation. Other hosts that share the database switch within seconds.
 
-Example:
-  forebay pack activate orders@3";
-
-pub(super) const ROLLBACK_HELP: &str = "\
-As with any activation, events already accepted finish on their original generation.
+PACK@previous rolls back to the latest earlier generation that was active. PACK@none closes the pack's routes: \
+webhooks then get a 404, which most providers do not retry.
 
 Examples:
-  forebay pack rollback orders
-  forebay pack rollback orders --to 3";
-
-pub(super) const DEACTIVATE_HELP: &str = "\
-Webhooks to the pack's routes will get a 404, which most providers do not retry. To upgrade a pack, activate another \
-generation instead. Run `forebay pack activate` to reopen the routes.
-
-Example:
-  forebay pack deactivate orders";
+  forebay pack activate orders@3
+  forebay pack activate orders@previous
+  forebay pack activate orders@none";
 
 pub(super) const DRAIN_HELP: &str = "\
 Use this when a generation keeps failing or can no longer be loaded. Running work is not affected. The target \
@@ -72,7 +63,7 @@ pub(crate) struct InstallArguments {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ListArguments {
+pub(crate) struct ShowArguments {
     /// Filter by pack
     #[arg(value_name = "PACK")]
     pack: Option<PackName>,
@@ -82,32 +73,26 @@ pub(crate) struct ListArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct ActivateArguments {
-    /// Generation to activate
-    #[arg(value_name = "PACK@N")]
-    generation: GenerationName,
+    /// Generation to activate; N is a number, `previous` or `none`
+    #[arg(value_name = "PACK@N", value_parser = parse_target)]
+    target: Target,
     #[command(flatten)]
     host: HostArguments,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct RollbackArguments {
-    /// Pack name
-    #[arg(value_name = "PACK")]
-    pack: PackName,
-    /// Generation to roll back to; defaults to the latest earlier one that was active
-    #[arg(long, value_name = "N")]
-    to: Option<u32>,
-    #[command(flatten)]
-    host: HostArguments,
+#[derive(Debug, Clone)]
+enum Target {
+    Generation(GenerationName),
+    Previous(PackName),
+    None(PackName),
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct DeactivateArguments {
-    /// Pack name
-    #[arg(value_name = "PACK")]
-    pack: PackName,
-    #[command(flatten)]
-    host: HostArguments,
+fn parse_target(text: &str) -> Result<Target, String> {
+    match text.split_once('@') {
+        Some((pack, "previous")) => pack.parse().map(Target::Previous).map_err(|error| error.to_string()),
+        Some((pack, "none")) => pack.parse().map(Target::None).map_err(|error| error.to_string()),
+        _ => text.parse().map(Target::Generation),
+    }
 }
 
 #[derive(Debug, Args)]
@@ -127,7 +112,7 @@ pub(crate) struct DrainArguments {
 }
 
 pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
-    let client = Client::new(&args.host)?;
+    let client = Client::for_packs(&args.host)?;
     let file = read_file(&args.file)?;
     let response = client.post_file(&format!("/api/v1/packs?activate={}", args.activate), file).await?;
     response.print(&args.host, |installed: wire::InstallResponse| {
@@ -142,7 +127,7 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
     if args.activate { print_notes(&args.host).await } else { Ok(()) }
 }
 
-pub(super) async fn list(args: ListArguments) -> Result<(), CliError> {
+pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     let query = Query::new("/api/v1/packs").param("pack", args.pack.as_ref());
     let response = Client::new(&args.host)?.get(query.as_str()).await?;
     response.print(&args.host, |packs: wire::Packs| {
@@ -164,32 +149,27 @@ pub(super) async fn list(args: ListArguments) -> Result<(), CliError> {
     })
 }
 
-pub(super) async fn activate(args: ActivateArguments) -> Result<(), CliError> {
-    let GenerationName { pack, number } = &args.generation;
-    let request = wire::Activate { generation: *number };
-    let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await?;
-    print_activation(&response, &args.host)?;
-    print_notes(&args.host).await
-}
-
-pub(super) async fn rollback(args: RollbackArguments) -> Result<(), CliError> {
-    let (pack, request) = (&args.pack, wire::Rollback { to: args.to });
-    let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/rollback"), &request).await?;
-    print_activation(&response, &args.host)?;
-    print_notes(&args.host).await
-}
-
-pub(super) async fn deactivate(args: DeactivateArguments) -> Result<(), CliError> {
-    let path = format!("/api/v1/packs/{}/deactivate", args.pack);
-    print_activation(&Client::new(&args.host)?.post(&path).await?, &args.host)
+pub(super) async fn activate(ActivateArguments { target, host }: ActivateArguments) -> Result<(), CliError> {
+    let client = Client::for_packs(&host)?;
+    let response = match target {
+        Target::Generation(GenerationName { pack, number }) => {
+            client.post_json(&format!("/api/v1/packs/{pack}/activate"), &wire::Activate { generation: number }).await?
+        }
+        Target::Previous(pack) => {
+            client.post_json(&format!("/api/v1/packs/{pack}/rollback"), &wire::Rollback { to: None }).await?
+        }
+        Target::None(pack) => client.post(&format!("/api/v1/packs/{pack}/deactivate")).await?,
+    };
+    response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
+    print_notes(&host).await
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
     let GenerationName { pack, number } = &args.generation;
     let request = wire::Drain { generation: *number, to: args.to, dead_letter: args.dead_letter };
-    let response = Client::new(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
+    let response = Client::for_packs(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
     response.print(&args.host, |outcome: wire::DrainOutcome| {
-        let items = plural(outcome.rows, "work item");
+        let items = plural(outcome.rows, "run");
         let summary = match args.to {
             Some(to) => format!("{items} moved to {pack}@{to}"),
             None => format!("{items} marked as dead"),
@@ -209,10 +189,6 @@ async fn print_notes(host: &HostArguments) -> Result<(), CliError> {
         notes.iter().for_each(|note| eprintln!("warning: {note}"));
     }
     Ok(())
-}
-
-fn print_activation(response: &ApiResponse, host: &HostArguments) -> Result<(), CliError> {
-    response.print(host, |activation: wire::Activation| format!("{}\n", format_activation(&activation)))
 }
 
 fn format_activation(activation: &wire::Activation) -> String {

@@ -110,7 +110,7 @@ pub(super) fn check_destinations(
         if config.destinations.get(&row.name).is_some() {
             let detail =
                 format!("`{}` is defined in both the configuration and the database; the configuration wins", row.name);
-            let remedy = format!("run `forebay destination remove {}`, or remove it from the file", row.name);
+            let remedy = format!("run `forebay destination delete {}`, or remove it from the file", row.name);
             findings.push(Finding::warning(NAME, detail, remedy));
             continue;
         }

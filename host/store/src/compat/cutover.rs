@@ -79,7 +79,7 @@ impl CutoverStatus {
             ExecutionMode::Draining => &[
                 (self.waiting, "events are still offered to legacy workers: wait until either side claims them"),
                 (self.legacy_processing, "events are held by legacy workers: wait until they finish or time out"),
-                (self.unconverged, "legacy outcomes are not recorded yet: wait, or see `forebay queue peek`"),
+                (self.unconverged, "legacy outcomes are not recorded yet: wait, or see `forebay run show --pack NAME`"),
                 (self.reopened, "events were reset by hand: see \"Reopened events\" in docs/how-to/cut-over.md"),
                 (self.scheduler_leases, "scheduler lease is live: stop the claim service that renews it"),
             ],

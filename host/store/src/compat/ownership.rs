@@ -158,7 +158,7 @@ pub(crate) async fn arbitrate(
         match verdicts.get(row.ordinal) {
             Verdict::Transfer | Verdict::Owned => granted.push(row),
             Verdict::Wait => postponed.push((row, "waiting for a legacy worker")),
-            Verdict::Refuse => postponed.push((row, "the event's fence was overwritten: see `forebay cutover status`")),
+            Verdict::Refuse => postponed.push((row, "the event's fence was overwritten: see `forebay cutover PACK`")),
             Verdict::Converge(status) => {
                 finished.push(Finished { item: row.ordinal, scope: row.scope, state: row.state, status });
             }

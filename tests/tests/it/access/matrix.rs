@@ -145,7 +145,7 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     }
     let revoked = root.create_token("revoked --role admin");
     revoked.get("whoami").await;
-    assert_eq!(root.cli("token revoke revoked").0, 0);
+    assert_eq!(root.cli("token delete revoked").0, 0);
     let invalid = [root.with_token(""), root.with_token("fbt.admin.guessed"), revoked];
     let message = populate(&harness, &root).await?;
     let (before, document) = (snapshot(&root).await, root.get("openapi.json").await);

@@ -104,7 +104,7 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
     let receiver = Receiver::start(|_| Reply::Status(StatusCode::GONE)).await?;
     let (gone, removed) = (destination("gone", receiver.address, ""), destination("removed", receiver.address, ""));
     let mut host = Harness::start_with(&[], &format!("{gone}{removed}{SETTINGS}")).await?;
-    assert!(crate::cli::forebay(&host, &["lane", "pause", "demo/sink"]).status.success());
+    assert!(crate::cli::forebay(&host, &["lane", "set", "demo/sink", "paused"]).status.success());
     for destination in ["sink", "removed"] {
         let later = json!({"destination": destination, "body": 1, "delay_ms": 3_600_000});
         assert_eq!(host.admin().post("/api/v1/messages?tenant=demo", later).await?.status, 202);

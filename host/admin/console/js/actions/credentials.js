@@ -71,7 +71,7 @@ export function removeCredential(credential) {
     operation: "remove_credential",
     title: `Remove ${credential.name}`,
     paragraphs: ["Messages that need it will wait. It is not revoked at the provider."],
-    command: `forebay credential remove ${target(credential)}`,
+    command: `forebay credential delete ${target(credential)}`,
     run: async () => {
       await send("DELETE", resource(credential));
       return "The credential is removed.";

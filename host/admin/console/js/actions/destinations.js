@@ -102,7 +102,7 @@ export function removeDestination({ name, version }) {
         ],
       },
     ],
-    command: ({ pending }) => `forebay destination remove ${name}${pending && " --pending wait"}`,
+    command: ({ pending }) => `forebay destination delete ${name}${pending && " --pending wait"}`,
     returnTo: "/destinations",
     run: async ({ pending }) => {
       await send("DELETE", withQuery(resource(name), { version, pending }));
@@ -136,7 +136,7 @@ export function unbindDestination(name, tenant) {
     operation: "unbind_destination",
     title: `Unbind ${name} for ${tenant}`,
     paragraphs: ["The tenant's messages, including pending ones, will use the destination's own URL and settings."],
-    command: `forebay destination unbind ${name} --tenant ${tenant}`,
+    command: `forebay destination bind ${name} --tenant ${tenant} --delete`,
     run: async () => {
       await send("DELETE", `${resource(name)}/bindings/${tenant}`);
       return "The binding is removed.";

@@ -14,15 +14,15 @@ const describeTarget = ({ tenant, destination }) =>
 /** Formats the `--reason` flag, quoted for a POSIX shell. */
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
 
-function setGate(target, gate, text, kind, effect, command) {
+function setGate(target, gate, text, kind, effect) {
   if (ownTenant() && !target.tenant) return null;
   const withReason = gate !== "open";
-  return actionButton(text, kind, {
+  return actionButton(`${text}…`, kind, {
     operation: "set_gate",
-    title: `${command[0].toUpperCase()}${command.slice(1)} ${laneName(target)}`,
+    title: `${text} ${laneName(target)}`,
     paragraphs: [`Applies to all lanes ${describeTarget(target)}. ${effect}`],
     fields: withReason ? [{ name: "reason", label: "Reason", hint: "Shown with the gate." }] : [],
-    command: ({ reason }) => `forebay lane ${command} ${laneName(target)}${reasonFlag(reason)}`,
+    command: ({ reason }) => `forebay lane set ${laneName(target)} ${gate}${reasonFlag(reason)}`,
     run: async ({ reason }) => {
       const result = await post("/api/v1/lanes/gate", {
         destination: target.destination,
@@ -46,10 +46,9 @@ export function pauseLane(target) {
   return setGate(
     target,
     "paused",
-    "Pause…",
+    "Pause",
     "primary",
     "Nothing is sent until they are resumed. Pending messages are retained and can still be cancelled or expire.",
-    "pause",
   );
 }
 
@@ -58,23 +57,21 @@ export function closeLane(target) {
   return setGate(
     target,
     "closed",
-    "Close…",
+    "Close",
     "danger",
     "Delivery stops. Pending messages remain visible, and resuming reopens the lanes.",
-    "close",
   );
 }
 
 /** Returns the button that resumes a lane. */
 export function resumeLane(target) {
-  return setGate(target, "open", "Resume…", "primary", "Delivery of due messages resumes.", "resume");
+  return setGate(target, "open", "Resume", "primary", "Delivery of due messages resumes.");
 }
 
 /** Returns the button that sets the gate of any destination, for one tenant or for all. */
 export function setAnyGate() {
   const target = ({ tenant, destination }) =>
     laneName({ tenant: tenant.trim(), destination: destination.trim() || "DESTINATION" });
-  const commands = { paused: "pause", closed: "close", open: "resume" };
   return actionButton("Set a gate…", "primary", {
     operation: "set_gate",
     title: "Set the gate of a destination",
@@ -97,7 +94,7 @@ export function setAnyGate() {
       { name: "reason", label: "Reason", hint: "Shown with the gate." },
     ],
     command: (values) =>
-      `forebay lane ${commands[values.gate]} ${target(values)}${values.gate === "open" ? "" : reasonFlag(values.reason)}`,
+      `forebay lane set ${target(values)} ${values.gate}${values.gate === "open" ? "" : reasonFlag(values.reason)}`,
     run: async ({ destination, tenant, gate, reason }) => {
       const optional = (name, text) => (text.trim() ? { [name]: text.trim() } : {});
       const result = await post("/api/v1/lanes/gate", {

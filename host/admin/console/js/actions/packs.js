@@ -34,7 +34,7 @@ export function rollbackPack(pack) {
     paragraphs: [
       "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
     ],
-    command: `forebay pack rollback ${pack}`,
+    command: `forebay pack activate ${pack}@previous`,
     run: async () => describeActivation(await post(`/api/v1/packs/${pack}/rollback`, {})),
   });
 }
@@ -47,7 +47,7 @@ export function deactivatePack(pack) {
     paragraphs: [
       "Closes the pack's routes. Webhooks will receive 404, which most providers do not retry. Existing events are still processed. Activate a generation to reopen the routes.",
     ],
-    command: `forebay pack deactivate ${pack}`,
+    command: `forebay pack activate ${pack}@none`,
     run: async () => describeActivation(await post(`/api/v1/packs/${pack}/deactivate`)),
   });
 }

@@ -75,7 +75,7 @@ export function toggleSuspension({ name, state }) {
     operation,
     title: `${text} ${name}`,
     paragraphs: [effect],
-    command: `forebay tenant ${verb} ${name}`,
+    command: `forebay tenant set ${name} --state ${state === "active" ? "suspended" : "active"}`,
     run: async () => stateMessage(`Tenant ${name}`, (await post(`${resource(name)}/${verb}`)).state),
   });
 }
@@ -89,7 +89,7 @@ export function deleteTenant({ name }) {
       "Erases its events, messages (including unsent ones), state, secrets and tokens. This cannot be undone.",
     ],
     fields: [{ name: "confirmation", label: `Type “${name}” to confirm`, required: true, pattern: name }],
-    command: `forebay tenant delete ${name}`,
+    command: `forebay tenant delete ${name} --yes`,
     returnTo: "/tenants",
     run: async () => {
       await send("DELETE", resource(name));
@@ -126,7 +126,7 @@ export function removeSecret(tenant, name) {
     paragraphs: [
       "Unless a secret file replaces it, routes that need it reject webhooks, and messages that need it wait.",
     ],
-    command: `forebay secret remove ${name} --tenant ${tenant}`,
+    command: `forebay secret delete ${name} --tenant ${tenant}`,
     run: async () => {
       await send("DELETE", `${resource(tenant)}/secrets/${name}`);
       return "The secret is removed.";

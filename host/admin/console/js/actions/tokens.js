@@ -43,7 +43,7 @@ export function revokeToken({ name, tenant }) {
     operation: "revoke_token",
     title: `Revoke ${name}`,
     paragraphs: ["All hosts refuse the token within seconds. This cannot be undone."],
-    command: `forebay token revoke ${name}${tenant ? ` --tenant ${tenant}` : ""}`,
+    command: `forebay token delete ${name}${tenant ? ` --tenant ${tenant}` : ""}`,
     run: async () => {
       await send("DELETE", withQuery(`/api/v1/tokens/${name}`, { tenant }));
       return "The token is revoked.";

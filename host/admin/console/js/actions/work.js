@@ -13,7 +13,7 @@ export function runEvent(event) {
     paragraphs: [
       "Claims the event's work item ahead of the rest of the pack's queue. Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
     ],
-    command: `forebay event run ${event.id}`,
+    command: `forebay event prioritize ${event.id}`,
     run: async () => {
       const item = await post(`/api/v1/events/${event.id}/run`);
       return stateMessage(`Work item ${item.id}`, item.state);
@@ -59,7 +59,7 @@ export function skipWorkItem(item) {
       "Applies only if the route blocks its lane behind dead work. By default, the lane has already moved on.",
       "The work item stays dead and its lane is unblocked. This cannot be undone, but the work item can still be replayed at the end of the lane.",
     ],
-    command: `forebay work-item skip ${item.id}`,
+    command: `forebay run skip ${item.id}`,
     run: async () => stateMessage("The work item", (await post(`/api/v1/work-items/${item.id}/skip`)).state),
   });
 }
@@ -89,7 +89,7 @@ export function replayWorkItem(item) {
       },
     ],
     command: ({ generation, from_start }) =>
-      `forebay work-item replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
+      `forebay event replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
     run: async ({ generation, from_start }) => {
       const { already_replayed: alreadyReplayed, work_item: child } = await post(
         withQuery(`/api/v1/work-items/${item.id}/replay`, { generation, from_start }),

@@ -12,7 +12,7 @@ pub(super) fn for_unknown_path(path: &str) -> String {
     match names.map(|(tenant, route)| (tenant.parse::<TenantName>(), route.parse::<RouteName>())) {
         Some((Ok(tenant), Ok(route))) => format!(
             "Either `{tenant}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
-             the provider's URL and `forebay pack list`."
+             the provider's URL and `forebay pack show`."
         ),
         _ => "The path is not /in/TENANT/ROUTE. This is a scanner, or a proxy rewrites the path.".to_owned(),
     }

@@ -1,96 +1,91 @@
-//! `forebay work-item`: inspects, skips and replays work items.
+//! `forebay run`: inspects a pack's queue and its runs, and skips dead runs.
 
 use clap::{Args, Subcommand};
 use forebay_admin::wire;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{format_fields, format_generation, sanitize};
+use super::output::{NONE, Table, format_fields, format_generation, sanitize};
 
 pub(super) const HELP: &str = "\
-Examples:
-  forebay work-item show run_019a…
-  forebay work-item replay run_019a…";
+A run is one execution of a flow for an event or a timer. To repeat one, use `forebay event replay`.
 
-/// Subcommands of `forebay work-item`.
+Examples:
+  forebay run show --pack github
+  forebay run show run_019a…";
+
+const SHOW_HELP: &str = "\
+The queue lists lane heads and runs that have no lane, by tenant and claim order. Runs that are blocked behind a head \
+are only counted. Executors that prefer a queue class claim that class first.
+
+Examples:
+  forebay run show --pack github --limit 5
+  forebay run show run_019a…";
+
+/// Subcommands of `forebay run`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show one work item
-    #[command(after_help = "Example:\n  forebay work-item show run_019a…")]
-    Show(Arguments),
-    /// Skip a dead work item to unblock its lane (for routes where `failed_head.dead` is `block`)
-    #[command(
-        after_help = "Example:\n  forebay work-item skip run_019a…\n\nExit code 4: the work item is not a dead lane head."
-    )]
-    Skip(Arguments),
-    /// Replay a work item that is done or dead, as a new work item on the same event
-    #[command(after_help = REPLAY_HELP)]
-    Replay {
+    /// List a pack's next runs and why each is waiting, or show one run with its steps
+    #[command(after_help = SHOW_HELP)]
+    Show(ShowArguments),
+    /// Skip a dead run to unblock its lane (for routes where `failed_head.dead` is `block`)
+    #[command(after_help = "Example:\n  forebay run skip run_019a…\n\nExit code 4: the run is not a dead lane head.")]
+    Skip {
+        /// Run ID
+        id: WorkItemId,
         #[command(flatten)]
-        target: Arguments,
-        #[command(flatten)]
-        options: ReplayOptions,
+        host: HostArguments,
     },
 }
 
-const REPLAY_HELP: &str = "\
-The replay runs on the active generation, at the end of its source's lane. It emits new messages, with new ids. A work item can \
-be replayed once: repeating the command shows the same replay, which can be replayed in turn.
-
-Example:
-  forebay work-item replay run_019a…
-
-Exit code 4: the work item has not finished or has no generation to run on, or a legacy host replayed its event.";
-
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
-    /// Work item ID
-    #[arg(value_name = "ID")]
-    id: WorkItemId,
+pub(super) struct ShowArguments {
+    /// Run ID
+    #[arg(conflicts_with_all = ["pack", "limit"])]
+    id: Option<WorkItemId>,
+    /// List the queue of this pack
+    #[arg(long, value_name = "NAME")]
+    pack: Option<PackName>,
+    /// Maximum number of runs
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: u32,
     #[command(flatten)]
     host: HostArguments,
 }
 
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct ReplayOptions {
-    /// Run on this generation instead of the active one
-    #[arg(long, value_name = "N")]
-    pub(super) generation: Option<u32>,
-    /// Send every step again, instead of reusing those that the dead work item completed
-    #[arg(long)]
-    from_start: bool,
-}
-
-impl ReplayOptions {
-    pub(super) fn query(self, path: &str) -> Query {
-        Query::new(path).param("generation", self.generation).param("from_start", self.from_start.then_some(true))
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
+            Client::new(&host)?.get(&format!("/api/v1/work-items/{id}")).await?.print(&host, |run| format_run(&run))
+        }
+        Command::Show(ShowArguments { pack: Some(pack), limit, host, .. }) => {
+            let query = Query::new(format!("/api/v1/packs/{pack}/queue")).param("limit", Some(limit));
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |queue| format_queue(&pack, &queue))
+        }
+        Command::Show(_) => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
+        Command::Skip { id, host } => {
+            let response = Client::new(&host)?.post(&format!("/api/v1/work-items/{id}/skip")).await?;
+            response.print(&host, |run| format_run(&run))
+        }
     }
 }
 
-pub(super) async fn run(command: Command) -> Result<(), CliError> {
-    let (response, host) = match command {
-        Command::Show(Arguments { id, host }) => {
-            (Client::new(&host)?.get(&format!("/api/v1/work-items/{id}")).await?, host)
-        }
-        Command::Skip(Arguments { id, host }) => {
-            (Client::new(&host)?.post(&format!("/api/v1/work-items/{id}/skip")).await?, host)
-        }
-        Command::Replay { target: Arguments { id, host }, options } => {
-            return replay(&id.to_string(), options, &host).await;
-        }
-    };
-    response.print(&host, |item: wire::WorkItem| format_work_item(&item))
-}
-
-/// Replays a work item and prints the new one.
-pub(super) async fn replay(id: &str, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
-    let path = options.query(&format!("/api/v1/work-items/{id}/replay"));
-    let response = Client::new(host)?.post(path.as_str()).await?;
-    response.print(host, |wire::Replay { already_replayed, work_item }: wire::Replay| {
-        let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
-        format!("{outcome}\n{}", format_work_item(&work_item))
-    })
+fn format_queue(pack: &PackName, queue: &wire::Queue) -> String {
+    let mut table = Table::new(["RUN", "GENERATION", "CLASS", "STATUS", "AT", "ATTEMPT", "WHY"]);
+    for item in &queue.items {
+        table.row([
+            &item.id,
+            &format_generation(pack.as_str(), item.generation),
+            &item.queue_class,
+            &item.status,
+            item.at.as_deref().unwrap_or(NONE),
+            &item.attempt.to_string(),
+            &item.explanation,
+        ]);
+    }
+    format!("{}{} more blocked behind lane heads\n", table.render(), queue.blocked)
 }
 
 /// Formats the records that a run read, with their sizes.
@@ -105,11 +100,11 @@ fn format_reads(reads: &wire::Reads) -> String {
     reads.records.iter().map(record).collect::<Vec<_>>().join(", ")
 }
 
-/// Formats a work item as name-value pairs.
-pub(super) fn format_work_item(item: &wire::WorkItem) -> String {
+/// Formats a run as name-value pairs.
+pub(super) fn format_run(item: &wire::WorkItem) -> String {
     let failure = item.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
     let fields = format_fields(&[
-        ("work item", Some(&item.id)),
+        ("run", Some(&item.id)),
         ("event", Some(&item.event_id)),
         ("type", Some(&item.work_type)),
         ("tenant", Some(&item.tenant)),

@@ -1,6 +1,9 @@
-//! `forebay stats`: counts work items and messages by state, or prints the traffic history.
+//! `forebay status`: counts runs and messages by state, or prints another report on the host.
 
-use clap::Args;
+mod retention;
+mod shards;
+
+use clap::{Args, ValueEnum};
 use forebay_admin::wire;
 use forebay_core::model::names::PackName;
 
@@ -9,38 +12,67 @@ use super::exit::CliError;
 use super::output::Table;
 
 const HELP: &str = "\
-Examples:
-  forebay stats
-  forebay stats --history hour
-  forebay stats --exact --json";
+In the retention report, OVERDUE counts records past their retention period, up to 100,000. Cleanup deletes them \
+unless they are still referenced, such as an event with pending messages.
 
-/// Arguments for `forebay stats`.
+Examples:
+  forebay status
+  forebay status --exact --json
+  forebay status last-hour
+  forebay status shards";
+
+/// Arguments for `forebay status`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
+    /// Report to print instead of the counts
+    #[arg(conflicts_with_all = ["exact", "pack"])]
+    report: Option<Report>,
     /// Count rows instead of reading counters (slower)
     #[arg(long)]
     exact: bool,
-    /// Count only this pack's work items
-    #[arg(long)]
+    /// Count only this pack's runs
+    #[arg(long, value_name = "NAME")]
     pack: Option<PackName>,
-    /// Show throughput, failures and latency over this period instead
-    #[arg(long, value_name = "RANGE", value_parser = ["hour", "day", "week"], conflicts_with_all = ["exact", "pack"])]
-    history: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { exact, pack, history, host }: Arguments) -> Result<(), CliError> {
-    if history.is_some() {
-        let query = Query::new("/api/v1/stats/history").param("range", history);
-        return Client::new(&host)?
-            .get(query.as_str())
-            .await?
-            .print(&host, |history: wire::History| format_history(&history));
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Report {
+    /// Throughput, failures and latency over the last hour
+    LastHour,
+    /// The same over the last day
+    LastDay,
+    /// The same over the last week
+    LastWeek,
+    /// Owners and checkpoints of the Delay Shards, and the progress of this host's
+    Shards,
+    /// Retention periods and cleanup progress
+    Retention,
+}
+
+pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> Result<(), CliError> {
+    let client = Client::new(&host)?;
+    let history = async |range: &str| {
+        let query = Query::new("/api/v1/stats/history").param("range", Some(range));
+        client.get(query.as_str()).await?.print(&host, |history| format_history(&history))
+    };
+    match report {
+        None => {
+            let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
+            client.get(query.as_str()).await?.print(&host, |stats| format_stats(&stats))
+        }
+        Some(Report::LastHour) => history("hour").await,
+        Some(Report::LastDay) => history("day").await,
+        Some(Report::LastWeek) => history("week").await,
+        Some(Report::Shards) => {
+            client.get("/api/v1/shards").await?.print(&host, |list: wire::Shards| shards::shard_table(&list.items))
+        }
+        Some(Report::Retention) => {
+            client.get("/api/v1/retention").await?.print(&host, |status| retention::format_retention(&status))
+        }
     }
-    let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
-    Client::new(&host)?.get(query.as_str()).await?.print(&host, |stats: wire::Stats| format_stats(&stats))
 }
 
 fn format_history(history: &wire::History) -> String {
@@ -77,13 +109,13 @@ fn format_stats(stats: &wire::Stats) -> String {
     let wire::Stats { work_items, messages, claimable, exact } = stats;
     let mut table = Table::new(["KIND", "STATE", "COUNT"]);
     for (kind, state, count) in [
-        ("work items", "ready", work_items.ready),
-        ("work items", "delayed", work_items.delayed),
-        ("work items", "blocked", work_items.blocked),
-        ("work items", "processing", work_items.processing),
-        ("work items", "waiting", work_items.waiting),
-        ("work items", "done", work_items.done),
-        ("work items", "dead", work_items.dead),
+        ("runs", "ready", work_items.ready),
+        ("runs", "delayed", work_items.delayed),
+        ("runs", "blocked", work_items.blocked),
+        ("runs", "processing", work_items.processing),
+        ("runs", "waiting", work_items.waiting),
+        ("runs", "done", work_items.done),
+        ("runs", "dead", work_items.dead),
         ("messages", "scheduled", messages.scheduled),
         ("messages", "publishing", messages.publishing),
         ("messages", "retry_wait", messages.retry_wait),

@@ -1,31 +1,8 @@
-//! `forebay retention`: shows retention periods and cleanup progress.
+//! `forebay status retention`: shows retention periods and cleanup progress.
 
-use clap::Args;
 use forebay_admin::wire;
 
-use super::client::{Client, HostArguments};
-use super::exit::CliError;
-use super::output::Table;
-
-/// Arguments for `forebay retention`.
-#[derive(Debug, Args)]
-#[command(after_help = HELP)]
-pub(super) struct Arguments {
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-const HELP: &str = "\
-OVERDUE counts records past their retention period, up to 100,000. Cleanup deletes them unless they are still \
-referenced, such as an event with pending messages. Set the periods in the [retention] configuration section.
-
-Example:
-  forebay retention --json";
-
-pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let response = Client::new(&args.host)?.get("/api/v1/retention").await?;
-    response.print(&args.host, |retention: wire::Retention| format_retention(&retention))
-}
+use crate::output::Table;
 
 /// Formats the retention status as text.
 pub(super) fn format_retention(retention: &wire::Retention) -> String {
@@ -63,5 +40,5 @@ fn format_pass(pass: &wire::RetentionPass) -> String {
 
 fn format_removed(removed: &wire::RemovedRows) -> String {
     let wire::RemovedRows { events, work_items, messages } = removed;
-    format!("{events} events, {work_items} work items, {messages} messages")
+    format!("{events} events, {work_items} runs, {messages} messages")
 }
