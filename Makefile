@@ -101,12 +101,17 @@ fmt: ## Format the code
 	cd guest-examples && cargo fmt --all
 
 .PHONY: lint
-lint: setup ## Check formatting, lints and API documentation
+lint: setup lint-console ## Check formatting, lints, types and API documentation
 	cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets -- --deny warnings
 	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
+
+.PHONY: lint-console
+lint-console: setup ## Check the console's types against the OpenAPI description
+	@if command -v node >/dev/null; then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; \
+	else echo "*** without Node.js: the console's types are not checked"; fi
 
 .PHONY: tidy
 tidy: ## Check the documents, that every contract clause has a test, and the dependency rules

@@ -106,13 +106,13 @@ const FILES: &[File] = files![
     "js/views/queue.js",
     "js/views/rejections.js",
     "js/views/routes.js",
+    "js/views/run.js",
     "js/views/search.js",
     "js/views/shards.js",
     "js/views/sources.js",
     "js/views/steps.js",
     "js/views/tenants.js",
     "js/views/traffic.js",
-    "js/views/work-item.js",
 ];
 
 /// The rendered console page and its cache validators.

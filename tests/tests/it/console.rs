@@ -215,7 +215,7 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
                 .as_array()
                 .into_iter()
                 .flatten()
-                .map(|item| format!("#/work-items/{}", item["id"].as_str().unwrap_or_default())),
+                .map(|item| format!("#/runs/{}", item["id"].as_str().unwrap_or_default())),
         );
         views.extend(
             detail["messages"]
@@ -358,7 +358,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
     browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
     browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
     browser.click("//td/input[@type='checkbox']").await?;
-    submit(&browser, "Replay 1 event…", &[], "1 work item replayed").await?;
+    submit(&browser, "Replay 1 event…", &[], "1 run replayed").await?;
     let events = harness.admin().events().await?;
     let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
     assert_eq!(Vec::from_iter(replayed.map(|event| event["dedup_key"].clone())), ["good-1"]);

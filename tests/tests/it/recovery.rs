@@ -124,15 +124,15 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     browser.click_button("Filter").await?;
     browser.wait_until("filtered", "return document.querySelectorAll('tbody tr').length === 2").await?;
     browser.click_button("Replay all…").await?;
-    browser.wait_for_text("2 work items will be replayed").await?;
+    browser.wait_for_text("2 runs will be replayed").await?;
     browser.wait_for_text("--key 'a&b#1'").await?;
     browser.click_dialog_button("Replay all").await?;
-    browser.wait_for_text("2 work items replayed").await?;
+    browser.wait_for_text("2 runs replayed").await?;
     browser.click_dialog_button("Close").await?;
     // The replays die too, and take the place of their originals.
     harness.settle().await?;
     browser.click("//nav[@aria-label='Views']//a[@href='#/']").await?;
-    browser.wait_for_text("4 work items are dead").await?;
+    browser.wait_for_text("4 runs are dead").await?;
     assert_eq!(browser.take_errors().await?, [""; 0]);
     browser.close().await
 }

@@ -1,4 +1,7 @@
 // Admin API client: JSON over fetch, with bearer authentication and timeouts.
+//
+// A request names a path of the OpenAPI description. Its `parameters` fill the placeholders of that path, and the
+// remaining ones form the query string. tests/console checks all requests against the description.
 
 import { syncClock } from "./format.js";
 import { clearToken, token } from "./session.js";
@@ -19,24 +22,30 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a GET request. `signal` aborts it. */
-export function get(path, signal) {
-  return request("GET", path, undefined, signal, TIMEOUT_MS);
+/** Sends a GET request. `signal` aborts it. @type {Get} */
+export function get(path, parameters, signal) {
+  return request("GET", expand(path, parameters), undefined, signal, TIMEOUT_MS);
 }
 
-/** Sends a POST request with an optional JSON body. */
-export function post(path, body) {
-  return send("POST", path, body);
+/** Sends a POST request with an optional JSON body. @type {Post} */
+export function post(path, parameters, body) {
+  return send("POST", path, parameters, body);
 }
 
-/** Sends a request that changes something, with an optional JSON body. */
-export function send(method, path, body) {
-  return request(method, path, body, undefined, LONG_TIMEOUT_MS);
+/** Sends a request that changes something, with an optional JSON body. @type {Send} */
+export function send(method, path, parameters, body) {
+  return request(method, expand(path, parameters), body, undefined, LONG_TIMEOUT_MS);
 }
 
 /** Fetches `/readyz`. A 503 with a readiness body is returned as a result, not thrown. */
 export function readiness(signal) {
   return request("GET", "/readyz", undefined, signal, TIMEOUT_MS, (json) => typeof json.ready === "boolean");
+}
+
+function expand(template, parameters = {}) {
+  const path = template.replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(parameters[name]));
+  const query = Object.entries(parameters).filter(([name]) => !template.includes(`{${name}}`));
+  return withQuery(path, Object.fromEntries(query));
 }
 
 /** Appends the non-empty parameters to `path` as a query string. */
@@ -47,7 +56,7 @@ export function withQuery(path, parameters) {
   return entries.length === 0 ? path : `${path}?${new URLSearchParams(entries)}`;
 }
 
-async function request(method, path, body, signal, timeout, isResult = () => false) {
+async function request(method, path, body, signal, timeout, isResult = (_) => false) {
   const timeoutSignal = AbortSignal.timeout(timeout);
   const response = await fetch(new URL(`.${path}`, ROOT), {
     method,
@@ -70,6 +79,7 @@ async function request(method, path, body, signal, timeout, isResult = () => fal
   const json = await readJson(response, signal);
   if (response.ok || (json && isResult(json))) return json;
   if (response.status === 401) clearToken();
+  /** @type {Schema<"ErrorDetail">} */
   const detail = json?.error;
   throw new ApiError(
     response.status,

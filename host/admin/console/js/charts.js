@@ -12,6 +12,8 @@ const HEIGHT = 100;
  * - `series`: each `{ name, tone, values }`, with a number or null per column.
  * - `style`: `line`, `area` or stacked `bars`. `scale` is linear unless it is `log`.
  * - `format`: formats a value. `empty` is shown if no value is positive.
+ * @param {string} title
+ * @param {Options} options
  */
 export function timeChart(title, { unit, columns, series, style, scale, format, empty }) {
   const tops = series.map(({ values }, layer) =>

@@ -27,12 +27,12 @@ export function time(value) {
   );
 }
 
-const ID_ROUTES = { evt: "events", wi: "work-items", msg: "messages" };
+const ID_ROUTES = { evt: "events", run: "runs", msg: "messages" };
 
 /** Returns the URL fragment of an ID's detail view, or null if it is not an ID. */
 export function hrefForId(id) {
   // Providers use these prefixes too, for IDs that are keys here.
-  const route = ID_ROUTES[/^(evt|wi|msg)_[0-9a-f]{32}$/.exec(id)?.[1]];
+  const route = ID_ROUTES[/^(evt|run|msg)_[0-9a-f]{32}$/.exec(id)?.[1]];
   return route ? `#/${route}/${encodeURIComponent(id)}` : null;
 }
 
@@ -82,7 +82,11 @@ export function aside(...notes) {
   return notes.some(Boolean) ? h("span", { class: "aside" }, notes.filter(Boolean).join(", ")) : null;
 }
 
-/** Renders a view's header with its title, state, description and action buttons. */
+/**
+ * Renders a view's header with its title, state, description and action buttons.
+ * @param {any} title
+ * @param {{ state?: Node, description?: unknown, actions?: unknown[] }} [options]
+ */
 export function heading(title, { state, description, actions } = {}) {
   const buttons = (actions ?? []).filter(Boolean);
   return h(
@@ -122,6 +126,7 @@ export function propertyList(entries) {
 /**
  * Renders a table that collapses into cards on narrow screens. Each column is `[header, renderCell, className]`, or
  * falsy to omit it. `keyOf` returns a row's unique key, and `empty` is the text to show if there are no rows.
+ * @type {<Row>(label: string, columns: Column<Row>[], rows: Row[], keyOf: (row: Row) => any, empty?: string) => Node}
  */
 export function table(label, allColumns, rows, keyOf, empty) {
   if (rows.length === 0) return emptyState(empty);
@@ -147,7 +152,10 @@ export function table(label, allColumns, rows, keyOf, empty) {
   );
 }
 
-/** Returns a table column with the buttons of `actionsFor(row)`. */
+/**
+ * Returns a table column with the buttons of `actionsFor(row)`.
+ * @type {<Row>(actionsFor: (row: Row) => unknown) => Column<Row>}
+ */
 export function rowActions(actionsFor) {
   return ["Actions", (row) => h("div", { class: "row-actions" }, actionsFor(row)), "fit controls"];
 }
@@ -167,15 +175,20 @@ export function button(text, kind, onclick) {
   return h("button", { type: "button", class: kind, onclick }, text);
 }
 
-/** Renders a table of HTTP headers. The API returns null for redacted credentials. */
+/**
+ * Renders a table of HTTP headers. The API returns null for redacted credentials.
+ * @param {Schema<"HeaderValue">[]} list
+ */
 export function headers(list, empty) {
-  const value = (header) =>
-    header.value === null ? h("span", { class: "none" }, "redacted") : h("code", null, header.value);
   return table(
     "Headers",
     [
-      ["Name", (header) => h("code", null, header.name), "fit"],
-      ["Value", value, "wide"],
+      ["Name", ({ name }) => h("code", null, name), "fit"],
+      [
+        "Value",
+        ({ value }) => (value === null ? h("span", { class: "none" }, "redacted") : h("code", null, value)),
+        "wide",
+      ],
     ],
     list,
     (header) => list.indexOf(header),
@@ -183,7 +196,10 @@ export function headers(list, empty) {
   );
 }
 
-/** Renders a payload. JSON is pretty-printed, with the raw form in an expandable section. */
+/**
+ * Renders a payload. JSON is pretty-printed, with the raw form in an expandable section.
+ * @param {Schema<"Body">} content
+ */
 export function body(content, type) {
   if (content.bytes === 0) return [hint("The body is empty.")];
   const truncation = content.truncated ? "truncated" : null;

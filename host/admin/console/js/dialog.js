@@ -22,6 +22,7 @@ export function onActionComplete(callback) {
  * - `prepare(progress, signal)`: runs when the dialog opens, and returns a summary to show before the action can be
  *   confirmed. `signal` aborts when the dialog closes.
  * - `run(values, progress)`: performs the action and returns the text or node to display.
+ * @param {Options} options
  */
 export function confirm({
   title,

@@ -12,6 +12,7 @@ const HANDLERS = ["onclick", "onsubmit", "onchange", "oninput", "onkeydown"];
 /**
  * Creates an element. In `properties`, functions become event handlers, `true` becomes a boolean attribute, and null,
  * undefined and false are omitted. Children may be nodes, strings, numbers or arrays of these.
+ * @returns {any}
  */
 export function h(name, properties, ...children) {
   const element = SVG.has(name) ? document.createElementNS(SVG_NAMESPACE, name) : document.createElement(name);

@@ -17,6 +17,7 @@ export function now() {
   return Date.now() + clockOffset;
 }
 
+/** @type {[string, number][]} */
 const UNITS = [
   ["d", 86_400_000],
   ["h", 3_600_000],
@@ -81,7 +82,7 @@ export function latency(milliseconds) {
   return milliseconds < 999.5 ? `${compact(milliseconds)} ms` : `${compact(milliseconds / 1_000)} s`;
 }
 
-/** Formats a generation as the CLI does, such as `orders@3`. */
+/** Formats a generation as the CLI does, such as `orders@3`. @param {{ pack: string, generation: number }} item */
 export function generation({ pack, generation }) {
   return `${pack}@${generation}`;
 }

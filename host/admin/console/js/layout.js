@@ -62,7 +62,7 @@ export class Layout {
       anchor.ariaCurrent = current && sectionOf(current).path === path ? "page" : null;
   }
 
-  /** Shows the host's readiness and the time of the last update. */
+  /** Shows the host's readiness and the time of the last update. @param {Schema<"Readiness">} readiness */
   showReadiness(readiness) {
     this.#ready.className = `badge tone-${readiness.ready ? "good" : "bad"}`;
     this.#ready.replaceChildren(

@@ -10,22 +10,32 @@ const PAGE_ROWS = 50;
 /** A search request scans a bounded number of rows. This many are sent before the user has to ask for more. */
 const EMPTY_PAGES_MAX = 5;
 
+/** @type {Input<"tenant">} */
 export const TENANT_FILTER = { name: "tenant", label: "Tenant" };
+/** @type {Input<"since" | "until">[]} */
 export const TIME_FILTERS = [
   { name: "since", label: "Since (UTC)", type: "datetime-local", more: true },
   { name: "until", label: "Until (UTC)", type: "datetime-local", more: true },
 ];
 
-/** Returns the values of `fields` and the page cursor as API parameters. */
+/**
+ * Returns the values of `fields` and the page cursor as API parameters.
+ * @type {<Name extends string>(query: URLSearchParams, fields: Input<Name>[]) => { [Key in Name | "after"]?: any }}
+ */
 export function filterOf(query, fields) {
-  return Object.fromEntries([...fields.map(({ name }) => name), "after"].map((name) => [name, query.get(name)]));
+  const names = [...fields.map(({ name }) => name), "after"];
+  return /** @type {any} */ (Object.fromEntries(names.map((name) => [name, query.get(name)])));
 }
 
-/** Fetches the next page that has matches. */
+/**
+ * Fetches the next page that has matches.
+ * @type {<Path extends PathFor<"GET">>(get: Get, path: Path, filter: Params<"GET", Path>) => Promise<Reply<"GET", Path>>}
+ */
 export async function fetchPage(get, path, filter) {
+  /** @type {any} */
   let page = { next: filter.after };
   for (let requests = 0; requests < EMPTY_PAGES_MAX; requests++) {
-    page = await get(withQuery(path, { limit: PAGE_ROWS, ...filter, after: page.next }));
+    page = await get(path, { limit: PAGE_ROWS, ...filter, after: page.next });
     if (page.items.length > 0 || !page.next) break;
   }
   return page;

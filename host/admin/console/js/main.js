@@ -78,7 +78,8 @@ function start(caller) {
 async function render(route, signal, ready) {
   if (!route) return [heading("Page not found"), emptyState("Choose a page from the navigation.")];
   if (!canOpen(route.path)) return [heading("No access"), emptyState("This token may not view this page.")];
-  return route.view({ id: route.id, path: route.path, query: route.query, ready, get: (path) => get(path, signal) });
+  const { view, id, path, query } = route;
+  return view({ id, path, query, ready, get: (path, parameters) => get(path, parameters, signal) });
 }
 
 /** Renders a view that failed to load. A list keeps its filter form, so that a rejected value can be corrected. */

@@ -29,7 +29,7 @@ export const NAVIGATION = {
   ],
 };
 
-/** Returns the section that `path` belongs to. Work items, sources and search results belong to the events. */
+/** Returns the section that `path` belongs to. Runs, sources and search results belong to the events. */
 export function sectionOf(path) {
   const root = `/${path.split("/")[1]}`;
   return (

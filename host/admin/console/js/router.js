@@ -13,11 +13,11 @@ import { packs } from "./views/packs.js";
 import { queue } from "./views/queue.js";
 import { rejections } from "./views/rejections.js";
 import { routes } from "./views/routes.js";
+import { run } from "./views/run.js";
 import { search } from "./views/search.js";
 import { shards } from "./views/shards.js";
 import { source, sources } from "./views/sources.js";
 import { tenant, tenants } from "./views/tenants.js";
-import { workItem } from "./views/work-item.js";
 
 /** Views by path. `:id` matches one path segment. */
 const VIEWS = {
@@ -36,6 +36,7 @@ const VIEWS = {
   "/queue/:id": queue,
   "/rejections": rejections,
   "/routes": routes,
+  "/runs/:id": run,
   "/search": search,
   "/shards": shards,
   "/source": source,
@@ -43,7 +44,6 @@ const VIEWS = {
   "/tenants": tenants,
   "/tenants/:id": tenant,
   "/tokens": tokens,
-  "/work-items/:id": workItem,
 };
 
 /** Returns the route for the current URL with its ID and query, or null if none matches. */

@@ -4,7 +4,7 @@ const TOKEN_KEY = "forebay.token";
 const THEME_KEY = "forebay.theme";
 const THEMES = ["auto", "light", "dark"];
 
-/** The response of `/api/v1/whoami`, or null before signing in. */
+/** The response of `/api/v1/whoami`, or null before signing in. @type {Schema<"Identity">} */
 export let caller = null;
 
 /** Records who is signed in. */

@@ -2,7 +2,7 @@
 
 /** Tone for each API state: `good`, `busy`, `info`, `warn`, `bad`, `uncertain` or `muted`. */
 const TONES = {
-  // Work item states and queue statuses.
+  // Run states and queue statuses.
   ready: "info",
   delayed: "warn",
   blocked: "muted",
@@ -59,7 +59,7 @@ const TONES = {
   unknown: "muted",
 };
 
-/** Work item and message states, in display order. */
+/** Run and message states, in display order. */
 export const WORK_STATES = ["ready", "delayed", "blocked", "processing", "waiting", "done", "dead"];
 export const MESSAGE_STATES = [
   "scheduled",

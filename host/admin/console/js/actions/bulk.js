@@ -1,6 +1,6 @@
 // Bulk actions on selected rows or all matches of a search. The dialog counts them first, and acts on exactly those.
 
-import { get, post, withQuery } from "../api.js";
+import { get, post } from "../api.js";
 import { plural } from "../format.js";
 import { actionButton, shellQuote } from "./common.js";
 
@@ -15,9 +15,9 @@ export const REPLAY = {
   verb: "replayed",
   kind: "primary",
   subject: "event",
-  noun: "work item",
+  noun: "run",
   states: ["dead", "done"],
-  endpoint: "/api/v1/work-items/replay",
+  submit: (ids) => post("/api/v1/work-items/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
 };
 
@@ -29,7 +29,7 @@ export const REDRIVE = {
   subject: "message",
   noun: "message",
   states: ["dead"],
-  endpoint: "/api/v1/messages/redrive",
+  submit: (ids) => post("/api/v1/messages/redrive", {}, { ids }),
   description: "Resends the unexpired dead messages in lane order, with their original idempotency keys.",
 };
 
@@ -41,11 +41,14 @@ export const CANCEL = {
   subject: "message",
   noun: "message",
   states: ["scheduled", "retry_wait"],
-  endpoint: "/api/v1/messages/cancel",
+  submit: (ids) => post("/api/v1/messages/cancel", {}, { ids }),
   description: "They will not be sent. This cannot be undone.",
 };
 
-/** Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state. */
+/**
+ * Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state.
+ * @param {typeof REPLAY} action
+ */
 export function applyToAll(action, filter) {
   if (!action.states.includes(filter.state)) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
@@ -53,11 +56,21 @@ export function applyToAll(action, filter) {
   return bulkButton(`${action.name} all…`, action, {
     title: `${action.name} all matching ${action.subject}s`,
     command: ["forebay", action.subject, action.name.toLowerCase(), ...flags].join(" "),
-    find: (progress, signal) => search(`/api/v1/${action.subject}s`, Object.fromEntries(options), progress, signal),
+    find: (progress, signal) =>
+      search(
+        action.subject === "event" ? "/api/v1/events" : "/api/v1/messages",
+        Object.fromEntries(options),
+        progress,
+        signal,
+      ),
   });
 }
 
-/** Returns the button that applies `action` to the rows in a suitable state, or null if there are none. */
+/**
+ * Returns the button that applies `action` to the rows in a suitable state, or null if there are none.
+ * @param {typeof REPLAY} action
+ * @param {(Schema<"EventSummary"> | Schema<"MessageSummary">)[]} rows
+ */
 export function applyToRows(action, rows) {
   const targets = rows.filter((row) => action.states.includes(row.state)).map(targetOf);
   if (targets.length === 0) return null;
@@ -65,12 +78,16 @@ export function applyToRows(action, rows) {
   return bulkButton(`${title}…`, action, { title, find: () => targets });
 }
 
-const targetOf = (item) => ({ position: item.position, ids: item.work_item_ids ?? [item.id] });
+/** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
+const targetOf = (item) => ({ position: item.position, ids: "work_item_ids" in item ? item.work_item_ids : [item.id] });
 
-function bulkButton(text, { operation, kind, description, endpoint, noun, verb }, { title, command, find }) {
+/** @param {string} text @param {typeof REPLAY} action */
+function bulkButton(text, { operation, kind, description, submit, noun, verb }, { title, command = null, find }) {
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
-  let ids, offset, skipped;
+  let ids, offset;
+  /** @type {Schema<"BatchResult">["skipped"]} */
+  let skipped;
   return actionButton(text, kind, {
     operation,
     title,
@@ -85,7 +102,7 @@ function bulkButton(text, { operation, kind, description, endpoint, noun, verb }
     run: async (_, progress) => {
       for (; offset < ids.length; offset += BATCH_IDS_MAX) {
         progress(`${offset} of ${count(ids.length)}…`);
-        const result = await post(endpoint, { ids: ids.slice(offset, offset + BATCH_IDS_MAX) });
+        const result = await submit(ids.slice(offset, offset + BATCH_IDS_MAX));
         skipped.push(...result.skipped);
       }
       const [first] = skipped;
@@ -95,13 +112,13 @@ function bulkButton(text, { operation, kind, description, endpoint, noun, verb }
   });
 }
 
-/** Runs a search to its end. */
+/** Runs a search to its end. @param {"/api/v1/events" | "/api/v1/messages"} path */
 async function search(path, filter, progress, signal) {
   const targets = [];
-  let after = null;
+  let after = "";
   do {
     progress(`Searching: ${targets.length} found…`);
-    const page = await get(withQuery(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }), signal);
+    const page = await get(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }, signal);
     targets.push(...page.items.map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
     after = page.next;

@@ -1,6 +1,6 @@
 // Credential actions, including the OAuth2 round trip through the provider.
 
-import { post, send, withQuery } from "../api.js";
+import { post, send } from "../api.js";
 import { copyable } from "../components.js";
 import { inspect } from "../dialog.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
@@ -16,7 +16,8 @@ const TYPES = [
   ["oauth2", "OAuth2"],
 ];
 
-const SPEC_FIELDS = Object.entries({
+/** @type {Record<string, Fields<"/api/v1/credentials/{name}">>} */
+const FIELDS_BY_TYPE = {
   bearer: [{ name: "token", label: "Token", type: "password", required: true }],
   basic: [
     { name: "username", label: "User name", required: true },
@@ -42,13 +43,18 @@ const SPEC_FIELDS = Object.entries({
     },
     { name: "scopes", label: "Scopes", type: "list" },
   ],
-}).flatMap(([type, fields]) => fields.map((field) => ({ ...field, when: (values) => values.type === type })));
+};
+const SPEC_FIELDS = Object.entries(FIELDS_BY_TYPE).flatMap(([type, fields]) =>
+  fields.map((field) => ({ ...field, when: (values) => values.type === type })),
+);
 
-const resource = ({ name, tenant }, suffix = "") =>
-  withQuery(`/api/v1/credentials/${name}${suffix}`, tenant ? { tenant } : { shared: true });
+const identify = ({ name, tenant }) => (tenant ? { name, tenant } : { name, shared: true });
 const target = ({ name, tenant }) => `${name} ${tenant ? `--tenant ${tenant}` : "--shared"}`;
 
-/** Returns the button that replaces a credential, or creates one if it has no `name`. */
+/**
+ * Returns the button that replaces a credential, or creates one if it has no `name`.
+ * @param {Partial<Schema<"Credential">>} credential
+ */
 export function setCredential({ name, tenant, type }) {
   const identity = name ? [] : [NAME_FIELD, tenantField(tenant, "Leave empty for a shared credential.")];
   return actionButton(name ? "Replace…" : "New credential…", name ? "primary" : "create", {
@@ -58,14 +64,15 @@ export function setCredential({ name, tenant, type }) {
     label: "Save",
     fields: [...identity, { name: "type", label: "Type", value: type, options: TYPES }, ...SPEC_FIELDS],
     run: async (values) => {
+      /** @type {any} */
       const spec = { type: values.type, password: values.password, ...changes(SPEC_FIELDS, values) };
-      const saved = await send("PUT", resource({ name, tenant, ...values }), spec);
+      const saved = await send("PUT", "/api/v1/credentials/{name}", identify({ name, tenant, ...values }), spec);
       return `Credential ${saved.name} is saved.${saved.state === "needs_authorization" ? " Select “Connect” to authorize it." : ""}`;
     },
   });
 }
 
-/** Returns the button that deletes a credential. */
+/** Returns the button that deletes a credential. @param {Schema<"Credential">} credential */
 export function removeCredential(credential) {
   return actionButton("Remove…", "danger", {
     operation: "remove_credential",
@@ -73,13 +80,13 @@ export function removeCredential(credential) {
     paragraphs: ["Messages that need it will wait. It is not revoked at the provider."],
     command: `forebay credential delete ${target(credential)}`,
     run: async () => {
-      await send("DELETE", resource(credential));
+      await send("DELETE", "/api/v1/credentials/{name}", identify(credential));
       return "The credential is removed.";
     },
   });
 }
 
-/** Returns the button that sends the user to the provider's consent page. */
+/** Returns the button that sends the user to the provider's consent page. @param {Schema<"Credential">} credential */
 export function authorizeCredential(credential) {
   const redirect = location.origin + location.pathname;
   return actionButton("Connect…", "primary", {
@@ -88,7 +95,9 @@ export function authorizeCredential(credential) {
     paragraphs: ["Opens the provider's consent page. First register this redirect URI there:", copyable(redirect)],
     command: `forebay credential authorize ${target(credential)}`,
     run: async () => {
-      const { url } = await post(resource(credential, "/authorize"), { redirect_uri: redirect });
+      const { url } = await post("/api/v1/credentials/{name}/authorize", identify(credential), {
+        redirect_uri: redirect,
+      });
       sessionStorage.setItem(PENDING_KEY, JSON.stringify(credential));
       location.assign(url);
       return "Opening the provider…";
@@ -105,6 +114,9 @@ export function finishAuthorization() {
   history.replaceState(null, "", `${location.pathname}#/credentials`);
   inspect(`Connect ${credential.name}`, async () => {
     if (!code) throw new Error(`The provider refused: ${error_description ?? error}`);
-    return stateMessage("The credential", (await post(resource(credential, "/callback"), { code, state })).state);
+    return stateMessage(
+      "The credential",
+      (await post("/api/v1/credentials/{name}/callback", identify(credential), { code, state })).state,
+    );
   });
 }

@@ -1,18 +1,25 @@
 // Destination and binding actions.
 
-import { send, withQuery } from "../api.js";
+import { send } from "../api.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
 import { actionButton, shellQuote } from "./common.js";
 
 const choices = (...values) => [["", "default"], ...values.map((value) => [value, String(value)])];
 
+/** @type {Input<"url">} */
 const URL_FIELD = { name: "url", label: "URL", placeholder: "https://api.example/hooks" };
+/** @type {Input<"credential">} */
 const CREDENTIAL = { name: "credential", label: "Credential", hint: "Name of a stored credential." };
+/** @type {Input<"rate_limit">} */
 const RATE_LIMIT = { name: "rate_limit", label: "Rate limit per tenant", placeholder: "100/10s" };
 
-/** Returns the fields other than the URL. `isOwned(values)` tells whether the destination belongs to a tenant. */
+/**
+ * Returns the fields other than the URL. `isOwned(values)` tells whether the destination belongs to a tenant.
+ * @returns {Fields<"/api/v1/destinations/{name}">}
+ */
 function settingFields(isOwned) {
   const when = (values) => !isOwned(values);
+  /** @type {Fields<"/api/v1/destinations/{name}">} */
   const advanced = [
     RATE_LIMIT,
     { name: "deadline_ms", label: "Timeout (ms)", type: "number" },
@@ -35,16 +42,15 @@ function settingFields(isOwned) {
   ];
 }
 
-const resource = (name) => `/api/v1/destinations/${encodeURIComponent(name)}`;
-
 function setCommand(name, settings) {
   const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${value ?? ""}`));
   return ["forebay destination set", name, ...pairs].join(" ");
 }
 
-async function save(method, name, query, settings) {
-  const { notes } = await send(method, withQuery(resource(name), query), settings);
-  return [`Destination ${name} is saved.`, ...notes].join(" ");
+/** @param {"PUT" | "PATCH"} method @param {Params<"PUT", "/api/v1/destinations/{name}">} parameters */
+async function save(method, parameters, settings) {
+  const { notes } = await send(method, "/api/v1/destinations/{name}", parameters, settings);
+  return [`Destination ${parameters.name} is saved.`, ...notes].join(" ");
 }
 
 /** Returns the button that creates a destination. */
@@ -57,11 +63,14 @@ export function createDestination(tenant) {
     label: "Create",
     fields: [NAME_FIELD, tenantField(tenant, "Leave empty to share it between all tenants."), ...settings],
     command: (values) => setCommand(fullName(values), changes(settings, values)),
-    run: (values) => save("PUT", fullName(values), { version: 0 }, changes(settings, values)),
+    run: (values) => save("PUT", { name: fullName(values), version: 0 }, changes(settings, values)),
   });
 }
 
-/** Returns the button that changes a destination, unless somebody else changes it first. */
+/**
+ * Returns the button that changes a destination, unless somebody else changes it first.
+ * @param {Schema<"DestinationStatus">} destination
+ */
 export function editDestination({ name, version, settings }) {
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
@@ -83,11 +92,11 @@ export function editDestination({ name, version, settings }) {
     label: "Save",
     fields: [...fields, reorder],
     command: (values) => setCommand(name, changes(fields, values)) + (values.reorder ? " --reorder" : ""),
-    run: (values) => save("PATCH", name, { version, reorder: values.reorder }, changes(fields, values)),
+    run: (values) => save("PATCH", { name, version, reorder: values.reorder }, changes(fields, values)),
   });
 }
 
-/** Returns the button that removes a destination. */
+/** Returns the button that removes a destination. @param {Schema<"DestinationStatus">} destination */
 export function removeDestination({ name, version }) {
   return actionButton("Remove…", "danger", {
     operation: "remove_destination",
@@ -105,7 +114,7 @@ export function removeDestination({ name, version }) {
     command: ({ pending }) => `forebay destination delete ${name}${pending && " --pending wait"}`,
     returnTo: "/destinations",
     run: async ({ pending }) => {
-      await send("DELETE", withQuery(resource(name), { version, pending }));
+      await send("DELETE", "/api/v1/destinations/{name}", { name, version, pending });
       return `Destination ${name} is removed.`;
     },
   });
@@ -122,7 +131,8 @@ export function bindDestination(name) {
     run: async (values) => {
       await send(
         "PUT",
-        `${resource(name)}/bindings/${encodeURIComponent(values.tenant)}`,
+        "/api/v1/destinations/{name}/bindings/{tenant}",
+        { name, tenant: values.tenant },
         changes(overrides, values),
       );
       return "The binding is saved.";
@@ -138,7 +148,7 @@ export function unbindDestination(name, tenant) {
     paragraphs: ["The tenant's messages, including pending ones, will use the destination's own URL and settings."],
     command: `forebay destination bind ${name} --tenant ${tenant} --delete`,
     run: async () => {
-      await send("DELETE", `${resource(name)}/bindings/${tenant}`);
+      await send("DELETE", "/api/v1/destinations/{name}/bindings/{tenant}", { name, tenant });
       return "The binding is removed.";
     },
   });

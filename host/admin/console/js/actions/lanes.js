@@ -7,12 +7,28 @@ import { tenantField } from "../fields.js";
 import { ownTenant } from "../session.js";
 import { actionButton, shellQuote } from "./common.js";
 
+/** @param {{ tenant?: string, destination: string }} target */
 const laneName = ({ tenant, destination }) => (tenant ? `${tenant}/${destination}` : destination);
 const describeTarget = ({ tenant, destination }) =>
   tenant ? `from tenant ${tenant} to ${destination}` : `from all tenants to ${destination}`;
 
 /** Formats the `--reason` flag, quoted for a POSIX shell. */
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
+
+async function submitGate({ destination, tenant }, gate, reason) {
+  const result = await post(
+    "/api/v1/lanes/gate",
+    {},
+    { destination, tenant: tenant || undefined, gate, reason: reason?.trim() || undefined },
+  );
+  return h(
+    "p",
+    null,
+    `The gate of ${laneName(result)} is `,
+    badge(result.gate),
+    ". All hosts apply it within a second.",
+  );
+}
 
 function setGate(target, gate, text, kind, effect) {
   if (ownTenant() && !target.tenant) return null;
@@ -23,21 +39,7 @@ function setGate(target, gate, text, kind, effect) {
     paragraphs: [`Applies to all lanes ${describeTarget(target)}. ${effect}`],
     fields: withReason ? [{ name: "reason", label: "Reason", hint: "Shown with the gate." }] : [],
     command: ({ reason }) => `forebay lane set ${laneName(target)} ${gate}${reasonFlag(reason)}`,
-    run: async ({ reason }) => {
-      const result = await post("/api/v1/lanes/gate", {
-        destination: target.destination,
-        ...(target.tenant ? { tenant: target.tenant } : {}),
-        gate,
-        ...(reason?.trim() ? { reason: reason.trim() } : {}),
-      });
-      return h(
-        "p",
-        null,
-        `The gate of ${laneName(result)} is `,
-        badge(result.gate),
-        ". All hosts apply it within a second.",
-      );
-    },
+    run: ({ reason }) => submitGate(target, gate, reason),
   });
 }
 
@@ -95,15 +97,7 @@ export function setAnyGate() {
     ],
     command: (values) =>
       `forebay lane set ${target(values)} ${values.gate}${values.gate === "open" ? "" : reasonFlag(values.reason)}`,
-    run: async ({ destination, tenant, gate, reason }) => {
-      const optional = (name, text) => (text.trim() ? { [name]: text.trim() } : {});
-      const result = await post("/api/v1/lanes/gate", {
-        destination: destination.trim(),
-        gate,
-        ...optional("tenant", tenant),
-        ...optional("reason", reason),
-      });
-      return h("p", null, `The gate of ${laneName(result)} is `, badge(result.gate), ".");
-    },
+    run: ({ destination, tenant, gate, reason }) =>
+      submitGate({ destination: destination.trim(), tenant: tenant.trim() }, gate, reason),
   });
 }

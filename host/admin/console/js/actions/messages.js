@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { absolute, relative } from "../format.js";
 import { actionButton, stateMessage } from "./common.js";
 
-/** Returns the button that cancels a pending message. */
+/** Returns the button that cancels a pending message. @param {Schema<"MessageDetail">} message */
 export function cancelMessage(message) {
   return actionButton("Cancel…", "danger", {
     operation: "cancel_message",
@@ -16,11 +16,12 @@ export function cancelMessage(message) {
     ],
     command: `forebay message cancel ${message.id}`,
     label: "Cancel message",
-    run: async () => stateMessage("The message", (await post(`/api/v1/messages/${message.id}/cancel`)).state),
+    run: async () =>
+      stateMessage("The message", (await post("/api/v1/messages/{id}/cancel", { id: message.id })).state),
   });
 }
 
-/** Returns the button that changes a message's due time. */
+/** Returns the button that changes a message's due time. @param {Schema<"MessageDetail">} message */
 export function rescheduleMessage(message) {
   return actionButton("Reschedule…", "primary", {
     operation: "reschedule_message",
@@ -39,8 +40,9 @@ export function rescheduleMessage(message) {
     command: ({ delay, at }) =>
       `forebay message reschedule ${message.id} ${at ? `--at ${at}` : `--in ${delay || "0s"}`}`,
     run: async ({ delay, at }) => {
+      /** @type {RequestBody<"POST", "/api/v1/messages/{id}/reschedule">} */
       const request = at.trim() ? { due_at: at.trim() } : { delay_ms: parseDuration(delay || "0s") };
-      const updated = await post(`/api/v1/messages/${message.id}/reschedule`, request);
+      const updated = await post("/api/v1/messages/{id}/reschedule", { id: message.id }, request);
       return h("p", null, `The message is now due ${absolute(updated.due_at)} and is `, badge(updated.state), ".");
     },
   });
@@ -55,7 +57,7 @@ function parseDuration(text) {
   return Number(digits) * UNIT_MS[unit];
 }
 
-/** Returns the button that redrives a dead message. */
+/** Returns the button that redrives a dead message. @param {Schema<"MessageDetail">} message */
 export function redriveMessage(message) {
   return actionButton("Redrive…", "primary", {
     operation: "redrive_message",
@@ -65,11 +67,12 @@ export function redriveMessage(message) {
     ],
     command: `forebay message redrive ${message.id}`,
     label: "Redrive",
-    run: async () => stateMessage("The message", (await post(`/api/v1/messages/${message.id}/redrive`)).state),
+    run: async () =>
+      stateMessage("The message", (await post("/api/v1/messages/{id}/redrive", { id: message.id })).state),
   });
 }
 
-/** Returns the button that records the outcome of an uncertain message. */
+/** Returns the button that records the outcome of an uncertain message. @param {Schema<"MessageDetail">} message */
 export function resolveMessage(message) {
   return actionButton("Resolve…", "primary", {
     operation: "resolve_message",
@@ -91,6 +94,9 @@ export function resolveMessage(message) {
     ],
     command: (values) => `forebay message resolve ${message.id} --as ${values.as}`,
     run: async (values) =>
-      stateMessage("The message", (await post(`/api/v1/messages/${message.id}/resolve`, { as: values.as })).state),
+      stateMessage(
+        "The message",
+        (await post("/api/v1/messages/{id}/resolve", { id: message.id }, { as: values.as })).state,
+      ),
   });
 }

@@ -4,12 +4,13 @@ import { post } from "../api.js";
 import { plural } from "../format.js";
 import { actionButton } from "./common.js";
 
+/** @param {Schema<"Activation">} activation */
 const describeActivation = ({ pack, active, previous }) => {
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;
   return active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
 };
 
-/** Returns the button that activates a generation. */
+/** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
 export function activateGeneration(generation) {
   const name = `${generation.pack}@${generation.generation}`;
   return actionButton("Activate…", "primary", {
@@ -21,7 +22,7 @@ export function activateGeneration(generation) {
     command: `forebay pack activate ${name}`,
     run: async () =>
       describeActivation(
-        await post(`/api/v1/packs/${generation.pack}/activate`, { generation: generation.generation }),
+        await post("/api/v1/packs/{pack}/activate", { pack: generation.pack }, { generation: generation.generation }),
       ),
   });
 }
@@ -35,7 +36,7 @@ export function rollbackPack(pack) {
       "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
     ],
     command: `forebay pack activate ${pack}@previous`,
-    run: async () => describeActivation(await post(`/api/v1/packs/${pack}/rollback`, {})),
+    run: async () => describeActivation(await post("/api/v1/packs/{pack}/rollback", { pack }, {})),
   });
 }
 
@@ -48,11 +49,14 @@ export function deactivatePack(pack) {
       "Closes the pack's routes. Webhooks will receive 404, which most providers do not retry. Existing events are still processed. Activate a generation to reopen the routes.",
     ],
     command: `forebay pack activate ${pack}@none`,
-    run: async () => describeActivation(await post(`/api/v1/packs/${pack}/deactivate`)),
+    run: async () => describeActivation(await post("/api/v1/packs/{pack}/deactivate", { pack })),
   });
 }
 
-/** Returns the button that moves or dead-letters a generation's unfinished work. */
+/**
+ * Returns the button that moves or dead-letters a generation's unfinished work.
+ * @param {Schema<"Generation">} generation
+ */
 export function drainGeneration(generation, otherGenerations) {
   const name = `${generation.pack}@${generation.generation}`;
   return actionButton("Drain…", "danger", {
@@ -74,12 +78,13 @@ export function drainGeneration(generation, otherGenerations) {
     ],
     command: ({ target }) => `forebay pack drain ${name} ${target === "dead" ? "--dead-letter" : `--to ${target}`}`,
     run: async ({ target }) => {
-      const request = target === "dead" ? { dead_letter: true } : { to: Number(target) };
-      const result = await post(`/api/v1/packs/${generation.pack}/drain`, {
-        generation: generation.generation,
-        ...request,
-      });
-      return `${plural(result.rows, "work item was", "work items were")} drained; ${result.remaining} remaining on ${name}.`;
+      const isDead = target === "dead";
+      const result = await post(
+        "/api/v1/packs/{pack}/drain",
+        { pack: generation.pack },
+        { generation: generation.generation, to: isDead ? undefined : Number(target), dead_letter: isDead },
+      );
+      return `${plural(result.rows, "run was", "runs were")} drained; ${result.remaining} remaining on ${name}.`;
     },
   });
 }

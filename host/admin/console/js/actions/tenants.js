@@ -7,8 +7,7 @@ import { NAME_FIELD, changes } from "../fields.js";
 import { can } from "../session.js";
 import { actionButton, stateMessage } from "./common.js";
 
-const resource = (name) => `/api/v1/tenants/${name}`;
-
+/** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"/api/v1/tenants/{tenant}">} */
 const settingFields = ({ weight, packs }) => [
   {
     name: "weight",
@@ -37,14 +36,17 @@ export function createTenant() {
     fields: [NAME_FIELD, ...settings],
     run: async ({ name, ...values }) => {
       // PUT would reset an existing tenant's settings.
-      const { items } = await get(`/api/v1/tenants?prefix=${name}&limit=1`);
+      const { items } = await get("/api/v1/tenants", { prefix: name, limit: 1 });
       if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
-      return stateMessage(`Tenant ${name}`, (await send("PUT", resource(name), changes(settings, values))).state);
+      return stateMessage(
+        `Tenant ${name}`,
+        (await send("PUT", "/api/v1/tenants/{tenant}", { tenant: name }, changes(settings, values))).state,
+      );
     },
   });
 }
 
-/** Returns the button that changes a tenant's weight and packs. */
+/** Returns the button that changes a tenant's weight and packs. @param {Schema<"Tenant">} tenant */
 export function editTenant(tenant) {
   const fields = settingFields(tenant);
   return actionButton("Edit…", "primary", {
@@ -53,13 +55,13 @@ export function editTenant(tenant) {
     label: "Save",
     fields,
     run: async (values) => {
-      await send("PATCH", resource(tenant.name), changes(fields, values));
+      await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: tenant.name }, changes(fields, values));
       return "The tenant is saved.";
     },
   });
 }
 
-/** Returns the button that suspends an active tenant or resumes a suspended one. */
+/** Returns the button that suspends an active tenant or resumes a suspended one. @param {Schema<"Tenant">} tenant */
 export function toggleSuspension({ name, state }) {
   if (state === "deleting") return null;
   const { text, operation, effect } =
@@ -70,17 +72,17 @@ export function toggleSuspension({ name, state }) {
           effect: "Webhooks are still accepted. Messages, steps, timers and schedules are held.",
         }
       : { text: "Resume", operation: "resume_tenant", effect: "Everything that was held is sent." };
-  const verb = text.toLowerCase();
+  const path = state === "active" ? "/api/v1/tenants/{tenant}/suspend" : "/api/v1/tenants/{tenant}/resume";
   return actionButton(`${text}…`, "primary", {
     operation,
     title: `${text} ${name}`,
     paragraphs: [effect],
     command: `forebay tenant set ${name} --state ${state === "active" ? "suspended" : "active"}`,
-    run: async () => stateMessage(`Tenant ${name}`, (await post(`${resource(name)}/${verb}`)).state),
+    run: async () => stateMessage(`Tenant ${name}`, (await post(path, { tenant: name })).state),
   });
 }
 
-/** Returns the button that deletes a tenant and erases its data. */
+/** Returns the button that deletes a tenant and erases its data. @param {Schema<"Tenant">} tenant */
 export function deleteTenant({ name }) {
   return actionButton("Delete…", "danger", {
     operation: "delete_tenant",
@@ -92,7 +94,7 @@ export function deleteTenant({ name }) {
     command: `forebay tenant delete ${name} --yes`,
     returnTo: "/tenants",
     run: async () => {
-      await send("DELETE", resource(name));
+      await send("DELETE", "/api/v1/tenants/{tenant}", { tenant: name });
       return "Erasure has started.";
     },
   });
@@ -112,7 +114,7 @@ export function setSecret(tenant, name) {
     ],
     run: async (input) => {
       const values = [input.value, input.previous].filter(Boolean);
-      await send("PUT", `${resource(tenant)}/secrets/${name ?? input.name}`, { values });
+      await send("PUT", "/api/v1/tenants/{tenant}/secrets/{name}", { tenant, name: name ?? input.name }, { values });
       return "The secret is saved.";
     },
   });
@@ -128,7 +130,7 @@ export function removeSecret(tenant, name) {
     ],
     command: `forebay secret delete ${name} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", `${resource(tenant)}/secrets/${name}`);
+      await send("DELETE", "/api/v1/tenants/{tenant}/secrets/{name}", { tenant, name });
       return "The secret is removed.";
     },
   });
@@ -137,7 +139,9 @@ export function removeSecret(tenant, name) {
 /** Returns the button that overrides a pack's settings for a tenant. */
 export function editPackSettings(tenant, pack) {
   if (!can("patch_settings")) return null;
-  const [path, title] = [`/api/v1/packs/${pack}/settings/${tenant}`, `Settings of ${pack} for ${tenant}`];
+  const path = "/api/v1/packs/{pack}/settings/{tenant}";
+  const title = `Settings of ${pack} for ${tenant}`;
+  /** @param {Schema<"PackSettings">} settings */
   const open = ({ defaults, overrides }) => {
     const fields = Object.entries(defaults).map(([name, placeholder]) => ({
       name,
@@ -147,12 +151,12 @@ export function editPackSettings(tenant, pack) {
     }));
     if (fields.length === 0) return inspect(title, async () => "This pack has no settings.");
     const run = async (values) => {
-      await send("PATCH", path, { overrides: changes(fields, values) });
+      await send("PATCH", path, { pack, tenant }, { overrides: changes(fields, values) });
       return "The settings are saved.";
     };
     confirm({ title, paragraphs: ["Empty fields use the pack's defaults."], fields, label: "Save", run });
   };
   return button("Settings…", "plain", () =>
-    get(path).then(open, (error) => inspect(title, () => Promise.reject(error))),
+    get(path, { pack, tenant }).then(open, (error) => inspect(title, () => Promise.reject(error))),
   );
 }

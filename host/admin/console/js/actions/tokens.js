@@ -1,6 +1,6 @@
 // API token actions.
 
-import { post, send, withQuery } from "../api.js";
+import { post, send } from "../api.js";
 import { copyable } from "../components.js";
 import { h } from "../dom.js";
 import { NAME_FIELD, tenantField } from "../fields.js";
@@ -30,14 +30,14 @@ export function createToken(tenant) {
       { name: "days", label: "Expires in (days)", type: "number", placeholder: "never" },
     ],
     run: async ({ name, roles, tenant, days }) => {
-      const request = { name, roles: roles.split(","), expires_at: days ? new Date(now() + days * DAY_MS) : undefined };
-      const { token } = await post(withQuery("/api/v1/tokens", { tenant }), request);
+      const expiry = days ? new Date(now() + days * DAY_MS).toISOString() : undefined;
+      const { token } = await post("/api/v1/tokens", { tenant }, { name, roles: roles.split(","), expires_at: expiry });
       return [h("p", null, "Copy the token now. It will not be shown again."), copyable(token)];
     },
   });
 }
 
-/** Returns the button that revokes a token. */
+/** Returns the button that revokes a token. @param {Schema<"Token">} token */
 export function revokeToken({ name, tenant }) {
   return actionButton("Revoke…", "danger", {
     operation: "revoke_token",
@@ -45,7 +45,7 @@ export function revokeToken({ name, tenant }) {
     paragraphs: ["All hosts refuse the token within seconds. This cannot be undone."],
     command: `forebay token delete ${name}${tenant ? ` --tenant ${tenant}` : ""}`,
     run: async () => {
-      await send("DELETE", withQuery(`/api/v1/tokens/${name}`, { tenant }));
+      await send("DELETE", "/api/v1/tokens/{name}", { name, tenant });
       return "The token is revoked.";
     },
   });

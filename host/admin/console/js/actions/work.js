@@ -1,39 +1,43 @@
-// Event and work item actions.
+// Event and run actions.
 
-import { post, send, withQuery } from "../api.js";
+import { post, send } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
 import { actionButton, shellQuote, stateMessage } from "./common.js";
 
-/** Returns the button that claims an event's work item ahead of all others. */
+/** Returns the button that claims an event's run ahead of all others. @param {Schema<"EventDetail">} event */
 export function runEvent(event) {
   return actionButton("Run next…", "primary", {
     operation: "run_event",
     title: `Run event ${event.id} next`,
     paragraphs: [
-      "Claims the event's work item ahead of the rest of the pack's queue. Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
+      "Claims the event's run ahead of the rest of the pack's queue. Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
     ],
     command: `forebay event prioritize ${event.id}`,
     run: async () => {
-      const item = await post(`/api/v1/events/${event.id}/run`);
-      return stateMessage(`Work item ${item.id}`, item.state);
+      const item = await post("/api/v1/events/{id}/run", { id: event.id });
+      return stateMessage(`Run ${item.id}`, item.state);
     },
   });
 }
 
-/** Returns the button that re-runs an event's completed work items without side effects. */
+/**
+ * Returns the button that repeats an event's completed runs without side effects.
+ * @param {Schema<"EventDetail">} event
+ */
 export function verifyEvent(event) {
   return actionButton("Verify…", "primary", {
     operation: "verify_event",
     title: `Verify event ${event.id}`,
     paragraphs: [
-      "Re-runs the completed work items with their original generation and recorded reads, then compares the outputs. Nothing is sent or changed.",
+      "Repeats the completed runs with their original generation and recorded reads, then compares the outputs. Nothing is sent or changed.",
     ],
     command: `forebay event verify ${event.id}`,
-    run: async () => verificationResult(await post(`/api/v1/events/${event.id}/verify`)),
+    run: async () => verificationResult(await post("/api/v1/events/{id}/verify", { id: event.id })),
   });
 }
 
+/** @param {Schema<"Verification">} verification */
 function verificationResult({ same, differing, unknown, runs }) {
   const counts = `${same} identical, ${differing} different, ${unknown} not comparable.`;
   const items = runs.map((run) => {
@@ -50,27 +54,27 @@ function verificationResult({ same, differing, unknown, runs }) {
   return h("div", null, h("p", null, counts), items.length ? h("ul", null, items) : null);
 }
 
-/** Returns the button that skips a dead work item to unblock its lane. */
-export function skipWorkItem(item) {
+/** Returns the button that skips a dead run to unblock its lane. @param {Schema<"WorkItem">} item */
+export function skipRun(item) {
   return actionButton("Skip…", "danger", {
     operation: "skip_work_item",
-    title: `Skip work item ${item.id}`,
+    title: `Skip run ${item.id}`,
     paragraphs: [
       "Applies only if the route blocks its lane behind dead work. By default, the lane has already moved on.",
-      "The work item stays dead and its lane is unblocked. This cannot be undone, but the work item can still be replayed at the end of the lane.",
+      "The run stays dead and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
     ],
     command: `forebay run skip ${item.id}`,
-    run: async () => stateMessage("The work item", (await post(`/api/v1/work-items/${item.id}/skip`)).state),
+    run: async () => stateMessage("The run", (await post("/api/v1/work-items/{id}/skip", { id: item.id })).state),
   });
 }
 
-/** Returns the button that replays a finished work item. */
-export function replayWorkItem(item) {
+/** Returns the button that replays a finished run. @param {Schema<"WorkItem">} item */
+export function replayRun(item) {
   return actionButton("Replay…", "primary", {
     operation: "replay_work_item",
-    title: `Replay work item ${item.id}`,
+    title: `Replay run ${item.id}`,
     paragraphs: [
-      `Creates a new work item at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
+      `Creates a new run at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
     ],
     fields: [
       {
@@ -85,15 +89,17 @@ export function replayWorkItem(item) {
       {
         name: "generation",
         label: "Generation",
-        hint: `Leave empty for the active generation. This work item ran on ${item.pack}@${item.generation}.`,
+        hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
       },
     ],
     command: ({ generation, from_start }) =>
       `forebay event replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
     run: async ({ generation, from_start }) => {
-      const { already_replayed: alreadyReplayed, work_item: child } = await post(
-        withQuery(`/api/v1/work-items/${item.id}/replay`, { generation, from_start }),
-      );
+      const { already_replayed: alreadyReplayed, work_item: child } = await post("/api/v1/work-items/{id}/replay", {
+        id: item.id,
+        generation,
+        from_start,
+      });
       return h(
         "p",
         null,
@@ -115,7 +121,7 @@ export function deleteState({ tenant, pack, key }) {
     paragraphs: ["The next flow of this source starts without state. Timers are unaffected. This cannot be undone."],
     command: `forebay state delete ${pack} ${shellQuote(key)} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", withQuery("/api/v1/state", { tenant, pack, key }));
+      await send("DELETE", "/api/v1/state", { tenant, pack, key });
       return "The state is deleted.";
     },
   });

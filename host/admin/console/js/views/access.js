@@ -7,6 +7,7 @@ import { now } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { isSignedIn } from "../session.js";
 
+/** @type {Columns<"Token">} */
 const TOKEN_COLUMNS = [
   ["Token", ({ name }) => name, "wide primary"],
   ["Roles", ({ roles }) => roles.join(", "), "fit"],
@@ -17,6 +18,7 @@ const TOKEN_COLUMNS = [
   rowActions((token) => [revokeToken(token)]),
 ];
 
+/** @param {View} view */
 export async function tokens({ path, query, get }) {
   const filter = filterOf(query, [TENANT_FILTER]);
   const page = await fetchPage(get, "/api/v1/tokens", filter);
@@ -33,6 +35,7 @@ export async function tokens({ path, query, get }) {
   ];
 }
 
+/** @type {Filters<"/api/v1/audit">} */
 const AUDIT_FILTERS = [
   { name: "actor", label: "Actor" },
   { name: "operation", label: "Operation", placeholder: "create_token, …" },
@@ -40,6 +43,7 @@ const AUDIT_FILTERS = [
   ...TIME_FILTERS,
 ];
 
+/** @type {Columns<"AuditEntry">} */
 const AUDIT_COLUMNS = [
   ["Time", ({ at }) => time(at), "fit"],
   ["Operation", ({ operation }) => operation, "fit primary"],
@@ -55,6 +59,7 @@ function describe(details) {
     .join(" · ");
 }
 
+/** @param {View} view */
 export async function audit({ path, query, get }) {
   const page = await fetchPage(get, "/api/v1/audit", filterOf(query, AUDIT_FILTERS));
   return [

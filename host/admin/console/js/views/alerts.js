@@ -10,7 +10,19 @@ const LAG_THRESHOLD = 10_000;
 /** Time for which a rejected request is reported. */
 const REJECTION_ALERT_MS = 15 * 60_000;
 
-/** Returns alerts as `{ tone, label, text, href, hint }`, most severe first. */
+/**
+ * Returns alerts as `{ tone, label, text, href, hint }`, most severe first.
+ * @param {{
+ *   readiness: Schema<"Readiness">,
+ *   stats: { messages: Partial<Schema<"MessageCounts">>, work_items?: Schema<"WorkItemCounts"> },
+ *   deadEvents: Reply<"GET", "/api/v1/events">,
+ *   lanes: Schema<"Lanes">,
+ *   shards: Schema<"Shard">[],
+ *   packs: Schema<"Generation">[],
+ *   rejections: Reply<"GET", "/api/v1/rejections">,
+ *   credentials: Reply<"GET", "/api/v1/credentials">,
+ * }} responses
+ */
 export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, packs, rejections, credentials }) {
   return [
     ...readinessAlerts(readiness),
@@ -27,13 +39,17 @@ export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, pac
 
 const SEVERITY_ORDER = ["bad", "uncertain", "warn", "info"];
 
+/** @param {Schema<"Readiness">} readiness */
 function readinessAlerts({ ready, reasons }) {
   if (ready) return [];
   const hint = "See “Health and readiness” in docs/how-to/monitor.md.";
   return reasons.map((reason) => ({ tone: "bad", label: "not ready", text: reason, href: null, hint }));
 }
 
-/** Reports the latest rejection on a known route. Requests for other paths are usually scanners. */
+/**
+ * Reports the latest rejection on a known route. Requests for other paths are usually scanners.
+ * @param {Schema<"Rejection">[]} entries
+ */
 function rejectionAlerts(entries) {
   const latest = entries.find((entry) => entry.route);
   if (!latest || now() - Date.parse(latest.last_at) > REJECTION_ALERT_MS) return [];
@@ -41,6 +57,7 @@ function rejectionAlerts(entries) {
   return [{ tone: "warn", label: "rejected", text, href: "#/rejections", hint: latest.likely_cause }];
 }
 
+/** @param {Schema<"Shard">} shard */
 function shardAlerts(shard) {
   const item = (tone, label, text, hint) => ({
     tone,
@@ -98,6 +115,7 @@ function shardAlerts(shard) {
   return alerts;
 }
 
+/** @param {Schema<"Generation">[]} generations */
 function inactivePackAlerts(generations) {
   const names = [...new Set(generations.map((generation) => generation.pack))];
   const isClosed = (name) =>
@@ -112,6 +130,7 @@ function inactivePackAlerts(generations) {
   return truncate(names.filter(isClosed).map(item), "packs");
 }
 
+/** @param {Partial<Schema<"MessageCounts">>} counts */
 function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
   const alerts = [];
   const item = (tone, state, value, text, hint) => {
@@ -141,7 +160,11 @@ function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
   return alerts;
 }
 
-/** Dead work is counted with a search, because the statistics include items that have been replayed. */
+/**
+ * Dead work is counted with a search, because the statistics include items that have been replayed.
+ * @param {number} delayed
+ * @param {Reply<"GET", "/api/v1/events">} deadEvents
+ */
 function workAlerts(delayed, { items, next }) {
   const dead = items.flatMap((event) => event.work_item_ids).length;
   const alerts = [];
@@ -149,7 +172,7 @@ function workAlerts(delayed, { items, next }) {
     alerts.push({
       tone: "bad",
       label: "dead",
-      text: `${next ? "At least " : ""}${plural(dead, "work item is", "work items are")} dead.`,
+      text: `${next ? "At least " : ""}${plural(dead, "run is", "runs are")} dead.`,
       href: "#/events?state=dead",
       hint: "Inspect the failure, fix the cause, then replay.",
     });
@@ -157,13 +180,14 @@ function workAlerts(delayed, { items, next }) {
     alerts.push({
       tone: "warn",
       label: "delayed",
-      text: `${plural(delayed, "work item", "work items")} failed and will be retried.`,
+      text: `${plural(delayed, "run", "runs")} failed and will be retried.`,
       href: "#/events?state=delayed",
       hint: "Inspect the failures before the retries run out.",
     });
   return alerts;
 }
 
+/** @param {Schema<"Lane">} lane */
 function circuitAlert(lane) {
   const until = lane.circuit_until ? ` Next probe ${relative(lane.circuit_until)}.` : "";
   return {
@@ -175,11 +199,13 @@ function circuitAlert(lane) {
   };
 }
 
+/** @param {Schema<"Credential">} credential */
 function credentialAlert({ name, tenant, state, error }) {
   const text = `Credential ${tenant ? `${tenant}/` : ""}${name} is not ready.`;
   return { tone: stateTone(state), label: state, text, href: "#/credentials", hint: error };
 }
 
+/** @param {Schema<"GateStatus">} gate */
 function gateAlert(gate) {
   const target = gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination;
   const reason = gate.reason ? `: ${gate.reason}` : "";

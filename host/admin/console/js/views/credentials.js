@@ -4,6 +4,7 @@ import { authorizeCredential, removeCredential, setCredential } from "../actions
 import { badge, heading, hint, rowActions, table, time } from "../components.js";
 import { TENANT_FILTER, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 
+/** @type {Columns<"Credential">} */
 const COLUMNS = [
   ["Credential", ({ name }) => name, "fit primary"],
   ["Tenant", ({ tenant }) => tenant ?? "(shared)", "fit"],
@@ -17,6 +18,7 @@ const COLUMNS = [
   ]),
 ];
 
+/** @param {View} view */
 export async function credentials({ path, query, get }) {
   const filter = filterOf(query, [TENANT_FILTER]);
   const page = await fetchPage(get, "/api/v1/credentials", filter);

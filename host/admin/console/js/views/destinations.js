@@ -9,13 +9,13 @@ import {
   unbindDestination,
 } from "../actions/destinations.js";
 import { pauseLane, resumeLane } from "../actions/lanes.js";
-import { withQuery } from "../api.js";
 import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
 import { count, duration } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
 import { messageTable } from "./messages.js";
 
+/** @param {View} view */
 export async function destinations({ path, query, get }) {
   const tenant = ownTenant() ?? query.get("tenant");
   return [
@@ -30,12 +30,13 @@ export async function destinations({ path, query, get }) {
   ];
 }
 
-/** Fetches and renders a tenant's own destinations, or the shared ones if `tenant` is null. */
+/** Fetches and renders a tenant's own destinations, or the shared ones if `tenant` is null. @param {Get} get */
 export async function destinationTable(get, tenant) {
   const [{ items }, lanes] = await Promise.all([
-    get(withQuery("/api/v1/destinations", { tenant })),
-    get(withQuery("/api/v1/lanes", { tenant, degraded: true })),
+    get("/api/v1/destinations", { tenant }),
+    get("/api/v1/lanes", { tenant, degraded: true }),
   ]);
+  /** @type {Columns<"DestinationStatus">} */
   const columns = [
     ["Destination", ({ name }) => link(name, `/destinations/${name}`), "clip primary"],
     ["Status", (item) => status(item, lanes), "fit"],
@@ -50,13 +51,15 @@ export async function destinationTable(get, tenant) {
   return table("Destinations", columns, items, ({ name }) => name, "No destinations yet.");
 }
 
+/** @param {View} view */
 export async function destination({ id, path, query, get }) {
-  const resource = `/api/v1/destinations/${encodeURIComponent(id)}`;
   const [item, lanes, messages, bindings] = await Promise.all([
-    get(resource),
-    get(withQuery("/api/v1/lanes", { destination: id, degraded: true })),
-    get(withQuery("/api/v1/messages", { destination: id, limit: 8 })),
-    ownerOf(id) ? null : fetchPage(get, `${resource}/bindings`, { after: query.get("after") }),
+    get("/api/v1/destinations/{name}", { name: id }),
+    get("/api/v1/lanes", { destination: id, degraded: true }),
+    get("/api/v1/messages", { destination: id, limit: 8 }),
+    ownerOf(id)
+      ? null
+      : fetchPage(get, "/api/v1/destinations/{name}/bindings", { name: id, after: query.get("after") }),
   ]);
   const target = { destination: id, tenant: ownerOf(id) };
   const gate = gateOf(item, lanes);
@@ -86,13 +89,19 @@ export async function destination({ id, path, query, get }) {
 /** A tenant's own destination is named `TENANT.NAME`. */
 const ownerOf = (name) => (name.includes(".") ? name.split(".")[0] : null);
 
+/** @param {Schema<"DestinationStatus">} item */
 const origin = (item) => (item.origin === "configuration" ? "Configuration file" : "API");
 
-/** Returns the gate that holds all messages to a destination, if any. */
+/**
+ * Returns the gate that holds all messages to a destination, if any.
+ * @param {Schema<"DestinationStatus">} item
+ * @param {Schema<"Lanes">} lanes
+ */
 function gateOf({ name }, { gates }) {
   return gates.find((gate) => gate.destination === name && [null, ownerOf(name)].includes(gate.tenant));
 }
 
+/** @param {Schema<"DestinationStatus">} item @param {Schema<"Lanes">} lanes */
 function status(item, lanes) {
   const gate = gateOf(item, lanes);
   if (item.origin === "removed") return badge("removed");
@@ -102,6 +111,7 @@ function status(item, lanes) {
   return item.missing_secrets.length ? badge("secret missing", "warn") : badge("enabled", "good");
 }
 
+/** @param {Schema<"DestinationStatus">} item */
 function settingList(item) {
   const { settings, pending } = item;
   return propertyList([
@@ -124,6 +134,7 @@ function settingList(item) {
 }
 
 function bindingTable(name, bindings) {
+  /** @type {Columns<"Binding">} */
   const columns = [
     ["Tenant", ({ tenant }) => link(tenant, `/tenants/${tenant}`), "fit primary"],
     ["URL", ({ url }) => url, "wide"],

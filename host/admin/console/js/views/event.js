@@ -1,6 +1,6 @@
-// Event detail view: the original request, its work items and its messages.
+// Event detail view: the original request, its runs and its messages.
 
-import { replayWorkItem, runEvent, skipWorkItem, verifyEvent } from "../actions/work.js";
+import { replayRun, runEvent, skipRun, verifyEvent } from "../actions/work.js";
 import {
   badge,
   body,
@@ -18,28 +18,29 @@ import { h } from "../dom.js";
 import { generation, shortId } from "../format.js";
 import { messageTable } from "./messages.js";
 import { stepSection } from "./steps.js";
-import { failureNotice, sourceLink } from "./work-item.js";
+import { failureNotice, sourceLink } from "./run.js";
 
 /** Number of timers whose names are looked up. Older ones are listed with the messages. */
 const TIMERS_MAX = 4;
 
+/** @param {View} view */
 export async function event({ id, get }) {
-  const detail = await get(`/api/v1/events/${encodeURIComponent(id)}`);
+  const detail = await get("/api/v1/events/{id}", { id });
   const last = detail.work_items.at(-1);
   const isFinished = last && ["done", "dead"].includes(last.state);
   const actions = detail.messages.filter(({ adapter }) => adapter === "timer").slice(-TIMERS_MAX);
-  const timers = await Promise.all(actions.map((action) => get(`/api/v1/messages/${action.id}`)));
+  const timers = await Promise.all(actions.map((action) => get("/api/v1/messages/{id}", { id: action.id })));
   const steps = new Set(detail.work_items.flatMap((item) => item.steps.map((step) => step.message_id)));
   const messages = detail.messages.filter((message) => !steps.has(message.id) && !actions.includes(message));
   return [
     heading(`Event ${detail.type ?? ""}`, {
-      state: last ? badge(last.state) : badge("no work item", "bad"),
+      state: last ? badge(last.state) : badge("no run", "bad"),
       description: copyable(detail.id),
       actions: [
         last && !isFinished && last.state !== "waiting" ? runEvent(detail) : null,
         detail.work_items.some((item) => item.state === "done") ? verifyEvent(detail) : null,
-        isFinished && !last.replayed_at ? replayWorkItem(last) : null,
-        last?.state === "dead" ? skipWorkItem(last) : null,
+        isFinished && !last.replayed_at ? replayRun(last) : null,
+        last?.state === "dead" ? skipRun(last) : null,
       ],
     }),
     last
@@ -47,17 +48,14 @@ export async function event({ id, get }) {
       : h(
           "p",
           { class: "notice tone-bad" },
-          "This event has no work item and will not run. Run “forebay migrate” to create one.",
+          "This event has no run, so it will not be processed. Run “forebay migrate” to create one.",
         ),
     last?.failure && last.state !== "done" ? failureNotice(last) : null,
     section(
       "Details",
       propertyList([
         ["Received", time(detail.received_at)],
-        [
-          "Route",
-          link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route }),
-        ],
+        ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],
         ["Pack", generation(detail)],
         ["Source", sourceLink(detail)],
         ["Dedup key", h("code", null, detail.dedup_key)],
@@ -72,7 +70,7 @@ export async function event({ id, get }) {
     ),
     timers.length ? section("Timers", timerTable(timers)) : null,
     messages.length ? section("Messages", messageTable(messages)) : null,
-    section("Work items", workItemTable(detail.work_items)),
+    section("Runs", runTable(detail.work_items)),
     h(
       "div",
       { class: "columns" },
@@ -85,7 +83,7 @@ export async function event({ id, get }) {
         propertyList([
           ["First received", time(variant.received_at)],
           ["Type", variant.type],
-          ["Deliveries", String(variant.count)],
+          ["Requests", String(variant.count)],
         ]),
         ...body(variant.body, detail.content_type),
       ),
@@ -94,6 +92,7 @@ export async function event({ id, get }) {
 }
 
 function timerTable(timers) {
+  /** @type {Columns<"MessageDetail">} */
   const columns = [
     ["Timer", (timer) => idLink(timer.id, timer.action.name), "wide primary"],
     ["State", (timer) => badge(timer.state), "fit"],
@@ -103,9 +102,10 @@ function timerTable(timers) {
   return table("Timers", columns, timers, (timer) => timer.id);
 }
 
-function workItemTable(items) {
+function runTable(items) {
+  /** @type {Columns<"WorkItem">} */
   const columns = [
-    ["Work item", (item) => idLink(item.id), "fit"],
+    ["Run", (item) => idLink(item.id), "fit"],
     ["State", (item) => badge(item.state), "fit"],
     ["Type", (item) => (item.replay_of ? "replay" : item.work_type.replaceAll("_", " ")), "fit"],
     ["Generation", generation, "fit"],
@@ -113,5 +113,5 @@ function workItemTable(items) {
     ["Failure or note", (item) => item.failure?.message ?? item.note, "wide"],
     ["Finished", (item) => time(item.finished_at), "fit"],
   ];
-  return table("Work items", columns, items, (item) => item.id, "No work items.");
+  return table("Runs", columns, items, (item) => item.id, "No runs.");
 }

@@ -6,6 +6,7 @@ import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, p
 import { can } from "../session.js";
 import { WORK_STATES, stateLabel } from "../states.js";
 
+/** @type {Filters<"/api/v1/events">} */
 const FILTERS = [
   { name: "state", label: "State", options: WORK_STATES },
   { name: "type", label: "Event type" },
@@ -19,13 +20,14 @@ const FILTERS = [
 
 export const FIRST_EVENT_HINT = "Give your provider one of the URLs under “Routes”.";
 
+/** @param {View} view */
 export async function events({ path, query, get }) {
   const filter = filterOf(query, FILTERS);
   const page = await fetchPage(get, "/api/v1/events", filter);
   const select = can(REPLAY.operation) ? selection(page.items, (rows) => [applyToRows(REPLAY, rows)]) : null;
   return [
     heading("Events", {
-      description: "Received events, newest first, with the state of their latest work item.",
+      description: "Received events, newest first, with the state of their latest run.",
       actions: [applyToAll(REPLAY, filter)],
     }),
     filters(path, query, FILTERS),
@@ -35,8 +37,9 @@ export async function events({ path, query, get }) {
   ];
 }
 
-/** Renders a table of event summaries. */
+/** Renders a table of event summaries. @param {Schema<"EventSummary">[]} rows */
 export function eventTable(rows, empty, selectColumn) {
+  /** @type {Columns<"EventSummary">} */
   const columns = [
     selectColumn,
     ["Received", (event) => time(event.received_at), "fit"],
@@ -49,6 +52,7 @@ export function eventTable(rows, empty, selectColumn) {
   return table("Events", columns, rows, (event) => event.id, empty);
 }
 
+/** @param {Schema<"EventSummary">} event */
 function state(event) {
   return [
     badge(event.state),

@@ -2,18 +2,19 @@
 
 import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";
-import { withQuery } from "../api.js";
 import { badge, heading, link, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
 import { circuitTone } from "../states.js";
 
+/** @type {Filters<"/api/v1/lanes">} */
 const FILTERS = [TENANT_FILTER, { name: "destination", label: "Destination" }];
 
+/** @param {View} view */
 export async function lanes({ path, query, get }) {
   const filter = { tenant: query.get("tenant"), destination: query.get("destination") };
-  const response = await get(withQuery("/api/v1/lanes", filter));
+  const response = await get("/api/v1/lanes", filter);
   const isFiltered = Boolean(filter.tenant || filter.destination);
   return [
     heading("Lanes", {
@@ -35,6 +36,7 @@ export async function lanes({ path, query, get }) {
 }
 
 function gateTable(gates) {
+  /** @type {Columns<"GateStatus">} */
   const columns = [
     ["Destination", (gate) => (gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination), "fit"],
     ["Tenant", (gate) => gate.tenant ?? "all", "fit"],
@@ -46,18 +48,23 @@ function gateTable(gates) {
   return table("Paused and closed gates", columns, gates, (gate) => `${gate.tenant ?? ""}/${gate.destination}`, "");
 }
 
+/** @param {Schema<"Lane">[]} rows @param {Schema<"GateStatus">[]} gates */
 function laneTable(rows, gates, isFiltered) {
+  /** @param {Schema<"Lane">} lane */
   const target = ({ tenant, destination }) => ({ tenant, destination });
   // A lane without its own gate is resumed through the destination-wide gate.
+  /** @param {Schema<"Lane">} lane */
   const resumeTarget = (lane) => {
     const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.tenant === lane.tenant);
     return hasOwnGate ? target(lane) : { destination: lane.destination };
   };
+  /** @param {Schema<"Lane">} lane */
   const actions = (lane) => [
     lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
     lane.gate === "closed" ? null : closeLane(target(lane)),
     applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "dead" }),
   ];
+  /** @type {Columns<"Lane">} */
   const columns = [
     ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide primary"],
     ["Status", status, "fit"],
@@ -86,6 +93,7 @@ function laneTable(rows, gates, isFiltered) {
   return table("Lanes", columns, rows, (lane) => lane.lane, empty);
 }
 
+/** @param {Schema<"Lane">} lane */
 function status({ gate, circuit, blocked_by }) {
   if (gate !== "open") return badge(gate);
   return circuit === "closed" ? badge(blocked_by ?? "open") : badge(`circuit ${circuit}`, circuitTone(circuit));

@@ -6,9 +6,12 @@ import { h } from "../dom.js";
 import { generation, plural } from "../format.js";
 import { stateTone } from "../states.js";
 
+/** @param {View} view */
 export async function message({ id, get }) {
-  const path = `/api/v1/messages/${encodeURIComponent(id)}`;
-  const [detail, diagnosis] = await Promise.all([get(path), get(`${path}/why`)]);
+  const [detail, diagnosis] = await Promise.all([
+    get("/api/v1/messages/{id}", { id }),
+    get("/api/v1/messages/{id}/why", { id }),
+  ]);
   const isPending = ["scheduled", "retry_wait"].includes(detail.state);
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
   return [
@@ -35,7 +38,7 @@ export async function message({ id, get }) {
         ["Shard", link(String(diagnosis.shard), "/shards")],
         ["Adapter", detail.adapter],
         ["Event", idLink(detail.event_id)],
-        ["Work item", idLink(detail.work_item_id)],
+        ["Run", idLink(detail.work_item_id)],
         ["Idempotency key", h("code", null, detail.idempotency_key)],
         ["Generation", detail.generation],
         ["Attempts", detail.attempt],
@@ -53,7 +56,7 @@ export async function message({ id, get }) {
   ];
 }
 
-/** Renders a message's history. */
+/** Renders a message's history. @param {Schema<"MessageDetail">} detail */
 function timeline(detail) {
   const isPending = ["scheduled", "retry_wait"].includes(detail.state);
   const next = (detail.attempts.at(-1)?.number ?? 0) + 1;
@@ -72,10 +75,10 @@ function timeline(detail) {
     isPending && next > 1 ? { at: detail.eligible_at, title: `Attempt ${next}, at the earliest`, tone: "info" } : null,
     detail.finished_at ? { at: detail.finished_at, title: badge(detail.state), tone: stateTone(detail.state) } : null,
   ].filter(Boolean);
-  const step = ({ at, title, note, response, tone }) =>
+  const step = ({ at, title, note = null, response = null, tone = "muted" }) =>
     h(
       "li",
-      { class: `step tone-${tone ?? "muted"}` },
+      { class: `step tone-${tone}` },
       h("div", { class: "step-title" }, title),
       time(at),
       note ? h("p", null, note) : null,
@@ -84,6 +87,7 @@ function timeline(detail) {
   return h("ol", { class: "timeline" }, steps.map(step));
 }
 
+/** @param {Schema<"Attempt">} attempt */
 function attemptStep({ number, started_at, duration_ms, status, error, response }) {
   const result = error ?? (status ? `HTTP ${status}` : "Handed off");
   return {

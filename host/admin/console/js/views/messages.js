@@ -7,6 +7,7 @@ import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, p
 import { can } from "../session.js";
 import { MESSAGE_STATES } from "../states.js";
 
+/** @type {Filters<"/api/v1/messages">} */
 const FILTERS = [
   { name: "state", label: "State", options: MESSAGE_STATES },
   { name: "type", label: "Event type" },
@@ -18,6 +19,7 @@ const FILTERS = [
   ...TIME_FILTERS,
 ];
 
+/** @param {View} view */
 export async function messages({ path, query, get }) {
   const filter = filterOf(query, FILTERS);
   const page = await fetchPage(get, "/api/v1/messages", filter);
@@ -38,9 +40,11 @@ export async function messages({ path, query, get }) {
   ];
 }
 
-/** Renders a table of message summaries. */
+/** Renders a table of message summaries. @param {Schema<"MessageSummary">[]} rows */
 export function messageTable(rows, empty, selectColumn) {
+  /** @param {Schema<"MessageSummary">} message */
   const due = (message) => CANCEL.states.includes(message.state) && `due ${relative(message.eligible_at)}`;
+  /** @type {Columns<"MessageSummary">} */
   const columns = [
     selectColumn,
     ["Created", (message) => time(message.created_at), "fit"],

@@ -18,16 +18,17 @@ const ALERTS_SHOWN = 3;
 /** Cache lifetime of the pack list, which changes rarely and can be large. */
 const PACKS_TTL_MS = 20_000;
 
-/** Cached response of the pack list. */
+/** Cached response of the pack list. @type {{ at: number, response: Reply<"GET", "/api/v1/packs"> }} */
 let packsCache = { at: -Infinity, response: null };
 
+/** @param {View} view */
 export async function overview({ get, query, ready }) {
   const range = Object.hasOwn(RANGES, query.get("range")) ? query.get("range") : "day";
   const [part, lanes, latest, deadEvents, rejections, credentials, readiness] = await Promise.all([
     can("stats") ? hostPart(get, range) : tenantPart(get),
-    get("/api/v1/lanes?degraded=true"),
-    get(`/api/v1/events?limit=${RECENT_ROWS}`),
-    get("/api/v1/events?state=dead"),
+    get("/api/v1/lanes", { degraded: true }),
+    get("/api/v1/events", { limit: RECENT_ROWS }),
+    get("/api/v1/events", { state: "dead" }),
     get("/api/v1/rejections"),
     get("/api/v1/credentials"),
     ready,
@@ -44,12 +45,13 @@ export async function overview({ get, query, ready }) {
   ];
 }
 
+/** @param {Get} get */
 async function hostPart(get, range) {
   const [stats, shards, packs, history] = await Promise.all([
     get("/api/v1/stats"),
     get("/api/v1/shards"),
     fetchPacks(get),
-    get(`/api/v1/stats/history?range=${range}`),
+    get("/api/v1/stats/history", { range }),
   ]);
   const tab = ([name, { label }]) =>
     h("a", { href: `#/?range=${name}`, "aria-current": name === range && "page" }, label);
@@ -61,17 +63,20 @@ async function hostPart(get, range) {
       h(
         "div",
         { class: "columns" },
-        statePanel("Work items", stats.work_items, WORK_STATES, "/events"),
+        statePanel("Runs", stats.work_items, WORK_STATES, "/events"),
         statePanel("Messages", stats.messages, MESSAGE_STATES, "/messages"),
       ),
     ],
   };
 }
 
-/** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. */
+/** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. @param {Get} get */
 async function tenantPart(get) {
-  const paths = [`messages?limit=${RECENT_ROWS}`, "messages?state=dead", "messages?state=uncertain"];
-  const [latest, ...failures] = await Promise.all(paths.map((path) => get(`/api/v1/${path}`)));
+  const [latest, ...failures] = await Promise.all([
+    get("/api/v1/messages", { limit: RECENT_ROWS }),
+    get("/api/v1/messages", { state: "dead" }),
+    get("/api/v1/messages", { state: "uncertain" }),
+  ]);
   const [dead, uncertain] = failures.map((page) => page.items.length);
   return {
     heading: {
@@ -100,6 +105,7 @@ function alertPanel(items) {
   );
 }
 
+/** @param {Get} get */
 async function fetchPacks(get) {
   if (Math.abs(now() - packsCache.at) > PACKS_TTL_MS) packsCache = { at: now(), response: await get("/api/v1/packs") };
   return packsCache.response;

@@ -5,6 +5,7 @@ import { badge, emptyState, heading, link, notice, rowActions, table, time } fro
 import { h } from "../dom.js";
 import { bytes, count, generation as generationName } from "../format.js";
 
+/** @param {View} view */
 export async function packs({ get }) {
   const { items } = await get("/api/v1/packs");
   const names = [...new Set(items.map((generation) => generation.pack))].sort();
@@ -22,6 +23,7 @@ export async function packs({ get }) {
   ];
 }
 
+/** @param {string} name @param {Schema<"Generation">[]} generations */
 function pack(name, generations) {
   const active = generations.find((generation) => generation.stage === "active");
   const wasActive = generations.some(
@@ -50,9 +52,12 @@ function pack(name, generations) {
   );
 }
 
+/** @type {(generations: Schema<"Generation">[]) => Columns<"Generation">} */
 function columns(generations) {
+  /** @param {Schema<"Generation">} generation */
   const otherGenerations = (generation) =>
     generations.map((other) => other.generation).filter((number) => number !== generation.generation);
+  /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
     generation.stage === "active" ? null : activateGeneration(generation),
     Object.keys(generation.unfinished).length && generation.stage !== "active"
@@ -72,7 +77,7 @@ function columns(generations) {
   ];
 }
 
-/** Renders a generation's unfinished work by state. */
+/** Renders a generation's unfinished work by state. @param {Schema<"Generation">} generation */
 function unfinished({ unfinished }) {
   const badges = Object.entries(unfinished).map(([state, rows]) =>
     h("span", { class: "state-count" }, badge(state), ` ${count(rows)}`),

@@ -7,23 +7,24 @@ import { count, generation } from "../format.js";
 /** Number of items to show. Items further back would change before they are claimed. */
 const ROWS = 50;
 
+/** @param {View} view */
 export async function queue({ id, get }) {
   const { items } = await get("/api/v1/packs");
   const packs = [...new Set(items.map((generation) => generation.pack))].sort();
-  const description = "Lane heads by tenant and claim order. Work items blocked behind them are only counted.";
+  const description = "Lane heads by tenant and claim order. Runs blocked behind them are only counted.";
   if (packs.length === 0)
     return [
       heading("Queue", { description }),
       emptyState("No packs are installed. Run “forebay pack install FILE --activate”."),
     ];
   const pack = id || packs[0];
-  const response = await get(`/api/v1/packs/${encodeURIComponent(pack)}/queue?limit=${ROWS}`);
+  const response = await get("/api/v1/packs/{pack}/queue", { pack, limit: ROWS });
   const tab = (name) =>
     h("a", { href: `#/queue/${encodeURIComponent(name)}`, "aria-current": name === pack ? "page" : null }, name);
   const blocked =
     response.blocked === 0
-      ? "No work items are blocked."
-      : `${count(response.blocked)} work items are blocked behind these items or behind dead heads.`;
+      ? "No runs are blocked."
+      : `${count(response.blocked)} runs are blocked behind these items or behind dead heads.`;
   return [
     heading("Queue", { description }),
     h("nav", { class: "tabs", "aria-label": "Packs" }, packs.map(tab)),
@@ -39,10 +40,11 @@ export async function queue({ id, get }) {
   ];
 }
 
+/** @returns {Columns<"QueuedItem">} */
 function columns(pack) {
   return [
     ["Since / until", (item) => time(item.at), "fit"],
-    ["Work item", (item) => idLink(item.id), "fit"],
+    ["Run", (item) => idLink(item.id), "fit"],
     ["Status", (item) => badge(item.status), "fit"],
     ["Details", (item) => item.explanation, "wide"],
     ["Event", (item) => idLink(item.event_id), "fit"],

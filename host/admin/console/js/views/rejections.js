@@ -1,13 +1,14 @@
 // Rejections view: requests that intake recently rejected, and their likely cause.
 
-import { withQuery } from "../api.js";
 import { badge, heading, table, time, withCode } from "../components.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
 
+/** @type {Filters<"/api/v1/rejections">} */
 const FILTERS = [TENANT_FILTER, { name: "route", label: "Route" }];
 
+/** @type {Columns<"Rejection">} */
 const COLUMNS = [
   ["Last seen", (entry) => time(entry.last_at), "fit"],
   ["Route", (entry) => (entry.route ? `${entry.tenant}/${entry.route}` : null), "fit"],
@@ -23,9 +24,11 @@ const COLUMNS = [
   ["Requests", (entry) => count(entry.count), "number"],
 ];
 
+/** @param {View} view */
 export async function rejections({ path, query, get }) {
   const filter = Object.fromEntries(FILTERS.map(({ name }) => [name, query.get(name)]));
-  const { items } = await get(withQuery("/api/v1/rejections", filter));
+  const { items } = await get("/api/v1/rejections", filter);
+  /** @param {Schema<"Rejection">} entry */
   const key = (entry) => [entry.tenant, entry.route, entry.reason, entry.at].join("/");
   return [
     heading("Rejections", { description: "Webhook requests that this host rejected, most recent first." }),

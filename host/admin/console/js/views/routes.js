@@ -1,11 +1,11 @@
 // Route view: the URLs that providers send webhooks to.
 
-import { withQuery } from "../api.js";
 import { badge, copyable, heading, hint, link, notice, table } from "../components.js";
 import { generation } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
 import { ownTenant } from "../session.js";
 
+/** @param {View} view */
 export async function routes({ path, query, get }) {
   const tenants = ownTenant() ? [] : (await get("/api/v1/tenants")).items.map(({ name }) => name);
   const tenant = ownTenant() ?? query.get("tenant") ?? tenants[0];
@@ -16,9 +16,10 @@ export async function routes({ path, query, get }) {
   ];
 }
 
-/** Fetches and renders the routes of a tenant. */
+/** Fetches and renders the routes of a tenant. @param {Get} get */
 export async function routeTable(get, tenant) {
-  const { items, public_url } = await get(withQuery("/api/v1/routes", { tenant }));
+  const { items, public_url } = await get("/api/v1/routes", { tenant });
+  /** @type {Columns<"Route">} */
   const columns = [
     ["Route", (route) => link(route.name, "/events", { tenant, route: route.name }), "fit primary"],
     ["URL", (route) => [copyable(route.url), hint(route.problem)], "wide"],
@@ -36,6 +37,7 @@ export async function routeTable(get, tenant) {
   ];
 }
 
+/** @param {Schema<"Route">} route */
 function verification(route) {
   if (route.problem) return badge("misconfigured", "bad");
   return route.verification === "plain" ? badge("unverified", "warn") : badge(route.verification, "good");

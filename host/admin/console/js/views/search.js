@@ -6,6 +6,7 @@ import { eventTable } from "./events.js";
 import { messageTable } from "./messages.js";
 
 const ROWS = 5;
+/** @type {[string, "/events" | "/messages", keyof Params<"GET", "/api/v1/events" | "/api/v1/messages">, Function][]} */
 const SEARCHES = [
   ["Events of this type", "/events", "type", eventTable],
   ["Events with this key", "/events", "key", eventTable],
@@ -13,6 +14,7 @@ const SEARCHES = [
   ["Messages with this key", "/messages", "key", messageTable],
 ];
 
+/** @param {View} view */
 export async function search({ query, get }) {
   const text = query.get("q");
   const results = [];

@@ -5,6 +5,7 @@ import { badge, heading, hint, notice, rowActions, section, table, time } from "
 import { h } from "../dom.js";
 import { bytes, count, shortId } from "../format.js";
 
+/** @param {View} view */
 export async function shards({ get }) {
   const { items } = await get("/api/v1/shards");
   const faulty = items.filter((shard) => shard.fault || shard.withdrawals.length > 0);
@@ -24,7 +25,7 @@ export async function shards({ get }) {
   ];
 }
 
-/** Renders a notice for each of a shard's withdrawals and for its last panic. */
+/** Renders a notice for each of a shard's withdrawals and for its last panic. @param {Schema<"Shard">} shard */
 function faultNotices(shard) {
   const notices = shard.withdrawals.map((withdrawal) =>
     notice(
@@ -54,7 +55,7 @@ function faultNotices(shard) {
   return notices;
 }
 
-/** Renders a badge that summarizes whether the shard is publishing and, if not, why. */
+/** Renders a badge that summarizes whether the shard is publishing and, if not, why. @param {Schema<"Shard">} shard */
 export function shardState(shard) {
   if (shard.fault && shard.fault.state !== "restarted") return badge("panicked", "bad");
   if (!shard.owner) return badge("no owner", "bad");
@@ -63,8 +64,11 @@ export function shardState(shard) {
   return badge("publishing", "good");
 }
 
+/** @returns {Columns<"Shard">} */
 function columns() {
+  /** @type {(cell: (local: Schema<"LocalShardStatus">) => unknown) => Column<Schema<"Shard">>[1]} */
   const localCell = (cell) => (shard) => (shard.local ? cell(shard.local) : null);
+  /** @param {Schema<"LocalShardStatus">} local */
   const pressureBadges = ({ pressure }) =>
     pressure.length
       ? pressure.map(({ resource, level }) => badge(`${resource} ${level}`, level === "exhausted" ? "bad" : "warn"))

@@ -1,15 +1,16 @@
 // The state that packs keep for their sources.
 
 import { deleteState } from "../actions/work.js";
-import { withQuery } from "../api.js";
 import { body, emptyState, heading, link, panel, propertyList, table, time } from "../components.js";
 import { bytes } from "../format.js";
 import { fetchPage, pager } from "../lists.js";
 import { eventTable } from "./events.js";
 
+/** @param {View} view */
 export async function sources({ path, query, get }) {
   const { tenant, pack, after } = Object.fromEntries(query);
   const page = await fetchPage(get, "/api/v1/states", { tenant, pack, after });
+  /** @type {Columns<"StateSummary">} */
   const columns = [
     ["Source", ({ key }) => link(key, "/source", { tenant, pack, key }), "wide primary"],
     ["Size", (state) => bytes(state.bytes), "number"],
@@ -23,11 +24,12 @@ export async function sources({ path, query, get }) {
   ];
 }
 
+/** @param {View} view */
 export async function source({ query, get }) {
   const { tenant, pack, key } = Object.fromEntries(query);
   const id = { tenant, pack, key };
   const [state, events] = await Promise.all([
-    get(withQuery("/api/v1/state", id)).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
+    get("/api/v1/state", id).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
     fetchPage(get, "/api/v1/events", { ...id, limit: 10 }),
   ]);
   return [

@@ -1,4 +1,4 @@
-// The steps of a work item, and what it is waiting for.
+// The steps of a run, and what it is waiting for.
 
 import { get } from "../api.js";
 import { badge, body, button, headers, idLink, panel, time } from "../components.js";
@@ -6,7 +6,11 @@ import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
 import { stateTone } from "../states.js";
 
-/** Returns a panel with the steps of a work item, or null if it has none. */
+/**
+ * Returns a panel with the steps of a run, or null if it has none.
+ * @param {string} title
+ * @param {Schema<"WorkItem">} item
+ */
 export function stepSection(title, item) {
   if (item.steps.length === 0) return null;
   return panel(
@@ -20,13 +24,14 @@ export function stepSection(title, item) {
   );
 }
 
+/** @param {Schema<"WorkItem">} item @param {Schema<"Step">} step */
 function renderStep(item, step) {
   const [label, tone] = result(step);
   const request = `${step.method} ${step.path}`;
   const notes = [
     step.error?.message ?? step.waiting?.last_error,
     step.retries > 0 && `retries requested by the flow: ${step.retries}`,
-    step.reused && "reused from the replayed work item",
+    step.reused && "reused from the replayed run",
   ].filter(Boolean);
   return h(
     "li",
@@ -49,22 +54,28 @@ function renderStep(item, step) {
   );
 }
 
+/** @param {Schema<"Step">} step */
 function result({ status, error, waiting }) {
   if (status !== null) return [String(status), status < 400 ? "good" : "warn"];
   if (error) return [error.kind, "bad"];
   return waiting ? [waiting.state, stateTone(waiting.state)] : ["abandoned", "muted"];
 }
 
-/** Fetches a step's request and response. Journals can be large, so they are not polled with the view. */
+/**
+ * Fetches a step's request and response. Journals can be large, so they are not polled with the view.
+ * @param {Schema<"WorkItem">} item
+ * @param {Schema<"Step">} step
+ */
 async function exchange(item, { number }) {
-  const step = (await get(`/api/v1/work-items/${item.id}/journal`)).steps[number];
-  const part = (title, content) => [
+  const step = (await get("/api/v1/work-items/{id}/journal", { id: item.id })).steps[number];
+  /** @param {string} title @param {Schema<"JournalStep"> | Schema<"StepResponse">} content */
+  const part = (title, content, type) => [
     h("h3", null, title),
     content.headers.length ? headers(content.headers) : null,
-    body(content.body, content.content_type),
+    body(content.body, type),
   ];
   return [
-    part(`Request to ${step.destination}`, step),
+    part(`Request to ${step.destination}`, step, step.content_type),
     step.response
       ? part(`Response ${step.response.status}`, step.response)
       : h("p", null, step.error?.message ?? "No response yet."),

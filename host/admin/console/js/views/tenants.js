@@ -19,13 +19,16 @@ import { can, ownTenant } from "../session.js";
 import { destinationTable } from "./destinations.js";
 import { routeTable } from "./routes.js";
 
+/** @type {Filters<"/api/v1/tenants">} */
 const FILTERS = [
   { name: "state", label: "State", options: ["active", "suspended", "deleting"] },
   { name: "prefix", label: "Name starts with" },
 ];
 
+/** @param {Schema<"Tenant">} tenant */
 const packList = ({ packs }) => (packs === null ? "all" : packs.join(", ") || "none");
 
+/** @type {Columns<"Tenant">} */
 const COLUMNS = [
   ["Tenant", ({ name }) => link(name, `/tenants/${name}`), "clip primary"],
   ["State", ({ state }) => badge(state), "fit"],
@@ -35,12 +38,13 @@ const COLUMNS = [
   rowActions((item) => [toggleSuspension(item)]),
 ];
 
+/** @param {View} view */
 export async function tenants({ path, query, get }) {
   if (ownTenant()) return tenant({ id: ownTenant(), path, query, get });
   const page = await fetchPage(get, "/api/v1/tenants", filterOf(query, FILTERS));
   return [
     heading("Tenants", {
-      description: "Each tenant is a tenant with its own routes, data, secrets and share of capacity.",
+      description: "Each tenant is a customer with its own routes, data, secrets and share of capacity.",
       actions: [createTenant()],
     }),
     filters(path, query, FILTERS),
@@ -49,9 +53,9 @@ export async function tenants({ path, query, get }) {
   ];
 }
 
+/** @param {View} view */
 export async function tenant({ id: tenant, path, query, get }) {
-  const resource = `/api/v1/tenants/${encodeURIComponent(tenant)}`;
-  const item = await get(resource);
+  const item = await get("/api/v1/tenants/{tenant}", { tenant });
   if (item.state === "deleting") {
     const { events = 0, messages = 0 } = item.erasure ?? {};
     return [
@@ -62,7 +66,7 @@ export async function tenant({ id: tenant, path, query, get }) {
   const [routes, destinations, secrets, packs] = await Promise.all([
     routeTable(get, tenant),
     destinationTable(get, tenant),
-    fetchPage(get, `${resource}/secrets`, { after: query.get("after") }),
+    fetchPage(get, "/api/v1/tenants/{tenant}/secrets", { tenant, after: query.get("after") }),
     activePacks(get, item),
   ]);
   const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
@@ -84,7 +88,11 @@ export async function tenant({ id: tenant, path, query, get }) {
   ];
 }
 
-/** Returns the names of the tenant's active packs. A tenant's own token knows only those with routes. */
+/**
+ * Returns the names of the tenant's active packs. A tenant's own token knows only those with routes.
+ * @param {Get} get
+ * @param {Schema<"Tenant">} tenant
+ */
 async function activePacks(get, { packs }) {
   const active = can("list_packs")
     ? (await get("/api/v1/packs")).items.filter(({ stage }) => stage === "active")
@@ -93,6 +101,7 @@ async function activePacks(get, { packs }) {
 }
 
 function secretTable(tenant, secrets) {
+  /** @type {Columns<"StoredSecret">} */
   const columns = [
     ["Secret", ({ name }) => name, "wide primary"],
     ["Values", ({ values }) => values, "number"],
@@ -103,6 +112,7 @@ function secretTable(tenant, secrets) {
 }
 
 function packTable(tenant, packs) {
+  /** @type {Column<string>[]} */
   const columns = [
     ["Pack", (pack) => pack, "wide primary"],
     ["State", (pack) => link("Sources", "/sources", { tenant, pack }), "fit"],

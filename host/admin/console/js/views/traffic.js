@@ -15,12 +15,14 @@ export const RANGES = {
 /** Interval at which hosts report their traffic. */
 const REPORT_MS = 10_000;
 
-/** Renders the response of `/api/v1/stats/history` for `range`. */
+/** Renders the response of `/api/v1/stats/history` for `range`. @param {Schema<"History">} history */
 export function traffic({ items, total, step_seconds }, range) {
   const step = step_seconds * 1_000;
   const columns = items.map(({ started_at }) => column(new Date(started_at), step, range));
+  /** @param {Function} valueOf @param {...[string, keyof Schema<"Traffic">, string]} entries */
   const series = (valueOf, ...entries) =>
     entries.map(([name, key, tone]) => ({ name, tone, values: items.map((item) => valueOf(item[key], item)) }));
+  /** @param {number} value @param {Schema<"Traffic">} item */
   const perMinute = (value, item) => {
     const reported = Math.min(step, now() - (now() % REPORT_MS) - Date.parse(item.started_at));
     return reported > 0 ? (value * 60_000) / reported : null;
@@ -64,7 +66,7 @@ export function traffic({ items, total, step_seconds }, range) {
         format: latency,
         empty: "No traffic in this period",
         series: series(
-          (value) => value?.p95 ?? null,
+          (/** @type {Schema<"Latency">} */ value) => value?.p95 ?? null,
           ["Intake", "intake_latency", "info"],
           ["Queue", "queue_latency", "busy"],
           ["Delivery", "delivery_latency", "accent"],
@@ -86,6 +88,7 @@ function column(start, step, range) {
   };
 }
 
+/** @param {Schema<"Traffic">} total */
 function tiles(total) {
   const tile = (name, value, note) =>
     h(
@@ -100,7 +103,7 @@ function tiles(total) {
     "section",
     { class: "tiles", "aria-label": "Totals", "data-key": "totals" },
     tile("Webhooks accepted", count(total.accepted), `${count(total.rejected)} rejected`),
-    tile("Work items processed", count(total.processed), plural(total.failed_runs, "failed run", "failed runs")),
+    tile("Runs processed", count(total.processed), plural(total.failed_runs, "failed run", "failed runs")),
     tile(
       "Messages delivered",
       count(total.delivered),

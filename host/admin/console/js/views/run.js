@@ -1,6 +1,6 @@
-// Work item detail view: state, last failure and recorded reads.
+// Run detail view: state, last failure and recorded reads.
 
-import { replayWorkItem, skipWorkItem } from "../actions/work.js";
+import { replayRun, skipRun } from "../actions/work.js";
 import {
   badge,
   body,
@@ -20,24 +20,22 @@ import { stepSection } from "./steps.js";
 
 /** Descriptions of the non-terminal states. */
 const STATE_DESCRIPTIONS = {
-  ready: "Waiting for a free worker.",
-  delayed: "The last run failed. It will be retried after a delay.",
-  blocked: "Blocked by an earlier work item in the same lane.",
+  ready: "Waiting for a free executor.",
+  delayed: "The last attempt failed. It will be retried after a delay.",
+  blocked: "Blocked by an earlier run in the same lane.",
   processing: "Claimed by a host and running.",
-  waiting: "Waiting for the unfinished steps below. It blocks its lane, but occupies no worker.",
+  waiting: "Waiting for the unfinished steps below. It blocks its lane, but occupies no executor.",
 };
 
-export async function workItem({ id, get }) {
-  const item = await get(`/api/v1/work-items/${encodeURIComponent(id)}`);
+/** @param {View} view */
+export async function run({ id, get }) {
+  const item = await get("/api/v1/work-items/{id}", { id });
   const isFinished = ["done", "dead"].includes(item.state);
   return [
-    heading("Work item", {
+    heading("Run", {
       state: badge(item.state),
       description: copyable(item.id),
-      actions: [
-        isFinished && !item.replayed_at ? replayWorkItem(item) : null,
-        item.state === "dead" ? skipWorkItem(item) : null,
-      ],
+      actions: [isFinished && !item.replayed_at ? replayRun(item) : null, item.state === "dead" ? skipRun(item) : null],
     }),
     STATE_DESCRIPTIONS[item.state] ? h("p", { class: "lead" }, STATE_DESCRIPTIONS[item.state]) : null,
     item.failure ? failureNotice(item) : null,
@@ -70,14 +68,14 @@ export async function workItem({ id, get }) {
   ];
 }
 
-/** Renders a link to the state and events of a source. */
+/** Renders a link to the state and events of a source. @param {Schema<"WorkItem"> | Schema<"EventDetail">} item */
 export function sourceLink({ tenant, pack, source_key: key }) {
   return key && link(key, "/source", { tenant, pack, key });
 }
 
-/** Renders the last failure of a work item. */
+/** Renders the last failure of a run. @param {Schema<"WorkItem">} item */
 export function failureNotice({ failure, state }) {
-  const description = state === "dead" ? "Failed permanently" : "Last run failed";
+  const description = state === "dead" ? "Failed permanently" : "Last attempt failed";
   return notice(
     state === "dead" ? "bad" : "warn",
     h("strong", null, `${description}: ${failure.class.replaceAll("_", " ")}`),
@@ -85,6 +83,7 @@ export function failureNotice({ failure, state }) {
   );
 }
 
+/** @param {Schema<"Reads">} reads */
 function reads({ count, recorded, records }) {
   if (!recorded) return emptyState(`${count} reads were too large to record.`);
   return records.map((record) =>
