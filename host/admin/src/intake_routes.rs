@@ -23,18 +23,6 @@ pub struct IntakeRoutes {
 }
 
 impl IntakeRoutes {
-    /// Describes the routes that cannot verify requests in any configured tenant. One that works in some may be meant
-    /// for those alone.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let warning = |route: &[RouteSecret]| {
-            let tenants = route.chunk_by(|a, b| a.tenant == b.tenant);
-            let problems: Option<Vec<_>> =
-                tenants.map(|secrets| secrets.iter().find_map(|secret| self.problem(secret))).collect();
-            Some(format!("route `{}` of pack `{}`: {}", route[0].route, route[0].pack, problems?[0]))
-        };
-        self.table.secrets().chunk_by(|a, b| a.route == b.route).filter_map(warning).collect()
-    }
-
     fn problem(&self, secret: &RouteSecret) -> Option<String> {
         secret.check(&self.secrets, self.public_url.as_deref()).err()
     }

@@ -24,6 +24,7 @@
 mod access;
 mod audit;
 mod batch;
+mod checks;
 mod console;
 mod deps;
 mod endpoint;
@@ -96,7 +97,7 @@ fn router(options: AdminOptions, deps: AdminDeps) -> Router {
         .merge(console.route_layer(guard(Class::Public)))
         .fallback(error::path_not_found.layer(guard(Class::Operator)))
         .method_not_allowed_fallback(error::method_not_allowed.layer(guard(Class::Operator)))
-        .layer(Extension(Arc::new(handlers::health::StoreProbe::default())))
+        .layer(Extension(Arc::new(checks::Checks::default())))
         .layer(Extension(operations))
         .layer(middleware::map_response(access::set_security_headers))
         .with_state(deps)

@@ -38,6 +38,7 @@ pub use credentials::*;
 pub use destinations::*;
 pub use events::*;
 pub use flows::*;
+use forebay_core::health::Finding;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -73,11 +74,8 @@ pub struct Health {
 pub struct Readiness {
     /// Whether the host is accepting and processing webhooks.
     pub ready: bool,
-    /// Reasons why the host is not ready. Empty if it is ready.
-    pub reasons: Vec<String>,
-    /// Warnings that do not affect readiness. Omitted for unauthenticated requests.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
+    /// The problems of the host, the most severe first. It is ready unless one is critical.
+    pub findings: Vec<Finding>,
 }
 
 /// Body of an error response.

@@ -4,7 +4,8 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use forebay_server::{self as app, Config, Sources, reference};
+use forebay_core::health::Severity;
+use forebay_server::{Config, Sources, StartError, checks, reference};
 
 use super::exit::CliError;
 use super::output::print;
@@ -34,10 +35,13 @@ pub(super) fn run(args: Arguments) -> Result<(), CliError> {
     };
     let sources = Sources { file: Some(&file), environment: std::env::vars_os().collect(), flags: Vec::new() };
     let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
-    for warning in &config.warnings {
+    let (failures, warnings): (Vec<_>, Vec<_>) =
+        checks::configuration(&config).into_iter().partition(|finding| finding.severity >= Severity::Failure);
+    for warning in warnings {
         writeln!(io::stderr(), "warning: {warning}")?;
     }
-    app::check(&config).map_err(|error| CliError::Usage(error.to_string()))?;
-    app::check_environment().map_err(|error| CliError::Usage(error.to_string()))?;
+    if !failures.is_empty() {
+        return Err(CliError::Usage(StartError::Configuration(failures).to_string()));
+    }
     Ok(print(&format!("{} is valid\n", file.display()))?)
 }

@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forebay_admin::wire::Readiness;
-use forebay_server::{Config, Finding, Health, LaunchOptions, Sources, diagnose};
+use forebay_core::health::{Finding, Severity};
+use forebay_server::{Config, LaunchOptions, Sources, checks};
+use forebay_store::DATABASE_LOCK_CHECK;
 use http::Uri;
-use serde::Serialize;
 
 use super::client::Client;
 use super::exit::CliError;
@@ -47,33 +48,24 @@ pub(super) struct Arguments {
     json: bool,
 }
 
-#[derive(Serialize)]
-struct Report<'a> {
-    findings: Vec<Entry<'a>>,
-}
-
-#[derive(Serialize)]
-struct Entry<'a> {
-    name: &'a str,
-    status: &'static str,
-    detail: &'a str,
-    remedy: Option<&'a str>,
-}
-
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let sources =
         Sources { file: args.config.as_deref(), environment: std::env::vars_os().collect(), flags: Vec::new() };
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
-    let mut findings = diagnose(Config::load(&sources), &launch).await;
+    let mut findings = checks::doctor(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {
-        if let Some(lock) = findings.iter_mut().find(|finding| finding.name == Finding::DATABASE_LOCK) {
-            *lock = Finding::ok(lock.name, format!("{}, so it was not inspected", lock.detail));
+        if let Some(lock) = findings.iter_mut().find(|finding| finding.name == DATABASE_LOCK_CHECK) {
+            *lock = Finding::ok(DATABASE_LOCK_CHECK, format!("{}, so it was not inspected", lock.detail));
         }
-        findings.extend(check_host(admin, args.ca_file.as_deref()).await?);
+        let mut from_host = check_host(admin, args.ca_file.as_deref()).await?;
+        // The host repeats the checks of secrets and destinations.
+        from_host.retain(|finding| !findings.contains(finding));
+        findings.extend(from_host);
     }
-    let text = if args.json { format_json(&findings)? } else { format_table(&findings) };
+    let text =
+        if args.json { format!("{}\n", serde_json::json!({ "findings": findings })) } else { format_table(&findings) };
     print(&text)?;
-    match findings.iter().filter(|finding| finding.health == Health::Failure).count() {
+    match findings.iter().filter(|finding| finding.severity >= Severity::Failure).count() {
         0 => Ok(()),
         1 => Err(CliError::Failed("1 check failed".to_owned())),
         count => Err(CliError::Failed(format!("{count} checks failed"))),
@@ -86,7 +78,7 @@ async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>,
         Ok(response) => response,
         Err(CliError::Unreachable(text)) => {
             let remedy = "check that the host is running and that --admin points to its admin listener";
-            return Ok(vec![Finding::failure("host", text, remedy)]);
+            return Ok(vec![Finding::failure("host", text).with_remedy(remedy)]);
         }
         Err(error) => return Err(error),
     };
@@ -94,33 +86,7 @@ async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>,
     let reachable =
         Finding::ok("host", format_args!("{} is reachable", admin.authority().map_or("", |host| host.as_str())));
     let ready = readiness.ready.then(|| Finding::ok("readiness", "accepting and processing webhooks"));
-    let remedy = "see `Health and readiness` in docs/how-to/monitor.md";
-    let reasons = readiness.reasons.into_iter().map(|reason| Finding::failure("readiness", reason, remedy));
-    let notes = readiness.notes.into_iter().map(|note| Finding::warning("host", note, remedy));
-    Ok(std::iter::once(reachable).chain(ready).chain(reasons).chain(notes).collect())
-}
-
-fn status_label(health: Health) -> &'static str {
-    match health {
-        Health::Ok => "ok",
-        Health::Warning => "warning",
-        Health::Failure => "failure",
-    }
-}
-
-fn entry(finding: &Finding) -> Entry<'_> {
-    Entry {
-        name: finding.name,
-        status: status_label(finding.health),
-        detail: &finding.detail,
-        remedy: finding.remedy.as_deref(),
-    }
-}
-
-fn format_json(findings: &[Finding]) -> Result<String, CliError> {
-    let report = Report { findings: findings.iter().map(entry).collect() };
-    let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok(text + "\n")
+    Ok(std::iter::once(reachable).chain(ready).chain(readiness.findings).collect())
 }
 
 /// Formats the findings without truncation, each followed by its remedy.
@@ -128,9 +94,9 @@ fn format_table(findings: &[Finding]) -> String {
     let mut lines = Vec::new();
     for finding in findings {
         let mut detail = finding.detail.lines();
-        lines.push((format!("{:<8}{}", status_label(finding.health), finding.name), detail.next().unwrap_or_default()));
+        lines.push((format!("{:<9}{}", finding.severity, finding.name), detail.next().unwrap_or_default()));
         lines.extend(detail.map(|line| (String::new(), line)));
-        lines.extend(finding.remedy.as_deref().map(|remedy| (format!("{:<8}  fix", ""), remedy)));
+        lines.extend(finding.remedy.as_deref().map(|remedy| (format!("{:<9}  fix", ""), remedy)));
     }
     format_fields(&lines.iter().map(|(name, text)| (name.as_str(), Some(*text))).collect::<Vec<_>>())
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use forebay_platform::env::Env;
 use forebay_server::telemetry;
 use forebay_server::telemetry::traces::TraceExport;
-use forebay_server::{self as app, App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
+use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources, StartError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::CliError;
@@ -65,12 +65,14 @@ pub(super) async fn serve(
     started: impl FnOnce(&RunningApp),
 ) -> Result<(), CliError> {
     telemetry::init_logging(&config.log).map_err(|error| CliError::Usage(error.to_string()))?;
-    app::check(&config).map_err(|error| CliError::Usage(error.to_string()))?;
     let timeout = config.shutdown.timeout;
     let traces = TraceExport::start();
     let mut signals = ShutdownSignals::listen()?;
     let running = tokio::select! {
-        result = App::start(config, launch) => result.map_err(|error| CliError::Failed(error.to_string()))?,
+        result = App::start(config, launch) => result.map_err(|error| match error {
+            StartError::Configuration(_) => CliError::Usage(error.to_string()),
+            _ => CliError::Failed(error.to_string()),
+        })?,
         // Aborting startup is safe: nothing has been admitted, and startup tolerates a crash at any point.
         () = signals.next() => return Ok(()),
     };

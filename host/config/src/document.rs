@@ -161,28 +161,17 @@ impl Config {
         in_flight_max(&self.publish, &self.timeline)
     }
 
-    /// Builds an error that lists `rejections` with the source location of each key.
-    pub fn rejection_error(&self, rejections: &[RejectedSetting]) -> ConfigError {
+    /// Describes a problem with `key`, saying where the key was set. `reason` follows the key's name in the sentence.
+    pub fn describe_problem(&self, key: &str, reason: &str) -> String {
         let mut report = self.report.clone();
-        for RejectedSetting { key, reason } in rejections {
-            report.reject(key, reason);
-        }
-        ConfigError { problems: report.into_messages() }
+        report.reject(key, reason);
+        report.into_messages().concat()
     }
 }
 
 fn in_flight_max(publish: &PublishConfig, timeline: &TimelineConfig) -> InFlightMax {
     let messages = publish.in_flight_max.min(timeline.claimed_max);
     InFlightMax { messages, bytes: publish.in_flight_bytes_max }
-}
-
-/// A well-formed setting that a component or the machine cannot support.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RejectedSetting {
-    /// Key path.
-    pub key: &'static str,
-    /// Error text that follows the key name, such as "must be at least 8".
-    pub reason: String,
 }
 
 /// All problems found in a configuration, displayed one per line.

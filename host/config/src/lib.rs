@@ -23,7 +23,7 @@ mod tests;
 
 pub use admin::{AdminConfig, TOKEN_BYTES_MIN, TokenSource};
 pub use checkpoints::{BucketConfig, CheckpointStorageConfig, CheckpointsConfig};
-pub use document::{Config, ConfigError, RejectedSetting, SCHEMA};
+pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
 pub use reference::reference;
 pub use sections::{

@@ -1,6 +1,7 @@
 //! Domain types and scheduling decisions, free of I/O.
 
 pub mod compat;
+pub mod health;
 pub mod lanes;
 pub mod model;
 mod text;

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use forebay_core::health::{self, Finding};
 use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
@@ -33,6 +34,9 @@ use crate::publish::{self, Publisher};
 
 /// Upper bound on the delay before a change made on another host is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Name of this module's findings.
+const CHECK: &str = "destinations";
 
 /// Returns a warning if the host lacks the resources for the given number of destinations.
 pub type CapacityCheck = Arc<dyn Fn(usize) -> Option<String> + Send + Sync + 'static>;
@@ -131,10 +135,10 @@ impl DestinationRegistry {
         self.run_supervised(Some(publisher), stop, env::RESTART_DELAY).await;
     }
 
-    /// Returns the readiness error if the polling task has been disabled.
-    pub fn readiness_error(&self) -> Option<String> {
-        let disabled = self.shared.disabled.get()?;
-        Some(format!("destination changes are no longer applied: {disabled}; check the log and restart the host"))
+    /// Returns a critical finding if the polling task has been disabled.
+    pub fn check_polling(&self) -> Option<Finding> {
+        let detail = format!("destination changes are no longer applied: {}", self.shared.disabled.get()?);
+        Some(Finding::critical(CHECK, detail).with_remedy("check the log and restart the host"))
     }
 
     async fn run_supervised(self, publisher: Option<Publisher>, stop: CancellationToken, restart_delay: Duration) {
@@ -224,32 +228,18 @@ impl DestinationRegistry {
         Ok(entries.into_values().collect())
     }
 
-    /// Returns non-fatal problems for the operator. `referenced` lists the destinations that packs emit to.
-    pub async fn warnings(&self, referenced: Vec<(PackName, DestinationName)>) -> Result<Vec<String>, StoreError> {
-        let tenants = self.shared.deps.configured_tenants.len();
-        let warning = |entry: DestinationEntry| {
-            if entry.stored.as_ref().is_some_and(|row| row.removed) && !entry.configured {
-                return None;
-            }
-            let name = &entry.name;
-            if let Some(error) = entry.error {
-                return Some(format!("destination `{name}` is invalid on this host; delivery is blocked: {error}"));
-            }
-            if entry.configured && entry.stored.is_some() {
-                return Some(duplicate_warning(name));
-            }
-            let (_, reason) = entry.secret_errors.first().filter(|_| entry.secret_errors.len() == tenants)?;
-            Some(format!("destination `{name}`: {reason}; delivery to this destination is blocked"))
-        };
-        let mut warnings: Vec<String> = self.entries(None).await?.into_iter().filter_map(warning).collect();
+    /// Runs [`check`] on the shared destinations, and looks for those that packs emit to, which `referenced` lists.
+    pub async fn findings(&self, referenced: Vec<(PackName, DestinationName)>) -> Result<Vec<Finding>, StoreError> {
+        let DestinationDeps { configured, configured_tenants, in_flight_max, secrets, store, .. } = &self.shared.deps;
+        let stored = store.destinations(None).await?;
+        let mut findings = check(configured, &stored, *in_flight_max, configured_tenants, secrets);
         let current = self.shared.current.borrow();
-        warnings.extend(referenced.into_iter().filter(|(_, name)| current.get(name).is_none()).map(|(pack, name)| {
-            format!(
-                "pack `{pack}` emits to unknown destination `{name}`; its messages are queued until you run: forebay \
-                 destination set {name} url=https://…"
-            )
-        }));
-        Ok(warnings)
+        for (pack, name) in referenced.into_iter().filter(|(_, name)| current.get(name).is_none()) {
+            let detail = format!("pack `{pack}` emits to unknown destination `{name}`");
+            let remedy = format!("its messages are queued until you run: forebay destination set {name} url=https://…");
+            findings.push(Finding::warning(CHECK, detail).with_remedy(remedy));
+        }
+        Ok(findings)
     }
 
     /// Builds the entry for a stored destination that the configuration does not override.
@@ -329,7 +319,7 @@ impl DestinationRegistry {
         for row in rows {
             if configured.get(&row.name).is_some() {
                 if !row.removed {
-                    errors.insert(row.name.clone(), duplicate_warning(&row.name));
+                    errors.insert(row.name.clone(), duplicate_warning(&row.name).to_string());
                 }
                 continue;
             }
@@ -362,11 +352,44 @@ impl DestinationRegistry {
     }
 }
 
-fn duplicate_warning(name: &DestinationName) -> String {
-    format!(
-        "destination `{name}` is defined both in the configuration and through the API; this host uses the \
-         configuration. Remove one of the definitions"
-    )
+/// Checks that the `stored` destinations are usable on this host, and that `tenants` have the signing secrets of those
+/// and of the `configured` ones.
+pub fn check(
+    configured: &Destinations,
+    stored: &[DestinationRow],
+    in_flight_max: InFlightMax,
+    tenants: &[TenantName],
+    secrets: &Secrets,
+) -> Vec<Finding> {
+    let check_secret = |destination: &Destination| {
+        destination.secret.as_ref()?;
+        let lookups = tenants.iter().map(|tenant| (tenant, publish::check_secret(destination, tenant, secrets)));
+        Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
+    };
+    let mut findings: Vec<Finding> = configured.values().filter_map(|destination| check_secret(destination)).collect();
+    for DestinationRow { name, document, .. } in stored.iter().filter(|row| !row.removed) {
+        if configured.get(name).is_some() {
+            findings.push(duplicate_warning(name));
+            continue;
+        }
+        match parse_destination(name, document, in_flight_max) {
+            Ok(destination) => findings.extend(check_secret(&destination)),
+            Err(problems) => {
+                let detail = format!("destination `{name}` is invalid on this host: {}", problems.join("; "));
+                let remedy = "its messages wait until you fix it with `forebay destination set`";
+                findings.push(Finding::warning(CHECK, detail).with_remedy(remedy));
+            }
+        }
+    }
+    findings
+}
+
+fn duplicate_warning(name: &DestinationName) -> Finding {
+    let detail = format!(
+        "destination `{name}` is defined both in the configuration and through the API; this host uses the configuration"
+    );
+    Finding::warning(CHECK, detail)
+        .with_remedy(format_args!("run `forebay destination remove {name}`, or remove it from the file"))
 }
 
 #[cfg(test)]

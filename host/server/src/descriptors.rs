@@ -3,14 +3,16 @@
 //! Running out of descriptors blocks new connections and prevents RocksDB and SQLite from opening files, so a low limit
 //! is reported at startup rather than under load.
 
+use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
 use forebay_delivery::publish;
 use forebay_delivery::timeline;
 use forebay_platform::listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::StartError;
 use forebay_config::{Config, PublishConfig};
+
+const NAME: &str = "file descriptors";
 
 /// Descriptors reserved for connections to destinations.
 const RESERVED_CHANNELS: usize = 32;
@@ -20,8 +22,8 @@ const OVERHEAD: usize = 24;
 const ADMIN_CONNECTIONS_MIN: usize = 16;
 const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 
-/// Raises and logs the descriptor limit. Fails if the configuration needs more.
-pub(super) fn ensure_limit(config: &Config) -> Result<(), StartError> {
+/// Raises and logs the descriptor limit, and checks that the configuration fits in it.
+pub(super) fn raise_and_check(config: &Config) -> Finding {
     let limit = raise_limit();
     match limit {
         Some(limit) => {
@@ -48,19 +50,20 @@ fn raise_limit() -> Option<u64> {
     }
 }
 
-/// Fails unless `limit` covers intake, the host's own files and the publishing reserve.
+/// Checks that `limit` covers intake, the host's own files and the publishing reserve.
 ///
-/// A limit that is only too low for peak publishing logs a warning instead, since failed attempts are retried.
-fn check(config: &Config, limit: Option<u64>) -> Result<(), StartError> {
-    let Some(limit) = limit else { return Ok(()) };
+/// A limit that is only too low for peak publishing is a warning, since failed attempts are retried.
+fn check(config: &Config, limit: Option<u64>) -> Finding {
     let needed = ConnectionLimits::minimum(config).required(config);
-    if needed as u64 > limit {
-        return Err(StartError::Descriptors { requests_max: config.intake.requests_max, needed, limit });
+    if let Some(limit) = limit.filter(|limit| needed as u64 > *limit) {
+        let requests = config.intake.requests_max;
+        let detail =
+            format!("intake.requests_max = {requests} needs {needed} file descriptors, but the limit is {limit}");
+        return Finding::critical(NAME, detail)
+            .with_remedy("raise the limit (LimitNOFILE, ulimit -n), or lower intake.requests_max");
     }
-    if let Some(warning) = DescriptorBudget::with_limit(config, Some(limit)).warning_for(config.destinations.len()) {
-        tracing::warn!("{warning}");
-    }
-    Ok(())
+    let warning = DescriptorBudget::with_limit(config, limit).check(config.destinations.len());
+    warning.unwrap_or_else(|| Finding::ok(NAME, "limit is sufficient"))
 }
 
 /// Descriptor budget for destinations, which can be added at runtime.
@@ -87,14 +90,15 @@ impl DescriptorBudget {
     }
 
     /// Returns a warning if this many destinations could exhaust the limit at peak load.
-    pub(super) fn warning_for(&self, destinations: usize) -> Option<String> {
+    pub(super) fn check(&self, destinations: usize) -> Option<Finding> {
         let limit = self.limit?;
         let peak = self.baseline + publish::channels_max(self.in_flight_max, destinations, self.idle_connections_max);
         (peak as u64 > limit).then(|| {
-            format!(
-                "too few file descriptors for peak load (need {peak}, limit {limit}): raise the limit (LimitNOFILE, \
-                 ulimit -n), or lower intake.requests_max, publish.in_flight_max or publish.idle_connections_max"
-            )
+            Finding::warning(NAME, format_args!("too few file descriptors for peak load (need {peak}, limit {limit})"))
+                .with_remedy(
+                    "raise the limit (LimitNOFILE, ulimit -n), or lower intake.requests_max, publish.in_flight_max or \
+                     publish.idle_connections_max",
+                )
         })
     }
 }
@@ -166,18 +170,19 @@ mod tests {
     #[test]
     fn rejects_config_that_exceeds_limit() {
         let defaults = config(&[]);
-        assert!(check(&defaults, None).is_ok());
-        assert!(check(&defaults, Some(1_024)).is_ok(), "defaults should fit the common limit");
+        assert!(!check(&defaults, None).is_critical());
+        assert!(!check(&defaults, Some(1_024)).is_critical(), "defaults should fit the common limit");
 
         let large = config(&[("intake.requests_max", "1000")]);
         let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 64;
-        assert!(check(&large, Some(needed as u64)).is_ok());
-        let error = check(&large, Some(1_024)).unwrap_err().to_string();
+        assert!(!check(&large, Some(needed as u64)).is_critical());
+        let error = check(&large, Some(1_024));
+        assert!(error.is_critical());
         let expected = format!(
             "intake.requests_max = 1000 needs {needed} file descriptors, but the limit is 1024: raise the limit \
              (LimitNOFILE, ulimit -n), or lower intake.requests_max"
         );
-        assert_eq!(error, expected);
+        assert_eq!(error.to_string(), expected);
     }
 
     // ADM-8

@@ -1,11 +1,19 @@
-//! Layout and creation of the data directory. New directories are private to the host's user.
+//! Layout, creation and checks of the data directory. New directories are private to the host's user.
 
 use std::fs::DirBuilder;
+use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{LaunchOptions, StartError};
+use forebay_core::health::Finding;
+
+use super::LaunchOptions;
+
+const NAME: &str = "data directory";
+
+/// Size of the temporary file that probes for free disk space, about as much as the host's files grow at once.
+const PROBE_BYTES: usize = 1024 * 1024;
 
 /// Owner-only permissions.
 const MODE: u32 = 0o700;
@@ -30,26 +38,82 @@ pub(super) struct Directories {
     pub(super) secrets: PathBuf,
 }
 
-/// Creates missing directories and verifies that the data directory is writable.
-pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, StartError> {
-    let data = launch.data.clone();
-    let directories = Directories {
-        timeline: data.join(TIMELINE),
-        checkpoints: data.join(CHECKPOINTS),
-        cache: data.join("cache"),
-        secrets: secrets(launch),
-        data,
-    };
-    create_private_dir(&directories.data)?;
-    create_private_dir(&directories.timeline)?;
-    create_private_dir(&directories.checkpoints)?;
-    create_private_dir(&directories.cache)?;
-    if launch.secrets.is_none() {
-        create_private_dir(&directories.secrets)?;
+impl Directories {
+    pub(super) fn new(launch: &LaunchOptions) -> Self {
+        let data = launch.data.clone();
+        Self {
+            timeline: data.join(TIMELINE),
+            checkpoints: data.join(CHECKPOINTS),
+            cache: data.join("cache"),
+            secrets: launch.secrets.clone().unwrap_or_else(|| data.join("secrets")),
+            data,
+        }
     }
-    tempfile::tempfile_in(&directories.data)
-        .map_err(|error| directory_error(&directories.data, format!("data directory is not writable: {error}")))?;
+
+    /// Checks the data directory and the subdirectories that the host writes to, without creating them.
+    pub(super) fn check(&self) -> Vec<Finding> {
+        let mut findings = vec![check_data_directory(&self.data)];
+        for path in [&self.timeline, &self.checkpoints, &self.cache] {
+            if path.symlink_metadata().is_ok()
+                && let Err(reason) = check_writable(path)
+            {
+                let remedy = "make it a directory owned by the host's user (chown), or move it so that it is recreated";
+                findings.push(Finding::critical(NAME, reason).with_remedy(remedy));
+            }
+        }
+        findings
+    }
+}
+
+/// Creates missing directories and verifies that the data directory is writable.
+pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, Finding> {
+    let directories = Directories::new(launch);
+    let Directories { data, timeline, checkpoints, cache, secrets } = &directories;
+    for path in [data, timeline, checkpoints, cache].into_iter().chain(launch.secrets.is_none().then_some(secrets)) {
+        DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(|error| {
+            Finding::critical(NAME, format_args!("{}: failed to create directory: {error}", path.display()))
+        })?;
+    }
+    probe_write(data, 0)?;
     Ok(directories)
+}
+
+fn check_data_directory(path: &Path) -> Finding {
+    let name = path.display();
+    let metadata = match std::fs::metadata(path) {
+        Ok(metadata) => metadata,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let finding = match check_writable(path) {
+                Ok(()) => Finding::warning(NAME, format_args!("{name} does not exist; will be created at startup")),
+                Err(reason) => Finding::critical(NAME, format_args!("{name} cannot be created: {reason}")),
+            };
+            return finding.with_remedy("unless this is a new store, pass the correct directory with --data");
+        }
+        Err(error) => {
+            return Finding::critical(NAME, format_args!("{name}: {error}"))
+                .with_remedy("grant the host's user access");
+        }
+    };
+    if let Err(finding) = probe_write(path, PROBE_BYTES) {
+        return finding;
+    }
+    if metadata.permissions().mode() & 0o077 != 0 {
+        return Finding::warning(NAME, format_args!("{name} is accessible to other users"))
+            .with_remedy(format_args!("chmod 700 {name}"));
+    }
+    Finding::ok(NAME, format_args!("{name} is writable"))
+}
+
+/// Writes and syncs an anonymous temporary file of the given size in the data directory.
+fn probe_write(data: &Path, bytes: usize) -> Result<(), Finding> {
+    let result = tempfile::tempfile_in(data).and_then(|mut file| {
+        file.write_all(&vec![0; bytes])?;
+        file.sync_all()
+    });
+    result.map_err(|error| {
+        Finding::critical(NAME, format_args!("data directory {} is not writable: {error}", data.display()))
+            .with_remedy("free disk space, or chown the directory to the host's user and run as that user")
+    })
 }
 
 /// Checks that `path` is a writable directory or could be created as one, without creating it.
@@ -67,43 +131,24 @@ pub(super) fn check_writable(path: &Path) -> Result<(), String> {
         .map_err(|error| format!("{} is not writable: {error}", existing.display()))
 }
 
-/// Rejects a data directory that has indexes or checkpoints but no database.
+/// Reports a data directory that has indexes or checkpoints but no database.
 ///
 /// This suggests an unmounted disk or an incomplete restore. Creating an empty database would hide the data loss.
-pub(super) fn check_store(data: &Path) -> Result<(), StartError> {
+pub(super) fn check_leftovers(data: &Path) -> Option<Finding> {
     if !forebay_store::is_missing(data) {
-        return Ok(());
+        return None;
     }
     let is_non_empty =
         |name: &&str| std::fs::read_dir(data.join(name)).is_ok_and(|mut entries| entries.next().is_some());
     let leftovers: Vec<&str> =
         [TIMELINE, CHECKPOINTS, forebay_store::RESTORE_DIRECTORY].into_iter().filter(is_non_empty).collect();
     if leftovers.is_empty() {
-        return Ok(());
+        return None;
     }
     let leftovers = leftovers.join(" and ");
-    Err(directory_error(
-        data,
-        format!(
-            "found {leftovers} data, but forebay.sqlite is missing or empty: mount the correct disk or restore the database \
-             from a backup; to start with an empty store, move {leftovers} elsewhere"
-        ),
-    ))
-}
-
-/// Returns the path of the secrets directory.
-pub(super) fn secrets(launch: &LaunchOptions) -> PathBuf {
-    launch.secrets.clone().unwrap_or_else(|| launch.data.join("secrets"))
-}
-
-fn create_private_dir(path: &Path) -> Result<(), StartError> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(MODE)
-        .create(path)
-        .map_err(|error| directory_error(path, format!("failed to create directory: {error}")))
-}
-
-fn directory_error(path: &Path, reason: String) -> StartError {
-    StartError::Directory { path: path.to_owned(), reason }
+    let detail = format!("{}: found {leftovers} data, but forebay.sqlite is missing or empty", data.display());
+    Some(Finding::critical("database", detail).with_remedy(format_args!(
+        "mount the correct disk or restore the database from a backup; to start with an empty store, move {leftovers} \
+         elsewhere"
+    )))
 }

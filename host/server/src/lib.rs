@@ -14,13 +14,11 @@
 //! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
 //! - This is the only module that sees all components. Only the CLI and tests import it.
 
-mod check;
+pub mod checks;
 mod descriptors;
 mod directories;
-mod doctor;
 mod options;
 mod packs;
-mod required_secrets;
 mod running;
 pub mod telemetry;
 #[cfg(test)]
@@ -31,9 +29,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use check::{check, check_environment};
 pub use directories::DERIVED_DIRECTORIES;
-pub use doctor::{Finding, Health, diagnose};
+use forebay_core::health::Finding;
 use forebay_core::model::ids::HostId;
 use forebay_delivery::publish::{self, PublishError};
 use forebay_delivery::timeline::{self, TimelineError};
@@ -74,41 +71,12 @@ pub struct LaunchOptions {
 /// Error returned by [`App::start`]. Components that had already started have been stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A directory is inaccessible or has inconsistent contents.
-    #[error("{}: {reason}", path.display())]
-    Directory {
-        /// Path of the directory.
-        path: PathBuf,
-        /// Description of the problem.
-        reason: String,
-    },
-    /// The file descriptor limit is too low for the configured intake concurrency.
-    #[error(
-        "intake.requests_max = {requests_max} needs {needed} file descriptors, but the limit is {limit}: raise the \
-         limit (LimitNOFILE, ulimit -n), or lower intake.requests_max"
-    )]
-    Descriptors {
-        /// The value of `intake.requests_max`.
-        requests_max: usize,
-        /// Descriptors required, including the host's own files.
-        needed: usize,
-        /// The process limit.
-        limit: u64,
-    },
-    /// A pack file is unreadable or invalid.
-    #[error("{}: {reason}", path.display())]
-    Pack {
-        /// Path of the pack file.
-        path: PathBuf,
-        /// Description of the problem.
-        reason: String,
-    },
-    /// The admin token could not be loaded.
-    #[error("failed to load admin token: {0}")]
-    Token(String),
-    /// A listener's certificate could not be loaded.
+    /// The checks of the configuration have critical findings.
+    #[error("invalid configuration:\n  {}", list(.0))]
+    Configuration(Vec<Finding>),
+    /// Another check has a critical finding.
     #[error(transparent)]
-    Certificate(ConfigError),
+    Check(#[from] Finding),
     /// A listener failed to bind.
     #[error("{listener} cannot listen on {address}: {error}")]
     Listen {
@@ -125,9 +93,6 @@ pub enum StartError {
     /// The secrets directory could not be opened.
     #[error(transparent)]
     Secrets(#[from] SecretError),
-    /// The database URL is invalid.
-    #[error("`database.url` is invalid: {0}")]
-    Database(String),
     /// The store could not be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -151,6 +116,10 @@ pub enum StartError {
     Telemetry(#[from] TelemetryError),
 }
 
+fn list(findings: &[Finding]) -> String {
+    findings.iter().map(Finding::to_string).collect::<Vec<_>>().join("\n  ")
+}
+
 /// Entry point for starting a host.
 pub struct App;
 
@@ -162,18 +131,13 @@ impl App {
         let env = Env::system();
         let metrics = telemetry::metrics()?;
         describe_metrics();
-        for warning in &config.warnings {
-            tracing::warn!("{warning}");
-        }
-        descriptors::ensure_limit(&config)?;
-        let packs = [packs::read(&launch.packs)?, config.forwards.clone()].concat();
-        let token = token::read(config.admin.token.as_ref()).map_err(StartError::Token)?;
-        if options::shared_database(&config)?.is_none() {
-            directories::check_store(&launch.data)?;
-        }
+        checks::require(checks::configuration(&config)).map_err(StartError::Configuration)?;
+        checks::require(checks::startup(&config, &launch)).map_err(|mut findings| findings.remove(0))?;
+        let mut packs = launch.packs.iter().map(|path| packs::read(path)).collect::<Result<Vec<_>, _>>()?;
+        packs.extend(config.forwards.clone());
+        let token = token::load(&config)?;
         let directories = directories::prepare(&launch)?;
-        let [intake_tls, admin_tls] = check::load_certificates(&config)
-            .map(|result| result.map_err(|rejected| StartError::Certificate(config.rejection_error(&[rejected]))));
+        let [intake_tls, admin_tls] = checks::load_certificates(&config);
         let intake = listen("intake", config.intake.listen, intake_tls?)?;
         let admin = listen("admin", config.admin.listen, admin_tls?)?;
         let store = Store::open(options::store(&config, &directories)?, env.clone()).await?;
@@ -248,7 +212,7 @@ async fn start_services(
             routes.clone(),
         )
         .await?;
-    required_secrets::warn_unavailable(&required_secrets::check_all(config, &routes, &secrets));
+    checks::log(&checks::routes_and_destinations(config, &routes, &[], &secrets));
     running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
     running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::health::Finding;
 use forebay_core::lanes::Profile;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
@@ -23,16 +24,16 @@ use forebay_store::{DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTim
 use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
 
+use super::RunningApp;
 use super::descriptors::DescriptorBudget;
 use super::directories::Directories;
-use super::{RunningApp, StartError};
 use forebay_config::{BucketConfig, CheckpointStorageConfig, Config, QueueProfile, RetentionConfig};
 use forebay_supervisor::{RetentionOptions, SuperviseOptions};
 
 /// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
 const DRAIN_FRACTION: f64 = 0.6;
 
-pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreOptions, StartError> {
+pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreOptions, Finding> {
     Ok(StoreOptions {
         data: directories.data.clone(),
         database_url: shared_database(config)?,
@@ -62,14 +63,11 @@ pub(super) fn tenant_directory(config: &Config) -> TenantDirectory {
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
-pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, StartError> {
-    parse_database(config).map_err(StartError::Database)
-}
-
-/// Like [`shared_database`], but returns the bare error message.
-pub(super) fn parse_database(config: &Config) -> Result<Option<DatabaseUrl>, String> {
+pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, Finding> {
     let parse = |url: &Secret| std::str::from_utf8(url.expose()).map_err(|error| error.to_string())?.parse();
-    config.database_url.as_ref().map(parse).transpose()
+    config.database_url.as_ref().map(parse).transpose().map_err(|reason: String| {
+        Finding::critical("database", config.describe_problem("database.url", &format!("is invalid: {reason}")))
+    })
 }
 
 pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions {
@@ -111,7 +109,9 @@ pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store, te
         configured: config.destinations.clone(),
         configured_tenants: config.tenants.clone(),
         in_flight_max: config.in_flight_max(),
-        check_capacity: Arc::new(move |destinations| descriptors.warning_for(destinations)),
+        check_capacity: Arc::new(move |destinations| {
+            descriptors.check(destinations).map(|finding| finding.to_string())
+        }),
         secrets: secrets.clone(),
         store: store.clone(),
         tenants: tenants.clone(),

@@ -1,18 +1,16 @@
 //! Loads the pack files passed at startup.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use forebay_core::health::Finding;
 use forebay_wasm::{PackFile, read_pack_file};
 
-use super::StartError;
-
-/// Reads and validates each pack file, stopping at the first error.
-pub(super) fn read(paths: &[PathBuf]) -> Result<Vec<PackFile>, StartError> {
-    paths.iter().map(|path| read_one(path)).collect()
-}
-
-fn read_one(path: &Path) -> Result<PackFile, StartError> {
-    let pack_error = |reason: String| StartError::Pack { path: path.to_owned(), reason };
-    let bytes = read_pack_file(path).map_err(|error| pack_error(format!("failed to read pack: {error}")))?;
-    PackFile::parse(&bytes).map_err(|error| pack_error(error.to_string()))
+/// Reads and validates a pack file.
+pub(super) fn read(path: &Path) -> Result<PackFile, Finding> {
+    let invalid = |reason: String| {
+        Finding::critical("pack", format_args!("{}: {reason}", path.display()))
+            .with_remedy("rebuild it with `forebay pack build`, or pass another file")
+    };
+    let bytes = read_pack_file(path).map_err(|error| invalid(format!("failed to read pack: {error}")))?;
+    PackFile::parse(&bytes).map_err(|error| invalid(error.to_string()))
 }

@@ -18,7 +18,7 @@ pub(super) fn config(keys: &[(&'static str, &str)]) -> Config {
     Config::load(&Sources { flags: flags.collect(), ..Sources::default() }).unwrap()
 }
 
-fn launch(data: &Path) -> LaunchOptions {
+pub(super) fn launch(data: &Path) -> LaunchOptions {
     LaunchOptions { data: data.to_owned(), secrets: None, packs: Vec::new() }
 }
 
@@ -109,9 +109,9 @@ async fn rejects_leftover_indexes_without_database() {
         }
         let error = start(dir.path()).await.err().unwrap().to_string();
         assert!(error.contains("timeline") && error.contains("restore the database from a backup"), "{error}");
-        let findings = diagnose(Ok(config(&[])), &launch(dir.path())).await;
+        let findings = checks::doctor(Ok(config(&[])), &launch(dir.path())).await;
         let finding = findings.iter().find(|finding| finding.name == "database").unwrap();
-        assert_eq!((finding.health, &finding.detail), (Health::Failure, &error));
+        assert_eq!((finding.is_critical(), &finding.to_string()), (true, &error));
     }
     assert_eq!(std::fs::metadata(&database).unwrap().len(), 0, "database should not be initialized");
     // Apply the remedy that the error suggests.
@@ -129,7 +129,7 @@ fn preflight_reports_all_problems_with_lines() {
                 [checkpoints]\ndirectory = '/proc/x'\n";
     std::fs::write(&file, text).unwrap();
     let config = Config::load(&Sources { file: Some(&file), ..Sources::default() }).unwrap();
-    let error = check(&config).unwrap_err().to_string().replace(&file.display().to_string(), "forebay.toml");
+    let error = list(&checks::configuration(&config)).replace(&file.display().to_string(), "forebay.toml");
     for (line, expected) in [
         (2, "`database.url` is invalid: "),
         (4, "`admin.token_file` is invalid: /dev/zero is not a regular file"),
@@ -139,8 +139,8 @@ fn preflight_reports_all_problems_with_lines() {
         assert!(error.contains(&format!("forebay.toml line {line}: {expected}")), "{expected}\n{error}");
     }
     let nul = super::tests::config(&[("checkpoints.directory", "a\0b")]);
-    assert!(check(&nul).unwrap_err().to_string().contains("NUL"));
-    assert_eq!(check(&super::tests::config(&[])), Ok(()));
+    assert!(list(&checks::configuration(&nul)).contains("NUL"));
+    assert_eq!(checks::configuration(&super::tests::config(&[])), []);
 }
 
 // OBS-1

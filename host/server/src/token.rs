@@ -4,15 +4,22 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use forebay_core::health::Finding;
 use forebay_platform::secrets::Secret;
 
-use forebay_config::{TOKEN_BYTES_MIN, TokenSource};
+use forebay_config::{Config, TOKEN_BYTES_MIN, TokenSource};
 
 /// Maximum size of the token file. Lines after the first are ignored.
 const FILE_BYTES_MAX: u64 = 64 * 1_024;
 
-/// Reads the token from `source`, if there is one.
-pub(super) fn read(source: Option<&TokenSource>) -> Result<Option<Secret>, String> {
+/// Loads the configured token, if there is one.
+pub(super) fn load(config: &Config) -> Result<Option<Secret>, Finding> {
+    read(config.admin.token.as_ref()).map_err(|reason| {
+        Finding::critical("admin token", config.describe_problem("admin.token_file", &format!("is invalid: {reason}")))
+    })
+}
+
+fn read(source: Option<&TokenSource>) -> Result<Option<Secret>, String> {
     match source {
         None => Ok(None),
         Some(TokenSource::Inline(token)) => Ok(Some(token.clone())),

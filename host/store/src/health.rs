@@ -1,4 +1,4 @@
-//! Detects store operations that keep failing.
+//! The health checks of an open store: whether it answers, and whether an operation keeps failing.
 //!
 //! A probe only shows that the database answers. One statement can still fail every time, so each kind of operation is
 //! tracked separately, and the success of one cannot hide the failure of another.
@@ -6,13 +6,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forebay_core::health::Finding;
 use forebay_platform::env::Env;
 use metrics::{counter, describe_counter};
 use parking_lot::Mutex;
 
-use crate::StoreError;
+use crate::{Store, StoreError};
 
 const ERRORS: &str = "forebay_store_errors_total";
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An operation is failing once this many calls in a row have failed, over at least [`FAILING_AFTER`].
 const FAILURES_MIN: u64 = 3;
@@ -28,15 +31,36 @@ pub(crate) fn describe() {
     describe_counter!(ERRORS, "Store calls that failed because of the database, by operation");
 }
 
+impl Store {
+    /// Runs [`Store::probe`] with a timeout.
+    pub async fn check_reachable(&self) -> Result<(), Finding> {
+        let reason = match tokio::time::timeout(PROBE_TIMEOUT, self.probe()).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {} s", PROBE_TIMEOUT.as_secs()),
+        };
+        Err(critical(format!("store probe failed: {reason}")))
+    }
+
+    /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
+    pub fn failing_operations(&self) -> Vec<Finding> {
+        self.writer.health.failing()
+    }
+}
+
+fn critical(detail: String) -> Finding {
+    Finding::critical("store", detail).with_remedy("check the log, the disk and the database server")
+}
+
 /// Recent failures, by operation.
 pub(crate) struct Health {
     env: Env,
-    streaks: Mutex<BTreeMap<&'static str, Streak>>,
+    failures: Mutex<BTreeMap<&'static str, Failures>>,
 }
 
 /// Consecutive failures of one operation. Times are monotonic.
 #[derive(Default)]
-struct Streak {
+struct Failures {
     count: u64,
     first_at: Duration,
     last_at: Duration,
@@ -45,15 +69,15 @@ struct Streak {
 
 impl Health {
     pub(crate) fn new(env: Env) -> Self {
-        Self { env, streaks: Mutex::default() }
+        Self { env, failures: Mutex::default() }
     }
 
     /// Records the result of a call. Logs only the start and the end of a series of failures.
     pub(crate) fn record(&self, operation: &'static str, error: Option<&StoreError>) {
         match error {
             None => {
-                if let Some(streak) = self.streaks.lock().remove(operation) {
-                    tracing::info!(operation, failures = streak.count, "store operation recovered");
+                if let Some(entry) = self.failures.lock().remove(operation) {
+                    tracing::info!(operation, failures = entry.count, "store operation recovered");
                 }
             }
             // Overload and invalid requests say nothing about the database.
@@ -65,23 +89,25 @@ impl Health {
     fn record_failure(&self, operation: &'static str, error: &StoreError) {
         counter!(ERRORS, "operation" => operation).increment(1);
         let now = self.env.clock.monotonic();
-        let mut streaks = self.streaks.lock();
-        streaks.retain(|_, streak| now < streak.last_at + FORGET_AFTER);
-        let streak = streaks.entry(operation).or_insert_with(|| {
+        let mut failures = self.failures.lock();
+        failures.retain(|_, entry| now < entry.last_at + FORGET_AFTER);
+        let entry = failures.entry(operation).or_insert_with(|| {
             tracing::error!(operation, %error, "store operation failed");
-            Streak { first_at: now, ..Streak::default() }
+            Failures { first_at: now, ..Failures::default() }
         });
-        (streak.count, streak.last_at, streak.last_error) = (streak.count + 1, now, error.to_string());
+        entry.count += 1;
+        entry.last_at = now;
+        entry.last_error = error.to_string();
     }
 
     /// Describes each operation that keeps failing.
-    pub(crate) fn failing(&self) -> Vec<String> {
+    fn failing(&self) -> Vec<Finding> {
         let now = self.env.clock.monotonic();
-        let describe = |(operation, Streak { count, first_at, last_at, last_error }): (&&str, &Streak)| {
+        let describe = |(operation, Failures { count, first_at, last_at, last_error }): (&&str, &Failures)| {
             (*count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER && now < *last_at + REPORT_FOR)
                 .then(|| format!("store operation `{operation}` has failed {count} times in a row: {last_error}"))
         };
-        self.streaks.lock().iter().filter_map(describe).collect()
+        self.failures.lock().iter().filter_map(describe).map(critical).collect()
     }
 }
 

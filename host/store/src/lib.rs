@@ -66,13 +66,10 @@ pub use history::{HistoryRange, SeriesCounts};
 pub use incidents::PendingIncidents;
 pub use maintenance::backup::{CopyProgress, RESTORE_DIRECTORY, backup, restore};
 pub use maintenance::counters::CounterMismatch;
-pub use maintenance::coverage::{CoverageGap, CoverageRepair, GAP_EVENTS_SHOWN_MAX, RouteRules, RouteRulesParser};
-pub use maintenance::doctor::{
-    DatabaseContents, DatabaseReport, DatabaseServerInfo, Inspection, RepairReport, ServerCapabilities, inspect, repair,
-};
-pub use maintenance::readiness::{ClaimBlocker, ClaimBlockerKind, CoverageScan};
+pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
+pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};
+pub use maintenance::readiness::CoverageScan;
 pub use maintenance::resize::resize_shards;
-pub use maintenance::settings::{SettingProblem, SettingRisk};
 pub use messages::feed::FeedPage;
 pub use messages::send::{SendItem, SendOutcome, SendRequest, SentItem};
 pub use messages::{
@@ -169,9 +166,6 @@ pub enum LeaseClock {
     Host,
 }
 
-/// Minimum `max_allowed_packet`. Bodies are stored in parts, so it does not limit their size.
-pub const PACKET_BYTES_MIN: u64 = 16 * 1024 * 1024;
-
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
 /// [`StoreOptions::readers`].
 pub fn connections_max(writers: u32, readers: u32) -> u32 {
@@ -232,7 +226,7 @@ impl Store {
         options: &StoreOptions,
         env: Env,
     ) -> Result<Self, StoreError> {
-        maintenance::settings::log_problems(url).await?;
+        maintenance::settings::require_usable(url).await?;
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
@@ -281,11 +275,6 @@ impl Store {
         reader.connection().fetch_optional("SELECT 1 FROM shard LIMIT 1", values![]).await?;
         drop(reader);
         self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await
-    }
-
-    /// Describes each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
-    pub fn failing_operations(&self) -> Vec<String> {
-        self.writer.health.failing()
     }
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.

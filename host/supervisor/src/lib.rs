@@ -14,8 +14,8 @@
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
-//! - A pack's pool starts once a generation is loaded and its preconditions hold. It runs until the host stops or a gap
-//!   is confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
+//! - A pack's pool starts once a generation is loaded and its preconditions are met. It runs until the host stops or a
+//!   gap is confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
@@ -26,7 +26,6 @@ mod pool;
 mod pools;
 mod preconditions;
 mod preview;
-mod readiness;
 mod reconciler;
 mod recording;
 mod retention;
@@ -46,6 +45,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::start::CONFIGURED_VERSION;
+use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
@@ -64,7 +64,6 @@ pub use pool::Pool;
 pub use preview::{
     Cost, Difference, PREVIEW_EVENTS_MAX, Preview, PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX,
 };
-pub use readiness::Readiness;
 pub use recording::Recording;
 pub use retention::{CompletedPass, PassStats, RetentionOptions, RetentionPhase, RetentionProgress, RetentionTask};
 pub use rollout::{GenerationSwitch, InstalledPack, RolloutError, Rollouts, UploadPermit};
@@ -76,7 +75,6 @@ pub use verify::{RunComparison, Verification, VerifiedRun, Verifier};
 
 use self::loader::Loader;
 use self::pools::Pools;
-use self::readiness::StallLog;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
 use self::schedules::ScheduleRunner;
@@ -84,7 +82,10 @@ use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
 
-/// Timeout for each store probe and check.
+/// Interval at which a lasting stall is logged again.
+const STALL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Timeout for each of the periodic store queries.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Registers descriptions for this module's metrics.
@@ -93,8 +94,8 @@ pub fn describe() {
     describe_gauge!("forebay_guest_instances", "Guest instances currently executing a call");
     describe_gauge!("forebay_guest_calls_waiting", "Guest calls waiting for an instance");
     describe_gauge!("forebay_stale_rows", "Processing work items with an expired lease, across all hosts");
-    describe_gauge!("forebay_readiness_failed_checks", "Failed schema, privilege or coverage checks that block claims");
-    describe_counter!("forebay_pools_stopped_total", "Executor pools stopped by a failed readiness check");
+    describe_gauge!("forebay_failed_preconditions", "Failed schema, privilege or coverage checks that block claims");
+    describe_counter!("forebay_pools_stopped_total", "Executor pools stopped by a failed precondition");
     describe_gauge!("forebay_stalls", "Failing store operations, failed checks and executor pools without progress");
     retention::describe();
     describe_counter!(pool::REBUILDS, "Claim scheduler rebuilds, by reason");
@@ -212,9 +213,10 @@ struct Shared {
 struct State {
     /// Errors for startup pack files that failed to replace the active generation.
     activation_errors: Vec<(Staged, RolloutError)>,
-    stall_log: StallLog,
-    /// Error from the last store probe, if it failed.
-    store_error: Option<String>,
+    /// Monotonic time at which the current stall was last logged.
+    stall_logged_at: Option<Duration>,
+    /// Result of the last store probe, if it failed.
+    store_error: Option<Finding>,
 }
 
 impl Supervisor {
@@ -346,8 +348,7 @@ impl Supervisor {
     /// and reconciles generations.
     pub async fn tick(&self) {
         self.maintain_pools().await;
-        let stalls = self.stalls();
-        self.state().stall_log.report(&stalls, self.shared.deps.env.clock.monotonic());
+        self.report_stalls();
         // The probe already reports store outages. The current generations keep serving in the meantime.
         if let Err(error) = self.shared.reconciler.reconcile().await {
             tracing::debug!(%error, "failed to reconcile generations");
@@ -365,11 +366,7 @@ impl Supervisor {
     }
 
     async fn maintain_pools(&self) {
-        let store_error = match timeout(PROBE_TIMEOUT, self.shared.deps.store.probe()).await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some(format!("timed out after {} s", PROBE_TIMEOUT.as_secs())),
-        };
+        let store_error = self.shared.deps.store.check_reachable().await.err();
         let probe = if store_error.is_none() { ProbeStatus::Succeeded } else { ProbeStatus::Failed };
         self.record_store_probe(store_error);
         self.shared.pools.maintain(self.shared.probes.measure(probe));
@@ -381,7 +378,7 @@ impl Supervisor {
         }
     }
 
-    /// Checks the preconditions. Schedules another tick at once if the coverage scan is incomplete.
+    /// Checks the pools' preconditions. Schedules another tick at once if the coverage scan is incomplete.
     async fn check_preconditions(&self) {
         self.shared.pools.check_preconditions().await;
         if self.shared.pools.preconditions().has_pending_scan() {
@@ -416,11 +413,11 @@ impl Supervisor {
         }
     }
 
-    fn record_store_probe(&self, store_error: Option<String>) {
+    fn record_store_probe(&self, store_error: Option<Finding>) {
         let mut state = self.state();
         if store_error != state.store_error {
             match &store_error {
-                Some(error) => tracing::warn!(%error, "store probe failed"),
+                Some(error) => tracing::warn!("{error}"),
                 None => tracing::info!("store recovered"),
             }
         }
@@ -470,36 +467,38 @@ impl Supervisor {
         self.shared.options.tenants.serves(tenant)
     }
 
-    /// Returns whether this host is ready, with the reasons if it is not.
-    pub fn readiness(&self) -> Readiness {
-        let mut reasons = Vec::new();
-        if self.shared.stop.is_cancelled() {
-            reasons.push("the host is shutting down".to_owned());
+    /// Returns the problems with this host's generations, routes and pools.
+    pub fn findings(&self) -> Vec<Finding> {
+        let Shared { reconciler, pools, routes, .. } = &*self.shared;
+        let mut findings = [reconciler.findings(), pools.findings(), routes.findings()].concat();
+        let routed = routes.routed();
+        for (Staged { pack, replaces, .. }, error) in &self.state().activation_errors {
+            // The error matters for as long as the generation that the file should have replaced is serving.
+            if routed.contains(&(pack.clone(), *replaces)) {
+                let detail = format!("failed to activate the new version of pack `{pack}` at startup: {error}");
+                findings.push(Finding::warning("pack", detail));
+            }
         }
-        reasons.extend(self.shared.reconciler.unready_reasons());
-        reasons.extend(self.stalls());
-        reasons.extend(self.shared.routes.unready_reasons());
-        Readiness::from_reasons(reasons)
+        findings
     }
 
-    /// Returns the problems with the store and the pools that keep work from being processed (RDY-7).
-    fn stalls(&self) -> Vec<String> {
-        let mut reasons =
-            Vec::from_iter(self.state().store_error.as_ref().map(|error| format!("store probe failed: {error}")));
-        reasons.extend(self.shared.pools.unready_reasons());
-        reasons.extend(self.shared.deps.store.failing_operations());
-        reasons
-    }
-
-    /// Returns problems that do not affect readiness: startup pack files whose predecessor is still serving.
-    pub fn notes(&self) -> Vec<String> {
-        let routed = self.shared.routes.routed();
-        let describe = |(Staged { pack, replaces, .. }, error): &(Staged, RolloutError)| {
-            routed
-                .contains(&(pack.clone(), *replaces))
-                .then(|| format!("failed to activate the new version of pack `{pack}` at startup: {error}"))
-        };
-        self.state().activation_errors.iter().filter_map(describe).collect()
+    /// Reports what keeps work from being processed in the log and as a metric, for operators who do not poll
+    /// `/readyz` (RDY-7).
+    fn report_stalls(&self) {
+        let Shared { pools, deps, .. } = &*self.shared;
+        let findings = [pools.findings(), deps.store.failing_operations()].concat();
+        let now = deps.env.clock.monotonic();
+        let mut state = self.state();
+        let reasons: Vec<String> = state.store_error.iter().chain(&findings).map(Finding::to_string).collect();
+        gauge!("forebay_stalls").set(reasons.len() as f64);
+        if reasons.is_empty() {
+            if state.stall_logged_at.take().is_some() {
+                tracing::info!("processing resumed");
+            }
+        } else if state.stall_logged_at.is_none_or(|at| now >= at + STALL_LOG_INTERVAL) {
+            tracing::warn!(reasons = reasons.join("; "), "processing is stalled");
+            state.stall_logged_at = Some(now);
+        }
     }
 
     /// Stops claiming, waits up to the drain timeout for running executions, and releases the rest.

@@ -5,7 +5,9 @@ mod tests;
 
 use std::time::Duration;
 
+use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::PackName;
 use forebay_core::model::queue::QueueClass;
 use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, HostPressure, ManualClaimResult, SchedulerHandle};
 use forebay_inbound::execute::{ExecutorDeps, Executors};
@@ -15,8 +17,6 @@ use strum::{IntoStaticStr, VariantArray};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-
-use super::readiness::PoolHealth;
 
 /// Counter of scheduler rebuilds, labelled by pack and reason.
 pub(super) const REBUILDS: &str = "forebay_scheduler_rebuilds_total";
@@ -134,12 +134,25 @@ impl Pool {
         }
     }
 
-    pub(super) fn health(&self) -> PoolHealth {
-        PoolHealth {
-            scheduler_alive: !self.scheduler.is_finished(),
-            renewer_alive: !self.renewer.is_finished(),
-            last_progress_at: self.executors.progress().last_progress_at(),
+    /// Returns a critical finding if a task of the pool has died, or if it has made no progress for `stall_timeout`.
+    ///
+    /// An idle pool records progress whenever it finds the queue empty, which happens at least once per poll interval.
+    /// A stall therefore means that work is not being processed or that the queue cannot be polled.
+    pub(super) fn check(&self, pack: &PackName, now: Duration, stall_timeout: Duration) -> Option<Finding> {
+        for (task, handle) in [("claim scheduler", &self.scheduler), ("lease renewer", &self.renewer)] {
+            if handle.is_finished() {
+                let finding = Finding::critical("pool", format_args!("{task} for pack `{pack}` is not running"));
+                return Some(finding.with_remedy("it restarts within seconds; report a bug if this recurs"));
+            }
         }
+        let stalled_for = now.saturating_sub(self.executors.progress().last_progress_at());
+        (stalled_for > stall_timeout).then(|| {
+            Finding::critical(
+                "pool",
+                format_args!("pack `{pack}` has made no progress for {} s", stalled_for.as_secs()),
+            )
+            .with_remedy("check the log for flows that overrun their deadline, CPU starvation or released claims")
+        })
     }
 
     /// Stops claiming, waits up to `timeout` for running executions, and releases the rest.

@@ -1,4 +1,4 @@
-//! The host's executor pools, one per pack. A pool runs while its preconditions hold.
+//! The host's executor pools, one per pack. Pools start and stop according to their preconditions.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::pool::Pool;
 use super::preconditions::{Preconditions, Verdict};
-use super::{SuperviseOptions, SupervisorDeps, readiness};
+use super::{SuperviseOptions, SupervisorDeps};
+use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::queue::QueueClass;
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// Maximum time that [`Pools::run_next`] waits for the scheduler.
 const RUN_NEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Owns the executor pools and the preconditions that control them.
+/// Owns the executor pools and their preconditions.
 pub(super) struct Pools {
     options: SuperviseOptions,
     deps: SupervisorDeps,
@@ -65,15 +66,15 @@ impl Pools {
     /// Runs the store checks, then starts or stops pools according to the results.
     pub(super) async fn check_preconditions(&self) {
         self.preconditions.check(&self.deps.store, &self.deps.service).await;
-        self.apply_preconditions();
+        self.apply_verdicts();
     }
 
-    /// Wakes the pack's pool, or starts one if its preconditions hold.
+    /// Wakes the pack's pool, or starts one if its preconditions are met.
     pub(super) fn wake_or_start(&self, pack: &PackName) {
         if let Some(pool) = self.state().pools.get(pack) {
             return pool.wake();
         }
-        self.apply_preconditions();
+        self.apply_verdicts();
     }
 
     /// Reports resource pressure to every pool and restarts its dead tasks.
@@ -101,24 +102,25 @@ impl Pools {
         }
     }
 
-    /// Returns a reason for each failed check, each pack waiting for a check and each unhealthy pool.
-    pub(super) fn unready_reasons(&self) -> Vec<String> {
+    /// Reports each failed precondition, each pack that waits for one, and each unhealthy pool.
+    pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state();
-        let mut reasons = Vec::new();
-        reasons.extend(self.preconditions.gaps().into_iter().map(|gap| gap.message));
-        let unconfirmed = |pack: &PackName| self.preconditions.verdict_for(pack) == Verdict::Undecided;
+        let mut findings = self.preconditions.gaps();
+        let unconfirmed = |pack: &PackName| self.preconditions.verdict(pack) == Verdict::Undecided;
         let has_executors = self.options.execute.slots > 0;
         let idle = self.generations.packs().into_iter().filter(|pack| has_executors && !state.pools.contains_key(pack));
         for pack in idle.filter(unconfirmed) {
-            reasons.push(format!("pack `{pack}` is waiting for the schema, privilege and coverage checks"));
+            let detail = format!("pack `{pack}` is waiting for the schema, privilege and coverage checks");
+            findings
+                .push(Finding::critical("pool", detail).with_remedy("if this lasts, check the database connection"));
         }
         let now = self.deps.env.clock.monotonic();
         // A pool with no loaded generation cannot make progress, so it does not count as stalled.
         let has_generations = |pack: &PackName| !self.generations.numbers(pack).is_empty();
         for (pack, pool) in state.pools.iter().filter(|(pack, _)| has_generations(pack)) {
-            reasons.extend(readiness::unready_reason(pack, pool.health(), now, self.options.stall_timeout));
+            findings.extend(pool.check(pack, now, self.options.stall_timeout));
         }
-        reasons
+        findings
     }
 
     /// Drains all pools. The stop token must already be cancelled.
@@ -131,22 +133,22 @@ impl Pools {
         join_all(pools.into_values().map(|pool| pool.drain(self.options.drain_timeout))).await;
     }
 
-    /// Stops pools whose preconditions fail and starts missing pools whose preconditions hold.
-    fn apply_preconditions(&self) {
+    /// Stops pools whose preconditions have failed, and starts missing pools whose preconditions are met.
+    fn apply_verdicts(&self) {
         let mut state = self.state();
         if self.stop.is_cancelled() {
             return;
         }
         state.stopping.retain(|_, stopping| !stopping.is_finished());
-        gauge!("forebay_readiness_failed_checks").set(self.preconditions.gaps().len() as f64);
+        gauge!("forebay_failed_preconditions").set(self.preconditions.gaps().len() as f64);
         let running: Vec<PackName> = state.pools.keys().cloned().collect();
         for pack in running {
-            match self.preconditions.verdict_for(&pack) {
+            match self.preconditions.verdict(&pack) {
                 Verdict::Met | Verdict::Undecided => continue,
                 Verdict::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping executor pool"),
                 Verdict::Failed(gap) => {
-                    tracing::error!(%pack, reason = gap.message, "readiness check failed; stopping executor pool");
-                    let labels = [("pack", pack.to_string()), ("reason", gap.kind.as_str().to_owned())];
+                    tracing::error!(%pack, reason = %gap, "precondition failed; stopping executor pool");
+                    let labels = [("pack", pack.to_string()), ("reason", gap.name)];
                     counter!("forebay_pools_stopped_total", &labels).increment(1);
                 }
             }
@@ -160,7 +162,7 @@ impl Pools {
         }
         for pack in self.generations.packs() {
             let idle = !state.pools.contains_key(&pack) && !state.stopping.contains_key(&pack);
-            if idle && self.preconditions.verdict_for(&pack) == Verdict::Met {
+            if idle && self.preconditions.verdict(&pack) == Verdict::Met {
                 let pool = Pool::start(self.options.claim.clone(), self.executor_deps(&pack));
                 pool.set_pressure(state.pressure);
                 state.pools.insert(pack, pool);

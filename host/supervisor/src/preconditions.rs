@@ -1,4 +1,4 @@
-//! The preconditions that decide whether a pack's executor pool may run.
+//! The preconditions for running a pack's pool.
 //!
 //! A pool starts only after the schema, this host's database privileges, its claim service and the coverage of the
 //! pack's Events have been confirmed. A gap that is confirmed later stops the pool.
@@ -10,9 +10,10 @@
 //! | confirmed gap | stops | no pool starts |
 //! | inconclusive (probe failed or scan incomplete) | keeps running | no pool starts |
 
+use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
 use forebay_inbound::service::WorkItemService;
-use forebay_store::{ClaimBlocker, ClaimBlockerKind, CoverageScan, Store};
+use forebay_store::{CoverageScan, Store};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
@@ -44,7 +45,7 @@ enum ClaimCheck {
     #[default]
     Unknown,
     Passed,
-    Failed(ClaimBlocker),
+    Failed(Finding),
 }
 
 /// Whether a pack's pool may run.
@@ -53,7 +54,7 @@ pub(super) enum Verdict {
     /// The pool may start.
     Met,
     /// The pool must stop and may not start.
-    Failed(ClaimBlocker),
+    Failed(Finding),
     /// Like `Failed`, but the host stays ready, because an operator gave the pack's Events to legacy workers.
     Legacy,
     /// A running pool keeps running, but no pool may start.
@@ -64,8 +65,8 @@ impl Preconditions {
     /// Runs the store checks and records their conclusive results.
     pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
         if !service.honors_work_types() {
-            let message = "the claim service does not honour work types: use one that does".to_owned();
-            self.state().claims = ClaimCheck::Failed(ClaimBlocker { kind: ClaimBlockerKind::Capability, message });
+            let finding = Finding::critical("capability", "the claim service does not honour work types");
+            self.state().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
             return;
         }
         match timeout(PROBE_TIMEOUT, store.check_claims()).await {
@@ -101,8 +102,8 @@ impl Preconditions {
         }
     }
 
-    /// Returns the verdict for `pack`.
-    pub(super) fn verdict_for(&self, pack: &PackName) -> Verdict {
+    /// Returns whether the pool of `pack` may run.
+    pub(super) fn verdict(&self, pack: &PackName) -> Verdict {
         let state = self.state();
         if let ClaimCheck::Failed(gap) = &state.claims {
             return Verdict::Failed(gap.clone());
@@ -122,7 +123,7 @@ impl Preconditions {
     }
 
     /// Returns all confirmed gaps, without duplicates.
-    pub(super) fn gaps(&self) -> Vec<ClaimBlocker> {
+    pub(super) fn gaps(&self) -> Vec<Finding> {
         let state = self.state();
         let claims = match &state.claims {
             ClaimCheck::Failed(gap) => Some(gap.clone()),
@@ -156,26 +157,26 @@ mod tests {
         RawConnection::open(&fixture).await.execute("DROP TABLE coverage_mark").await;
         let preconditions = Preconditions::default();
         preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
-        assert_eq!((preconditions.verdict_for(&pack()), preconditions.has_pending_scan()), (Verdict::Undecided, false));
+        assert_eq!((preconditions.verdict(&pack()), preconditions.has_pending_scan()), (Verdict::Undecided, false));
     }
 
-    // RDY-1, RDY-2: an inconclusive check neither starts nor stops a pool.
+    // RDY-1, RDY-2: an inconclusive check changes nothing.
     #[tokio::test]
     async fn verdict_changes_only_on_confirmed_results() {
         let fixture = Fixture::new().await;
         let preconditions = Preconditions::default();
-        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided);
+        assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided);
         preconditions.state().claims = ClaimCheck::Passed;
-        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided, "coverage has not been scanned yet");
+        assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided, "coverage has not been scanned yet");
         assert!(preconditions.has_pending_scan());
         preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
-        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Met);
+        assert_eq!(preconditions.verdict(&pack()), Verdict::Met);
         assert_eq!((preconditions.has_pending_scan(), preconditions.gaps()), (false, vec![]));
         preconditions.state().claims = ClaimCheck::Unknown;
-        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Undecided);
-        let gap = ClaimBlocker { kind: ClaimBlockerKind::Schema, message: "missing column".to_owned() };
+        assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided);
+        let gap = Finding::critical("schema", "missing column");
         preconditions.state().claims = ClaimCheck::Failed(gap.clone());
-        assert_eq!(preconditions.verdict_for(&pack()), Verdict::Failed(gap.clone()));
+        assert_eq!(preconditions.verdict(&pack()), Verdict::Failed(gap.clone()));
         assert_eq!(preconditions.gaps(), [gap]);
     }
 }

@@ -15,6 +15,7 @@ use super::loader::{GenerationKey, GenerationLoadError, Loader};
 use super::pools::Pools;
 use super::routes::Routes;
 use super::tasks::TaskSet;
+use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_inbound::execute::{Flow, Generations};
@@ -116,21 +117,24 @@ impl Reconciler {
         self.state().unloadable.remove(&(pack.clone(), number));
     }
 
-    /// Returns a reason for each generation that is still loading or failed to load.
-    pub(super) fn unready_reasons(&self) -> Vec<String> {
+    /// Reports each generation that is still loading or failed to load.
+    pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state();
-        let mut reasons = Vec::new();
+        let mut findings = Vec::new();
         // All hosts load a further generation of a pack at the same time, which must not make them all unready.
         let is_rollout =
             |key: &GenerationKey| state.loading.contains(key) && !self.generations.numbers(&key.0).is_empty();
         // This includes a generation whose load hit a store error and awaits the next attempt.
         for (pack, number) in state.required.iter().filter(|key| self.is_missing(&state, key) && !is_rollout(key)) {
-            reasons.push(format!("generation {number} of pack `{pack}` is still being loaded"));
+            let detail = format!("generation {number} of pack `{pack}` is still being loaded");
+            findings.push(Finding::critical("pack", detail));
         }
         for ((pack, number), error) in &state.unloadable {
-            reasons.push(format!("generation {number} of pack `{pack}` could not be loaded: {error}"));
+            let detail = format!("generation {number} of pack `{pack}` could not be loaded: {error}");
+            let remedy = "rebuild the pack, or activate the previous generation";
+            findings.push(Finding::critical("pack", detail).with_remedy(remedy));
         }
-        reasons
+        findings
     }
 
     /// Unloads generations that have been unreferenced for the linger period. The delay keeps them available for work

@@ -1,6 +1,7 @@
 //! Keeps the intake route table in sync with the active generations.
 
 use super::loader::GenerationKey;
+use forebay_core::health::Finding;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_store::{ServingGeneration, Store, StoreError};
@@ -85,9 +86,10 @@ impl Routes {
         self.state().open.iter().filter(|generation| !generation.manifest.schedules.is_empty()).cloned().collect()
     }
 
-    /// Returns a reason for each active generation whose routes could not be opened.
-    pub(super) fn unready_reasons(&self) -> Vec<String> {
-        self.state().route_errors.clone()
+    /// Reports each active generation whose routes could not be opened.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let remedy = "replace the pack, or run `forebay pack deactivate`";
+        self.state().route_errors.iter().map(|error| Finding::critical("routes", error).with_remedy(remedy)).collect()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

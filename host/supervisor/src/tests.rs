@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::health::Finding;
 use forebay_core::model::pack::{FailedHeadPolicy, GenerationNumber, Manifest};
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::execute::testing::{Harness, manifest};
@@ -92,11 +93,11 @@ async fn unloadable_pack_is_reported_and_isolated() {
     let harness = Harness::new().await;
     deactivate_placeholder(&harness).await;
     let supervisor = Supervisor::start(options(), vec![unloadable_pack("broken", "b")], deps(&harness)).await.unwrap();
-    assert_eq!(supervisor.readiness().reasons, ["generation 1 of pack `broken` is still being loaded"]);
-    while supervisor.readiness().reasons[0].ends_with("is still being loaded") {
+    assert_eq!(critical(&supervisor), ["generation 1 of pack `broken` is still being loaded"]);
+    while critical(&supervisor)[0].ends_with("is still being loaded") {
         tokio::task::yield_now().await;
     }
-    let reasons = supervisor.readiness().reasons;
+    let reasons = critical(&supervisor);
     assert!(reasons[0].starts_with("generation 1 of pack `broken` could not be loaded: "), "{reasons:?}");
 
     let native = Arc::new(NoopFlow::new(Arc::new(manifest(FailedHeadPolicy::DEFAULT))));
@@ -115,16 +116,16 @@ async fn replay_reloads_generation() {
     deactivate_placeholder(&harness).await;
     let supervisor = Supervisor::new(options(), deps(&harness));
     supervisor.shared.reconciler.reconcile().await.unwrap();
-    assert!(supervisor.readiness().ready, "the generation is unreferenced");
+    assert!(critical(&supervisor).is_empty(), "the generation is unreferenced");
     harness.enqueue(["a"]).await;
     for _ in 0..2 {
         supervisor.request_load(&pack(), harness.generation);
         supervisor.shared.reconciler.reconcile().await.unwrap();
         // The placeholder pack cannot be loaded, so each attempt shows up as a readiness failure.
-        while supervisor.readiness().reasons[0].ends_with("is still being loaded") {
+        while critical(&supervisor)[0].ends_with("is still being loaded") {
             tokio::task::yield_now().await;
         }
-        assert!(supervisor.readiness().reasons[0].contains("could not be loaded"));
+        assert!(critical(&supervisor)[0].contains("could not be loaded"));
     }
     supervisor.drain().await;
 }
@@ -135,9 +136,9 @@ async fn loading_a_further_generation_does_not_affect_readiness() {
     let reconciler = Arc::clone(&Supervisor::new(options(), deps(&harness)).shared.reconciler);
     let native = Arc::new(NoopFlow::new(Arc::new(manifest(FailedHeadPolicy::DEFAULT))));
     reconciler.reconcile().await.unwrap();
-    assert_eq!(reconciler.unready_reasons().len(), 1);
+    assert_eq!(reconciler.findings().len(), 1);
     reconciler.register_generation(&pack(), GenerationNumber(7), native);
-    assert_eq!(reconciler.unready_reasons(), [""; 0]);
+    assert_eq!(reconciler.findings(), []);
 }
 
 #[tokio::test]
@@ -153,24 +154,10 @@ async fn generation_that_cannot_be_read_keeps_host_unready() {
         supervisor.shared.reconciler.reconcile().await.unwrap();
         for _ in 0..5 {
             harness.store.probe().await.unwrap();
-            assert_eq!(supervisor.readiness().reasons, ["generation 1 of pack `unread` is still being loaded"]);
+            assert_eq!(critical(&supervisor), ["generation 1 of pack `unread` is still being loaded"]);
         }
     }
     supervisor.drain().await;
-}
-
-#[tokio::test]
-async fn readiness_reports_store_failure_and_shutdown() {
-    let harness = Harness::new().await;
-    deactivate_placeholder(&harness).await;
-    let supervisor = Supervisor::start(options(), Vec::new(), deps(&harness)).await.unwrap();
-    supervisor.tick().await;
-    assert!(supervisor.readiness().ready);
-    harness.store.close().await;
-    supervisor.tick().await;
-    assert!(supervisor.readiness().reasons[0].starts_with("store probe failed: "));
-    supervisor.drain().await;
-    assert_eq!(supervisor.readiness().reasons[0], "the host is shutting down");
 }
 
 // GST-6
@@ -203,7 +190,7 @@ async fn intake_only_host_is_ready_and_claims_nothing() {
     let [id] = harness.enqueue(["a"]).await;
     supervisor.maintain_pools().await;
     assert!(supervisor.shared.pools.packs().is_empty(), "an intake-only host starts no pool");
-    assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
+    assert!(critical(&supervisor).is_empty(), "{:?}", supervisor.findings());
 
     options.execute.slots = 1;
     let running_host = Supervisor::new(options, deps(&harness));
@@ -214,4 +201,9 @@ async fn intake_only_host_is_ready_and_claims_nothing() {
     }
     running_host.drain().await;
     supervisor.drain().await;
+}
+
+/// Returns the reasons why the supervisor makes its host unready.
+fn critical(supervisor: &Supervisor) -> Vec<String> {
+    supervisor.findings().into_iter().filter(Finding::is_critical).map(|finding| finding.detail).collect()
 }

@@ -143,7 +143,7 @@ async fn doctor_checks_host_and_data_dir() -> anyhow::Result<()> {
     let admin = format!("http://{}", harness.deployment.host.admin);
     let status = |findings: &Value, name: &str| {
         let found = findings["findings"].as_array().into_iter().flatten().find(|finding| finding["name"] == name);
-        found.map(|finding| finding["status"].clone()).unwrap_or_default()
+        found.map(|finding| finding["severity"].clone()).unwrap_or_default()
     };
     let (code, running) = json(&harness, &["doctor", "--data", &data, "--admin", &admin, "--json"]);
     assert_eq!(code, Some(0), "{running}");
@@ -314,7 +314,7 @@ async fn doctor_lists_the_checkpoint_bucket() -> anyhow::Result<()> {
     let (config, endpoint) = (&harness.deployment.host.config, harness.sink.address());
     let bucket = "[checkpoints]\nbucket = 'indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
     std::fs::write(config, format!("{bucket}\nendpoint = 'http://{endpoint}'"))?;
-    for (status, expected) in [(404, "failure checkpoints"), (200, "bucket indexes is reachable")] {
+    for (status, expected) in [(404, "failure  checkpoints"), (200, "bucket indexes is reachable")] {
         let (status, headers) = (http::StatusCode::from_u16(status)?, http::HeaderMap::new());
         harness.sink.set_reply(Reply::Custom { status, headers, body: "<ListBucketResult/>".into() });
         let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;

@@ -134,8 +134,8 @@ async fn host_stays_ready_while_it_takes_over_shards() -> anyhow::Result<()> {
     let survivor = Harness::start_with(&[], &settings).await?;
     let admin = survivor.admin();
     let has_all_shards = async || {
-        let notes = admin.get("/readyz").await.expect("the host should stay ready")["notes"].take();
-        Ok(notes[0].is_null() && admin.get("/api/v1/lanes").await?["remote_shards"][0].is_null())
+        let findings = admin.get("/readyz").await.expect("the host should stay ready")["findings"].take();
+        Ok(findings[0].is_null() && admin.get("/api/v1/lanes").await?["remote_shards"][0].is_null())
     };
     tokio::try_join!(leaving.stop(), wait::until("the survivor has all shards", has_all_shards, |has_all| *has_all))?;
     Ok(())

@@ -244,10 +244,10 @@ async fn stats_list_every_state_in_order() {
 #[tokio::test]
 async fn readyz_reports_starting_and_stopping() {
     let server = TestServer::start(None).await;
-    expect![[r#"503 {"ready":false,"reasons":["the host is starting"]}"#]]
+    expect![[r#"503 {"ready":false,"findings":[{"name":"lifecycle","severity":"critical","detail":"the host is starting","remedy":null}]}"#]]
         .assert_eq(&format_response(&server.get("/readyz").await));
     server.stage.send_replace(Stage::Stopping);
-    expect![[r#"503 {"ready":false,"reasons":["the host is shutting down"]}"#]]
+    expect![[r#"503 {"ready":false,"findings":[{"name":"lifecycle","severity":"critical","detail":"the host is shutting down","remedy":null}]}"#]]
         .assert_eq(&format_response(&server.get("/readyz").await));
     assert_eq!(server.get("/healthz").await.status, 200);
 }
@@ -260,6 +260,6 @@ async fn unavailable_store_returns_503() {
     assert_eq!(response.status, 503, "{}", format_response(&response));
     assert_eq!(response.headers["retry-after"], "1");
     let readiness = server.get("/readyz").await.json().unwrap();
-    assert!(readiness["reasons"].as_array().unwrap().iter().any(|reason| reason.as_str().unwrap().contains("store")));
+    assert!(readiness["findings"][0]["detail"].as_str().unwrap().starts_with("store probe failed: "), "{readiness}");
     assert_eq!(server.get("/metrics").await.status, 200, "metrics remain available without the store");
 }

@@ -11,7 +11,6 @@ use forebay_store::{AdmissionRequest, CheckpointRow, OutcomeRecord, ShardId};
 use serde_json::{Value, json};
 
 use super::{NOW, TestServer, format_response};
-use crate::handlers::health::timeline_failures;
 use crate::wire;
 
 impl TestServer {
@@ -206,11 +205,6 @@ fn shard_fault_describes_recovery_state() {
     ] {
         assert_eq!(describe(recovery), format!("{prefix}{expected}: test panic"));
     }
-    let down = ShardFault { shard, panics: 2, reason: reason.clone(), recovery: FaultRecovery::Down };
-    let reasons = timeline_failures(vec![down], true);
-    assert_eq!(reasons[0], describe(FaultRecovery::Down), "readiness reports the fault");
-    assert!(reasons[1].starts_with("the timeline is not publishing"), "{reasons:?}");
-    assert!(timeline_failures(Vec::new(), false).is_empty());
 }
 
 // TL-2, TL-7

@@ -67,15 +67,14 @@ async fn idle_connections_do_not_block_probes() {
 async fn readiness_reasons_require_token() {
     let server = TestServer::start(Some(TOKEN)).await;
     server.stage.send_replace(Stage::Stopping);
-    let detailed = r#"503 {"ready":false,"reasons":["the host is shutting down"]}"#;
-    let redacted = r#"503 {"ready":false,"reasons":["send the admin token to see the reasons"]}"#;
-    assert_eq!(format_response(&server.get("/readyz").await), redacted);
-    assert_eq!(
-        format_response(&server.request("GET", "/readyz", &[("authorization", "Bearer wrong")], "").await),
-        redacted
-    );
-    let headers = [("authorization", &*format!("Bearer {TOKEN}"))];
-    assert_eq!(format_response(&server.request("GET", "/readyz", &headers, "").await), detailed);
+    for (token, may_see) in [(None, false), (Some("wrong"), false), (Some(TOKEN), true)] {
+        let authorization = token.map(|token| format!("Bearer {token}"));
+        let headers = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
+        let response = format_response(&server.request("GET", "/readyz", &headers, "").await);
+        assert!(response.starts_with(r#"503 {"ready":false,"#), "{response}");
+        assert_eq!(response.contains("the host is shutting down"), may_see, "{response}");
+        assert_eq!(response.contains("send the admin token to see the reasons"), !may_see, "{response}");
+    }
 }
 
 #[tokio::test]

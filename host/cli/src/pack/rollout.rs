@@ -124,7 +124,7 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
         };
         format!("{pack}@{generation} {status}{next}\n")
     })?;
-    if args.activate { print_notes(&args.host).await } else { Ok(()) }
+    if args.activate { print_warnings(&args.host).await } else { Ok(()) }
 }
 
 pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
@@ -161,7 +161,7 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
         Target::None(pack) => client.post(&format!("/api/v1/packs/{pack}/deactivate")).await?,
     };
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
-    print_notes(&host).await
+    print_warnings(&host).await
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
@@ -182,11 +182,13 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
 }
 
 /// Warns of problems that the host now has, such as a route without its secret.
-async fn print_notes(host: &HostArguments) -> Result<(), CliError> {
+async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
     let response = Client::new(host)?.get_any_status("/readyz").await;
     // The activation has succeeded even if this request fails.
-    if let Ok(wire::Readiness { notes, .. }) = response.and_then(|response| response.json()) {
-        notes.iter().for_each(|note| eprintln!("warning: {note}"));
+    if let Ok(wire::Readiness { findings, .. }) = response.and_then(|response| response.json()) {
+        for finding in findings.iter().filter(|finding| !finding.is_critical()) {
+            eprintln!("warning: {finding}");
+        }
     }
     Ok(())
 }

@@ -89,7 +89,8 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     assert_eq!(fixed, "https://fixed.example/");
     let referenced =
         vec![("github".parse().unwrap(), "crm".parse().unwrap()), ("github".parse().unwrap(), "none".parse().unwrap())];
-    let warnings = harness.registry.warnings(referenced).await.unwrap();
+    let findings = harness.registry.findings(referenced).await.unwrap();
+    let warnings: Vec<String> = findings.into_iter().map(|finding| finding.detail).collect();
     assert_eq!(warnings.len(), 4, "{warnings:?}");
     assert!(warnings[0].contains("`fixed` is defined both in the configuration and through the API"), "{warnings:?}");
     assert!(warnings[1].contains("`greedy` is invalid") && warnings[1].contains("half of `publish.in_flight_max`"));
@@ -119,8 +120,10 @@ async fn secret_must_exist_for_at_least_one_tenant() {
     harness.set("crm", r#"{"url":"https://a.example/","secret":"none"}"#).await;
     harness.set("erp", r#"{"url":"https://a.example/","secret":"half"}"#).await;
     assert_eq!(harness.names(), ["crm", "erp", "fixed"]);
-    let warnings = harness.registry.warnings(Vec::new()).await.unwrap();
-    assert!(warnings.len() == 1 && warnings[0].contains("`crm`: missing secret `none`"), "{warnings:?}");
+    let findings = harness.registry.findings(Vec::new()).await.unwrap();
+    let severities: Vec<_> = findings.iter().map(|finding| finding.severity).collect();
+    assert_eq!(severities, [health::Severity::Failure, health::Severity::Warning], "{findings:?}");
+    assert!(findings[0].detail.contains("`crm`: missing secret `none`"), "{findings:?}");
     let (_, warnings) = check(r#"{"url":"https://b.example/"}"#).unwrap();
     assert_eq!(warnings, Vec::<String>::new(), "replacing a destination does not raise the count");
     let (_, warnings) = harness.registry.check(&"new".parse().unwrap(), r#"{"url":"https://b.example/"}"#).unwrap();
@@ -160,16 +163,13 @@ async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     let poller = harness.registry.clone().run_supervised(None, stop.clone(), Duration::ZERO);
     let poller = env::spawn("destination poller", poller);
     changes.changed().await.unwrap();
-    assert_eq!(
-        (harness.names(), harness.registry.readiness_error()),
-        (vec!["crm".to_owned(), "fixed".to_owned()], None)
-    );
+    assert_eq!((harness.names(), harness.registry.check_polling()), (vec!["crm".to_owned(), "fixed".to_owned()], None));
 
     harness.registry.shared.injected_panics.store(u32::MAX, atomic::Ordering::SeqCst);
     harness.write("erp", ResourceOp::Set(document.to_owned())).await;
     poller.await.unwrap();
     assert_eq!(harness.names(), ["crm", "fixed"]);
-    let error = harness.registry.readiness_error().expect("readiness should report the disabled task");
+    let error = harness.registry.check_polling().expect("readiness should report the disabled task").detail;
     assert!(error.contains("no longer applied") && error.contains("8 consecutive panics"), "{error}");
 }
 

@@ -5,9 +5,10 @@
 //! - A route path belongs to one pack across all tenants.
 //! - Paths match exactly, with no decoding, trimming, slash merging or redirects.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use forebay_core::health::{self, Finding};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{PackName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
@@ -86,11 +87,9 @@ pub struct RouteEntry {
 #[derive(Debug, Clone)]
 pub struct RouteSecret {
     /// The tenant in which the secret is looked up.
-    pub tenant: TenantName,
-    /// The pack that declares the route.
-    pub pack: PackName,
-    /// The route's path.
-    pub route: String,
+    tenant: TenantName,
+    pack: PackName,
+    route: String,
     name: SecretName,
     /// `None` for a handshake token.
     verification: Option<Verification>,
@@ -112,9 +111,10 @@ impl RouteSecret {
         signing_secret.into_iter().chain(token)
     }
 
-    /// Returns whether this is a handshake token rather than a verification secret.
-    pub fn is_handshake_token(&self) -> bool {
-        self.verification.is_none()
+    /// Describes what needs the secret.
+    fn consumer(&self) -> String {
+        let prefix = if self.verification.is_none() { "the handshake of " } else { "" };
+        format!("{prefix}route `{}` of pack `{}`", self.route, self.pack)
     }
 
     /// Checks that the secret exists and is a valid key for the scheme, and that `public_url` is set if the scheme signs
@@ -182,14 +182,24 @@ impl RouteTable {
         Some(self.entries.read().tenants.get(tenant)?.id)
     }
 
-    /// Returns the secrets that the routes of the configured tenants need, sorted by pack, route and tenant.
-    pub fn secrets(&self) -> Vec<RouteSecret> {
-        let (map, mut secrets) = (self.entries.read(), Vec::new());
+    /// Checks each secret that a route needs, in all configured tenants.
+    pub fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<Finding> {
+        let mut by_consumer: BTreeMap<String, Vec<RouteSecret>> = BTreeMap::new();
+        let map = self.entries.read();
         for tenant in map.tenants.configured() {
-            map.entries(&tenant).for_each(|entry| secrets.extend(RouteSecret::for_route(&entry)));
+            for entry in map.entries(&tenant) {
+                for secret in RouteSecret::for_route(&entry) {
+                    by_consumer.entry(secret.consumer()).or_default().push(secret);
+                }
+            }
         }
-        secrets.sort_by(|a, b| (&a.pack, &a.route, &a.tenant).cmp(&(&b.pack, &b.route, &b.tenant)));
-        secrets
+        // The lookups read files, which must not happen under the lock.
+        drop(map);
+        let check = |(consumer, references): (String, Vec<RouteSecret>)| {
+            let lookups = references.iter().map(|secret| (&secret.tenant, secret.check(secrets, public_url)));
+            health::check_secret(consumer, lookups)
+        };
+        by_consumer.into_iter().map(check).collect()
     }
 
     /// Returns the routes of one tenant, sorted by path.

@@ -14,7 +14,7 @@ use super::session::{Session, SessionOptions};
 use super::timeouts::TransactionTimeouts;
 use super::url::DatabaseUrl;
 use super::values::values;
-use crate::{PACKET_BYTES_MIN, StoreError};
+use crate::StoreError;
 
 /// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
 /// statement is written for index lookups in a fixed join order, so the planner is given no alternatives.
@@ -92,14 +92,7 @@ impl Server {
             tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
         }
         migrate(url).await?;
-        let server = Self { timeouts, ..Self::for_repair(url).await?.probe().await? };
-        let bytes = server.packet_bytes();
-        if bytes < PACKET_BYTES_MIN {
-            return Err(StoreError::InvalidState(format!(
-                "the database server's packet limit is {bytes} bytes: set max_allowed_packet to at least {PACKET_BYTES_MIN}"
-            )));
-        }
-        Ok(server)
+        Ok(Self { timeouts, ..Self::for_repair(url).await?.probe().await? })
     }
 
     /// Creates a handle that uses no optional features, and so needs neither probes nor a schema.
@@ -142,7 +135,7 @@ impl Server {
     }
 
     /// Returns the size of the largest request that the server accepts.
-    pub(crate) fn packet_bytes(&self) -> u64 {
+    fn packet_bytes(&self) -> u64 {
         self.number("max_allowed_packet").unwrap_or(POSTGRES_PACKET_BYTES)
     }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
@@ -29,6 +30,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Stripe that receives corrections. Any stripe works, since only the sum matters.
 const STRIPE: u32 = 0;
 
+/// Maximum number of incorrect counters that a finding lists.
+const MISMATCHES_LISTED_MAX: usize = 10;
+
 /// A counter that does not match the actual row count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CounterMismatch {
@@ -38,6 +42,18 @@ pub struct CounterMismatch {
     pub value: i64,
     /// The actual row count.
     pub rows: i64,
+}
+
+/// Reports the counters that do not match their row counts.
+pub(crate) fn finding(mismatches: &[CounterMismatch]) -> Finding {
+    if mismatches.is_empty() {
+        return Finding::ok("counters", "consistent with row counts");
+    }
+    let describe = |CounterMismatch { name, value, rows }: &_| format!("{name} (counter {value}, actual {rows})");
+    let listed = abbreviate(mismatches.iter().map(describe), MISMATCHES_LISTED_MAX);
+    Finding::warning("counters", format_args!("mismatch in {listed}")).with_remedy(
+        "no data is lost, but statistics and budgets are inaccurate: run `forebay migrate`, and report this bug",
+    )
 }
 
 /// Tags in the first column that give the kind of counter.
@@ -186,5 +202,23 @@ impl CounterMismatch {
             Counter::Sent(name) => format!("unfinished sent messages of tenant `{name}`"),
         };
         Self { name, value, rows }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::health::Severity;
+
+    use super::*;
+
+    // STA-1
+    #[test]
+    fn mismatch_reports_both_values() {
+        let mismatch = CounterMismatch { name: "ready messages".to_owned(), value: -1, rows: 2 };
+        let Finding { severity, detail, .. } = finding(&vec![mismatch; MISMATCHES_LISTED_MAX + 1]);
+        assert_eq!(severity, Severity::Warning);
+        assert!(detail.starts_with("mismatch in ready messages (counter -1, actual 2), "), "{detail}");
+        assert!(detail.ends_with(", and 1 more"), "{detail}");
+        assert!(!finding(&[]).is_problem());
     }
 }

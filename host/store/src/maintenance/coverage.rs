@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use forebay_core::health::Finding;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber};
@@ -28,7 +29,7 @@ use crate::work::lane::Lanes;
 use crate::work::materialize::{PlannedWorkItem, WORK_TYPE, coalesces, item_ordinal, projection, store_work_items};
 
 /// Maximum number of Event ids listed in a [`CoverageGap`]. The count is not limited.
-pub const GAP_EVENTS_SHOWN_MAX: usize = 20;
+pub(crate) const GAP_EVENTS_SHOWN_MAX: usize = 20;
 
 /// Number of Event ordinals scanned per statement.
 const WINDOW_ORDINALS: i64 = 20_000;
@@ -56,11 +57,31 @@ struct RulesCache<'r> {
 
 /// Summary of the Events that have no WorkItem.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CoverageGap {
+pub(crate) struct CoverageGap {
     /// Total number of such Events.
-    pub events: u64,
+    pub(crate) events: u64,
     /// The oldest Events, at most [`GAP_EVENTS_SHOWN_MAX`].
-    pub oldest: Vec<EventId>,
+    pub(crate) oldest: Vec<EventId>,
+}
+
+impl CoverageGap {
+    pub(crate) fn finding(&self) -> Finding {
+        if self.events == 0 {
+            return Finding::ok("coverage", "every event has a run");
+        }
+        let ids: Vec<String> = self.oldest.iter().map(ToString::to_string).collect();
+        let ellipsis = if self.events > self.oldest.len() as u64 { ", .." } else { "" };
+        gap_finding(format!(
+            "{} events have no run and will not be processed: {}{ellipsis}",
+            self.events,
+            ids.join(", ")
+        ))
+    }
+}
+
+/// Reports Events without a WorkItem, which both the full and the incremental scan can find.
+pub(super) fn gap_finding(detail: String) -> Finding {
+    Finding::critical("coverage", detail).with_remedy("run `forebay migrate` to create the missing runs")
 }
 
 /// Result of a coverage repair.

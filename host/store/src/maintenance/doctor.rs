@@ -4,12 +4,13 @@
 
 use std::path::Path;
 
+use forebay_core::health::Finding;
 use forebay_platform::env::Env;
 use sqlx::Connection as _;
 
 use super::counters::{self, CounterMismatch};
-use super::coverage::{self, CoverageGap, CoverageRepair, RouteRulesParser};
-use super::settings::{SettingProblem, SettingRisk, Settings};
+use super::coverage::{self, CoverageRepair, RouteRulesParser};
+use super::settings::Settings;
 use crate::engine::connection::{Connection, database_now};
 use crate::engine::dialect::Engine;
 use crate::engine::migrations::{self, MIGRATIONS, MigrationReport};
@@ -18,132 +19,149 @@ use crate::engine::server::{self, Isolation, Server};
 use crate::engine::url::DatabaseUrl;
 use crate::engine::values::values;
 use crate::shards::destinations::{self, DestinationRow};
-use crate::{LeaseClock, StoreError};
+use crate::shards::layout;
+use crate::{LeaseClock, StoreError, StoreOptions};
+
+/// Name of the warning that a running host prevents the inspection of its SQLite database.
+pub const DATABASE_LOCK_CHECK: &str = "database lock";
+
+/// Clock skew between the database and the host above which the doctor warns.
+const CLOCK_SKEW_MS_MAX: i64 = 1_000;
 
 /// Result of [`inspect`].
-#[derive(Debug)]
-pub enum Inspection {
-    /// The database does not exist yet. The host creates it on first start.
-    Missing,
-    /// Another process has locked the data directory.
-    InUse,
-    /// The database exists and is usable.
-    Found(Box<DatabaseReport>),
-}
-
-/// Diagnostic report on a usable database.
-#[derive(Debug)]
-pub struct DatabaseReport {
-    /// Pending migrations.
-    pub schema: MigrationReport,
-    /// Server details, or `None` on SQLite.
-    pub server: Option<DatabaseServerInfo>,
-    /// Summary of the stored data.
-    pub contents: DatabaseContents,
-}
-
-/// Summary of the data in a database.
 #[derive(Debug, Default)]
-pub struct DatabaseContents {
-    /// Number of Delay Shards, or 0 before the first start.
-    pub shards: u64,
-    /// Events without a WorkItem.
-    pub coverage: CoverageGap,
-    /// Counters that do not match the row counts.
-    pub counter_mismatches: Vec<CounterMismatch>,
-    /// Destinations managed at run time.
+pub struct Inspection {
+    /// The results of the checks.
+    pub findings: Vec<Finding>,
+    /// The destinations that are managed at run time, which the store cannot validate itself.
     pub destinations: Vec<DestinationRow>,
 }
 
-/// Summarizes the data, reading only tables that exist in the current schema version.
-async fn contents(connection: &mut Connection<'_>, schema: &MigrationReport) -> Result<DatabaseContents, StoreError> {
-    if schema.from == 0 {
-        return Ok(DatabaseContents::default());
+/// Checks the database that a store with these `options` would open. An error ends the inspection, and is its last
+/// finding.
+pub async fn inspect(options: &StoreOptions, env: &Env) -> Inspection {
+    let mut inspection = Inspection::default();
+    let result = match &options.database_url {
+        Some(url) => inspection.check_server(url, options, env).await,
+        None => inspection.check_file(options).await,
+    };
+    if let Err(error) = result {
+        let mut finding = Finding::critical("database", &error);
+        if matches!(error, StoreError::Unavailable(_)) {
+            finding = finding
+                .with_remedy("check that the server is running, and the hostname, user and password in `database.url`");
+        }
+        inspection.findings.push(finding);
     }
-    let shards = connection.read_one("SELECT count(*) FROM shard", values![]).await?;
-    let coverage = coverage::gap(connection).await?;
-    let destinations = destinations::load_all(connection, None).await?;
-    Ok(DatabaseContents {
-        shards,
-        coverage,
-        counter_mismatches: counters::counter_mismatches(connection).await?,
-        destinations,
-    })
+    inspection
 }
 
-/// Details of a database server.
-#[derive(Debug)]
-pub struct DatabaseServerInfo {
-    /// Version string reported by the server.
-    pub version: String,
-    /// Size of the largest request that the server accepts.
-    pub packet_bytes: u64,
-    /// Offset of the server's clock from the local clock. Positive if the server is ahead.
-    pub clock_ahead_ms: i64,
-    /// Settings that should be changed.
-    pub setting_problems: Vec<SettingProblem>,
-    /// The server's connection limit, if it has one.
-    pub connections_max: Option<u32>,
-    /// Optional capabilities, or `None` if the probes cannot run: there is no schema, or a setting is unusable.
-    pub capabilities: Option<ServerCapabilities>,
-}
-
-/// Optional server capabilities. The required ones are verified on every start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ServerCapabilities {
-    /// Whether shared locks block writers. If not, exclusive locks are used.
-    pub shared_locks: bool,
-}
-
-/// Inspects the database at `url`, or the SQLite database in `data` if `url` is `None`.
-pub async fn inspect(data: &Path, url: Option<&DatabaseUrl>, env: &Env) -> Result<Inspection, StoreError> {
-    if let Some(url) = url {
-        return inspect_server(url, env).await.map(Box::new).map(Inspection::Found);
+impl Inspection {
+    async fn check_file(&mut self, options: &StoreOptions) -> Result<(), StoreError> {
+        let missing = Finding::ok("database", "does not exist yet; will be created at startup");
+        if !options.data.exists() {
+            self.findings.push(missing);
+            return Ok(());
+        }
+        let Some(dir) = DataDir::try_lock(&options.data)? else {
+            let detail =
+                format!("data directory {} is in use by a running host (forebay.lock)", options.data.display());
+            let remedy = "pass --admin URL to check the running host, or stop it to inspect the database";
+            self.findings.push(Finding::warning(DATABASE_LOCK_CHECK, detail).with_remedy(remedy));
+            return Ok(());
+        };
+        let Some((mut connection, schema)) = schema::inspect(&dir).await? else {
+            self.findings.push(missing);
+            return Ok(());
+        };
+        self.findings.push(Finding::ok("database", "integrity check passed"));
+        self.check_contents(&mut Connection::sqlite(&mut connection), &schema, options).await?;
+        Ok(connection.close().await?)
     }
-    if !data.exists() {
-        return Ok(Inspection::Missing);
+
+    async fn check_server(&mut self, url: &DatabaseUrl, options: &StoreOptions, env: &Env) -> Result<(), StoreError> {
+        let server = Server::for_repair(url).await?;
+        let mut session = server::session(url).await?;
+        let mut connection = session.connection();
+        let version: String = connection.read_one("SELECT version()", values![]).await?;
+        self.findings.push(Finding::ok("database", format_args!("connected to {version}")));
+        self.findings.push(check_clock(clock_ahead_ms(&mut connection, env).await?));
+        let settings = Settings::load(&mut connection).await?;
+        self.findings.extend(settings.check());
+        self.findings.extend(settings.check_connections(crate::connections_max(options.writers, options.readers)));
+        let schema = migrations::pending(&mut connection, MIGRATIONS).await?;
+        // The probes write to a table of ours.
+        let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);
+        let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
+        self.findings.push(check_locks(engine));
+        self.check_contents(&mut connection, &schema, options).await?;
+        drop(connection);
+        session.close().await;
+        Ok(())
     }
-    let Some(dir) = DataDir::try_lock(data)? else { return Ok(Inspection::InUse) };
-    let Some((mut connection, schema)) = schema::inspect(&dir).await? else { return Ok(Inspection::Missing) };
-    let contents = contents(&mut Connection::sqlite(&mut connection), &schema).await?;
-    connection.close().await?;
-    Ok(Inspection::Found(Box::new(DatabaseReport { schema, server: None, contents })))
+
+    async fn check_contents(
+        &mut self,
+        connection: &mut Connection<'_>,
+        schema: &MigrationReport,
+        options: &StoreOptions,
+    ) -> Result<(), StoreError> {
+        self.findings.push(check_schema(schema));
+        if schema.from == 0 {
+            return Ok(());
+        }
+        self.findings.push(match connection.read_one("SELECT count(*) FROM shard", values![]).await? {
+            0 => Finding::ok("shards", "created at the first start"),
+            shards => layout::check_count(shards, options.shards),
+        });
+        self.findings.push(coverage::gap(connection).await?.finding());
+        self.findings.push(counters::finding(&counters::counter_mismatches(connection).await?));
+        self.destinations = destinations::load_all(connection, None).await?;
+        Ok(())
+    }
 }
 
-async fn inspect_server(url: &DatabaseUrl, env: &Env) -> Result<DatabaseReport, StoreError> {
-    let server = Server::for_repair(url).await?;
-    let mut session = server::session(url).await?;
-    let schema = migrations::pending(&mut session.connection(), MIGRATIONS).await?;
-    let mut info = server_info(&mut session.connection(), server.packet_bytes(), env).await?;
-    if schema.from > 0 && info.setting_problems.iter().all(|problem| problem.risk != SettingRisk::Unusable) {
-        let shared_locks = !matches!(server.probe().await?.engine(), Engine::MySql { shared_locks: false, .. });
-        info.capabilities = Some(ServerCapabilities { shared_locks });
+/// Reports pending migrations. They are only a warning here, because startup applies them.
+pub(super) fn check_schema(MigrationReport { from, to, applied }: &MigrationReport) -> Finding {
+    if applied.is_empty() {
+        return Finding::ok("schema", format_args!("version {to}"));
     }
-    let contents = contents(&mut session.connection(), &schema).await?;
-    session.close().await;
-    Ok(DatabaseReport { schema, server: Some(info), contents })
+    let names: Vec<String> = applied.iter().map(|(version, name)| format!("{version} {name}")).collect();
+    let detail = format!("the schema has version {from}, but this host needs {to} (pending: {})", names.join(", "));
+    Finding::warning("schema", detail).with_remedy("take a backup, then run `forebay migrate` or start the host")
 }
 
-async fn server_info(
-    connection: &mut Connection<'_>,
-    packet_bytes: u64,
-    env: &Env,
-) -> Result<DatabaseServerInfo, StoreError> {
-    let version = connection.read_one("SELECT version()", values![]).await?;
+/// Returns how far the server's clock is ahead of the local clock.
+async fn clock_ahead_ms(connection: &mut Connection<'_>, env: &Env) -> Result<i64, StoreError> {
     let before = env.now();
     let database_now = database_now(connection, LeaseClock::Database).await?.unwrap_or(before);
     let after = env.now();
     // Assume that the server read its clock halfway through the round trip.
-    let local_ms = (before.as_millis() + after.as_millis()) / 2;
-    let settings = Settings::load(connection).await?;
-    Ok(DatabaseServerInfo {
-        version,
-        packet_bytes,
-        clock_ahead_ms: database_now.as_millis() - local_ms,
-        setting_problems: settings.problems(),
-        connections_max: settings.connections_max(),
-        capabilities: None,
-    })
+    Ok(database_now.as_millis() - (before.as_millis() + after.as_millis()) / 2)
+}
+
+fn check_clock(ahead_ms: i64) -> Finding {
+    const NAME: &str = "database clock";
+    let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
+    let detail = format!("{} ms {direction} the local clock", ahead_ms.unsigned_abs());
+    if ahead_ms.abs() <= CLOCK_SKEW_MS_MAX {
+        return Finding::ok(NAME, detail);
+    }
+    Finding::warning(NAME, detail)
+        .with_remedy("synchronize both clocks with NTP; leases and due times use the database clock")
+}
+
+/// Reports the result of the locking probes, if they could run.
+fn check_locks(probed: Option<Engine>) -> Finding {
+    const NAME: &str = "database locks";
+    match probed {
+        Some(Engine::MySql { shared_locks: false, .. }) => {
+            Finding::ok(NAME, "verified; using exclusive locks because shared locks do not block writers")
+        }
+        Some(_) => Finding::ok(NAME, "verified; shared locks block writers"),
+        None => Finding::warning(NAME, "not tested")
+            .with_remedy("run `forebay migrate` on a writable server, then check again"),
+    }
 }
 
 /// Result of [`repair`].
@@ -189,4 +207,16 @@ async fn repair_server(url: &DatabaseUrl, env: &Env, rules: RouteRulesParser<'_>
     let repair = repair_contents(&mut session.connection(), env, rules).await?;
     session.close().await;
     Ok(repair)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_skew_above_a_second_is_a_warning() {
+        assert!(!check_clock(900).is_problem());
+        assert!(check_clock(-1_001).is_problem());
+        assert_eq!(check_clock(-1_001).detail, "1001 ms behind the local clock");
+    }
 }

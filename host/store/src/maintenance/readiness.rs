@@ -1,16 +1,16 @@
 //! Online checks that the database can serve claims.
 //!
-//! A check has three distinct outcomes: it passes, it confirms a problem (a [`ClaimBlocker`]), or it fails to run. The
+//! A check has three distinct outcomes: it passes, it confirms a problem (a critical [`Finding`]), or it fails to run. The
 //! last is an error and says nothing about the state of the database.
 
 use std::collections::BTreeMap;
 
-use strum::IntoStaticStr;
-
+use forebay_core::health::Finding;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 
 use super::coverage::{self, UncoveredEvent};
+use super::doctor::check_schema;
 use crate::engine::dialect::{Conflict, Engine};
 use crate::engine::errors::{is_forbidden, is_missing_object};
 use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
@@ -37,33 +37,7 @@ const MARK_ORDINALS: i64 = 10_000;
 /// Id of the only row in `coverage_mark`.
 const MARK_ID: u32 = 1;
 
-/// A confirmed problem that prevents claims.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClaimBlocker {
-    /// Category of the problem.
-    pub kind: ClaimBlockerKind,
-    /// Description of the problem and how to fix it.
-    pub message: String,
-}
-
-/// Category of a [`ClaimBlocker`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum ClaimBlockerKind {
-    /// A required table, column or migration is missing.
-    Schema,
-    /// This host lacks write access, or its claim service ignores work types.
-    Capability,
-    /// An Event has no WorkItem.
-    Coverage,
-}
-
-impl ClaimBlockerKind {
-    /// Returns the metric label value.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
+const SCHEMA_REMEDY: &str = "run `forebay migrate`, or restore a matching backup";
 
 /// Progress and findings of the incremental scan for Events without a WorkItem.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,15 +82,14 @@ impl CoverageScan {
     }
 
     /// Returns the coverage gap of `pack`, if any.
-    pub fn gap(&self, pack: &PackName) -> Option<ClaimBlocker> {
+    pub fn gap(&self, pack: &PackName) -> Option<Finding> {
         let gap = self.gaps.get(pack)?;
         let (count, first) = (gap.events.len(), gap.events.values().next()?);
         let suffix = if gap.truncated { " and more" } else { "" };
-        let message = format!(
-            "events of pack `{pack}` have no work item ({count}{suffix}, the first is {first}); claims for this pack \
-             are suspended: run `forebay migrate`"
-        );
-        Some(ClaimBlocker { kind: ClaimBlockerKind::Coverage, message })
+        Some(coverage::gap_finding(format!(
+            "events of pack `{pack}` have no run ({count}{suffix}, the first is {first}); claims for this pack are \
+             suspended"
+        )))
     }
 
     /// Returns the packs that have a coverage gap.
@@ -185,22 +158,18 @@ static UPSERT_WATERMARK: Statement = Statement::insert("coverage_mark (id, ordin
 
 impl Store {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
-    pub async fn check_claims(&self) -> Result<Option<ClaimBlocker>, StoreError> {
+    pub async fn check_claims(&self) -> Result<Option<Finding>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         // On SQLite, write access to the file was verified when the store was opened.
         let writes = if connection.engine() == Engine::Sqlite { &WRITES[..0] } else { &WRITES[..] };
-        let (version, latest) = match migrations::compare(&mut connection, MIGRATIONS).await {
-            Ok(report) => (report.from, report.to),
+        match migrations::compare(&mut connection, MIGRATIONS).await {
+            Ok(report) if report.applied.is_empty() => {}
+            Ok(report) => {
+                return Ok(Some(Finding::critical("schema", check_schema(&report).detail).with_remedy(SCHEMA_REMEDY)));
+            }
             Err(MigrationError::Database(error)) => return classify_error(error),
-            Err(error) => return Ok(Some(ClaimBlocker { kind: ClaimBlockerKind::Schema, message: error.to_string() })),
-        };
-        if version < latest {
-            let message = format!(
-                "the database schema has version {version}, but this host needs {latest}: run `forebay migrate`, or \
-                 restore a matching backup"
-            );
-            return Ok(Some(ClaimBlocker { kind: ClaimBlockerKind::Schema, message }));
+            Err(error) => return Ok(Some(Finding::critical("schema", error))),
         }
         for sql in COLUMNS {
             if let Err(error) = connection.fetch_optional(sql, values![]).await {
@@ -269,20 +238,17 @@ async fn save_watermark(tx: &mut Transaction<'_>, ordinal: i64) -> Result<(), sq
         .await
 }
 
-/// Converts a schema or privilege error into a [`ClaimBlocker`]. Other errors are propagated.
-fn classify_error(error: sqlx::Error) -> Result<Option<ClaimBlocker>, StoreError> {
+/// Converts a schema or privilege error into a [`Finding`]. Other errors are propagated.
+fn classify_error(error: sqlx::Error) -> Result<Option<Finding>, StoreError> {
     if is_missing_object(&error) {
-        let message = format!(
-            "a required table or column is missing ({error}): run `forebay migrate`, or restore a matching backup"
-        );
-        return Ok(Some(ClaimBlocker { kind: ClaimBlockerKind::Schema, message }));
+        let detail = format!("a required table or column is missing ({error})");
+        return Ok(Some(Finding::critical("schema", detail).with_remedy(SCHEMA_REMEDY)));
     }
     if is_forbidden(&error) {
-        let message = format!(
-            "database write access denied ({error}): grant the privileges listed in docs/reference/databases.md, \
-             or point `database.url` at a writable server"
-        );
-        return Ok(Some(ClaimBlocker { kind: ClaimBlockerKind::Capability, message }));
+        let detail = format!("database write access denied ({error})");
+        let remedy =
+            "grant the privileges listed in docs/reference/databases.md, or point `database.url` at a writable server";
+        return Ok(Some(Finding::critical("capability", detail).with_remedy(remedy)));
     }
     Err(error.into())
 }

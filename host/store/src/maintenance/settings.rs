@@ -4,38 +4,19 @@
 
 use std::collections::BTreeMap;
 
-use self::SettingRisk::{Degraded, Unsafe, Unusable};
+use forebay_core::health::Finding;
+use forebay_core::health::Severity::{self, Critical, Failure, Warning};
+
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Engine;
 use crate::engine::server;
 use crate::engine::values::values;
 use crate::{DatabaseUrl, StoreError};
 
-/// A server setting that should be changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SettingProblem {
-    /// The server's name for the setting.
-    pub name: &'static str,
-    /// Its current value, in lower case.
-    pub value: String,
-    /// Severity.
-    pub risk: SettingRisk,
-    /// The consequence of this value.
-    pub consequence: &'static str,
-    /// The recommended fix.
-    pub remedy: &'static str,
-}
+const NAME: &str = "database settings";
 
-/// Severity of a [`SettingProblem`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SettingRisk {
-    /// Hosts work, but less well than they could.
-    Degraded,
-    /// Acknowledged events can be lost.
-    Unsafe,
-    /// Hosts cannot work.
-    Unusable,
-}
+/// Minimum `max_allowed_packet`. Bodies are stored in parts, so it does not limit their size.
+const PACKET_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Settings by name. Values are in lower case.
 pub(crate) struct Settings(BTreeMap<String, String>);
@@ -43,7 +24,7 @@ pub(crate) struct Settings(BTreeMap<String, String>);
 struct Rule {
     names: &'static [&'static str],
     is_violated: fn(&str, &Settings) -> bool,
-    risk: SettingRisk,
+    severity: Severity,
     consequence: &'static str,
     remedy: &'static str,
 }
@@ -52,84 +33,91 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["read_only", "innodb_read_only", "tidb_super_read_only", "transaction_read_only", "tx_read_only"],
         is_violated: |value, _| !is_off(value),
-        risk: Unusable,
+        severity: Critical,
         consequence: "the server is a replica or does not accept writes",
         remedy: "point `database.url` at the primary, or turn the setting off",
     },
     Rule {
         names: &["innodb_force_recovery"],
         is_violated: |value, _| !is_off(value),
-        risk: Unusable,
+        severity: Critical,
         consequence: "the server is in emergency recovery mode",
         remedy: "finish the recovery, then set it to 0",
     },
     Rule {
         names: &["binlog_format"],
         is_violated: |value, settings| value == "statement" && settings.is_on("log_bin"),
-        risk: Unusable,
+        severity: Critical,
         consequence: "InnoDB rejects writes under READ COMMITTED",
         remedy: "set it to ROW",
     },
     Rule {
         names: &["server_encoding"],
         is_violated: |value, _| !["utf8", "sql_ascii"].contains(&value),
-        risk: Unusable,
-        consequence: "keys with characters outside this encoding cannot be stored",
+        severity: Critical,
+        consequence: "keys with characters outside this encoding are altered or rejected",
         remedy: "create the database with ENCODING 'UTF8'",
     },
     Rule {
         names: &["innodb_page_size"],
         is_violated: |value, _| value.parse().is_ok_and(|bytes: u64| bytes < 16_384),
-        risk: Unusable,
+        severity: Critical,
         consequence: "dedup keys do not fit in an index",
         remedy: "use a server with the default page size of 16 KiB",
     },
     Rule {
         names: &["innodb_default_row_format"],
         is_violated: |value, _| ["compact", "redundant"].contains(&value),
-        risk: Unusable,
+        severity: Critical,
         consequence: "dedup keys do not fit in an index",
         remedy: "set it to DYNAMIC",
     },
     Rule {
+        names: &["max_allowed_packet"],
+        is_violated: |value, _| value.parse().is_ok_and(|bytes: u64| bytes < PACKET_BYTES_MIN),
+        severity: Critical,
+        consequence: "the server rejects large requests",
+        remedy: "set it to at least 16 MiB",
+    },
+    Rule {
         names: &["innodb_flush_log_at_trx_commit"],
         is_violated: |value, _| ["0", "2"].contains(&value),
-        risk: Unsafe,
+        severity: Failure,
         consequence: "a power failure loses acknowledged events",
         remedy: "set it to 1",
     },
     Rule {
         names: &["sync_binlog"],
         is_violated: |value, settings| value != "1" && settings.is_on("log_bin"),
-        risk: Unsafe,
+        severity: Failure,
         consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
         remedy: "set it to 1",
     },
     Rule {
         names: &["fsync", "synchronous_commit"],
         is_violated: |value, _| is_off(value),
-        risk: Unsafe,
+        severity: Failure,
         consequence: "a power failure loses acknowledged events",
         remedy: "turn it on",
     },
     Rule {
         names: &["full_page_writes", "innodb_doublewrite"],
         is_violated: |value, _| is_off(value),
-        risk: Degraded,
+        severity: Warning,
         consequence: "a power failure can corrupt pages, unless the storage writes them atomically",
         remedy: "turn it on, except on storage such as ZFS or Aurora",
     },
     Rule {
         names: &["wsrep_on", "group_replication_enforce_update_everywhere_checks"],
         is_violated: |value, _| !is_off(value),
-        risk: Degraded,
+        severity: Warning,
         consequence: "row locks do not reach the cluster's other primaries",
         remedy: "make sure that all hosts connect to the same server",
     },
     Rule {
         names: &["autovacuum", "track_counts"],
         is_violated: |value, _| is_off(value),
-        risk: Degraded,
+        severity: Warning,
         consequence: "dead rows accumulate, and claims get steadily slower",
         remedy: "turn it on",
     },
@@ -137,13 +125,16 @@ const RULES: &[Rule] = &[
 
 const CONNECTION_LIMITS: [&str; 2] = ["max_connections", "max_user_connections"];
 
-/// Logs a warning for each setting of the server at `url` that should be changed.
-pub(crate) async fn log_problems(url: &DatabaseUrl) -> Result<(), StoreError> {
+/// Fails if a setting of the server at `url` keeps hosts from working, and logs the others that should be changed.
+pub(crate) async fn require_usable(url: &DatabaseUrl) -> Result<(), StoreError> {
     let mut session = server::session(url).await?;
     let settings = Settings::load(&mut session.connection()).await?;
     session.close().await;
-    for SettingProblem { name, value, consequence, remedy, .. } in settings.problems() {
-        tracing::warn!(setting = name, value, consequence, remedy, "database server setting should be changed");
+    for finding in settings.check().into_iter().filter(Finding::is_problem) {
+        if finding.is_critical() {
+            return Err(StoreError::InvalidState(format!("the database server has {finding}")));
+        }
+        tracing::warn!(check = NAME, "the database server has {finding}");
     }
     Ok(())
 }
@@ -165,23 +156,33 @@ impl Settings {
         Ok(Self(rows.into_iter().filter_map(|(name, value)| Some((name, value?.to_lowercase()))).collect()))
     }
 
-    /// Returns the settings that should be changed, the most severe first.
-    pub(crate) fn problems(&self) -> Vec<SettingProblem> {
-        let mut problems = Vec::new();
-        for &Rule { names, is_violated, risk, consequence, remedy } in RULES {
+    /// Returns a finding for each setting that should be changed, the most severe first, or one that all is well.
+    pub(crate) fn check(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for &Rule { names, is_violated, severity, consequence, remedy } in RULES {
             for &name in names {
                 if let Some(value) = self.0.get(name).filter(|value| is_violated(value, self)) {
-                    problems.push(SettingProblem { name, value: value.clone(), risk, consequence, remedy });
+                    let detail = format!("{name} = {value}: {consequence}");
+                    findings.push(Finding::new(NAME, severity, detail).with_remedy(remedy));
                 }
             }
         }
-        problems
+        if findings.is_empty() { vec![Finding::ok(NAME, "none is unsafe")] } else { findings }
     }
 
-    /// Returns the server's connection limit, if it has one.
-    pub(crate) fn connections_max(&self) -> Option<u32> {
-        let limit = |name: &str| self.0.get(name)?.parse().ok().filter(|limit| *limit > 0);
-        CONNECTION_LIMITS.into_iter().filter_map(limit).min()
+    /// Checks that the server's connection limit, if it has one, admits two hosts that use `per_host` each.
+    pub(crate) fn check_connections(&self, per_host: u32) -> Option<Finding> {
+        const NAME: &str = "database connections";
+        let limit = |name: &str| self.0.get(name)?.parse::<u32>().ok().filter(|limit| *limit > 0);
+        let limit = CONNECTION_LIMITS.into_iter().filter_map(limit).min()?;
+        let hosts = limit / per_host;
+        let detail =
+            format!("the server allows {limit} and a host uses up to {per_host}, which is enough for {hosts} hosts");
+        Some(match hosts {
+            0 | 1 => Finding::warning(NAME, detail)
+                .with_remedy("raise max_connections, or lower store.readers and store.writers"),
+            _ => Finding::ok(NAME, detail),
+        })
     }
 
     fn is_on(&self, name: &str) -> bool {
@@ -193,9 +194,10 @@ impl Settings {
 mod tests {
     use super::*;
 
-    fn problems(settings: &[(&str, &str)]) -> Vec<&'static str> {
+    fn problems(settings: &[(&str, &str)]) -> Vec<String> {
         let settings = Settings(settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect());
-        settings.problems().iter().map(|problem| problem.name).collect()
+        let problems = settings.check().into_iter().filter(Finding::is_problem);
+        problems.map(|finding| finding.detail.split(' ').next().unwrap().to_owned()).collect()
     }
 
     #[test]
@@ -203,6 +205,12 @@ mod tests {
         let with_log = |state| problems(&[("log_bin", state), ("sync_binlog", "0"), ("binlog_format", "statement")]);
         assert_eq!(with_log("on"), ["binlog_format", "sync_binlog"]);
         assert!(with_log("off").is_empty());
+    }
+
+    #[test]
+    fn packets_must_hold_sixteen_mebibytes() {
+        assert_eq!(problems(&[("max_allowed_packet", "16777215")]), ["max_allowed_packet"]);
+        assert!(problems(&[("max_allowed_packet", "16777216")]).is_empty());
     }
 
     #[test]

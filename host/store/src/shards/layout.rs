@@ -1,5 +1,7 @@
 //! The number of shards, which all hosts must agree on. `maintenance::resize` changes it.
 
+use forebay_core::health::Finding;
+
 use crate::StoreError;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Conflict;
@@ -31,16 +33,23 @@ pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16
             "a change to {shards} shards has not finished: wait for it, or run `forebay shard resize {shards}` again"
         )));
     }
-    if let Some(configured) = configured.filter(|configured| *configured != shards) {
-        return Err(StoreError::InvalidState(format!(
-            "the store has {shards} shards, but store.shards is {configured}: remove the setting, or run \
-             `forebay shard resize {configured}`"
-        )));
+    let finding = check_count(shards, configured);
+    if finding.is_critical() {
+        return Err(StoreError::InvalidState(finding.to_string()));
     }
     if connection.read_one::<u16>("SELECT count(*) FROM shard", values![]).await? < shards {
         create_shards(connection, shards).await?;
     }
     Ok(shards)
+}
+
+/// Compares the number of shards in the store with the configured one, if any.
+pub(crate) fn check_count(shards: u16, configured: Option<u16>) -> Finding {
+    let Some(configured) = configured.filter(|configured| *configured != shards) else {
+        return Finding::ok("shards", shards);
+    };
+    Finding::critical("shards", format_args!("the store has {shards} shards, but store.shards is {configured}"))
+        .with_remedy(format_args!("remove the setting, or run `forebay shard resize {configured}`"))
 }
 
 pub(crate) fn check_range(shards: u16) -> Result<u16, StoreError> {

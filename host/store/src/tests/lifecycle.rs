@@ -209,7 +209,7 @@ async fn unwritable_database_is_not_reported_as_corrupt() {
     // Put a directory in place of the WAL file. Unlike permission bits, this also stops root.
     let log = directory.path().join("data/forebay.sqlite-wal");
     std::fs::create_dir(&log).unwrap();
-    let inspect_error = inspect(&directory.path().join("data"), None, &Env::system()).await.unwrap_err().to_string();
+    let inspect_error = inspect(&options(&directory), &Env::system()).await.findings.remove(0).to_string();
     for message in [open_error(&directory).await, inspect_error] {
         assert!(message.starts_with(&format!("cannot access {}", log.display())), "{message}");
         assert!(message.contains("chown") && !message.contains("restore") && !message.contains("move"), "{message}");
@@ -231,15 +231,16 @@ async fn new_data_dir_is_private() {
 async fn inspection_reports_missing_and_in_use_stores() {
     let directory = TempDir::new().unwrap();
     let data = directory.path().join("data");
-    let inspect_dir = async || inspect(&data, None, &Env::system()).await.unwrap();
-    assert!(matches!(inspect_dir().await, Inspection::Missing));
+    let options = options(&directory);
+    assert!(inspection(&options).await.starts_with("ok database: does not exist yet"));
     assert!(!data.exists());
     let store = open(&directory).await.unwrap();
-    assert!(matches!(inspect_dir().await, Inspection::InUse));
+    assert!(inspection(&options).await.starts_with("warning database lock"));
     store.close().await;
-    let Inspection::Found(report) = inspect_dir().await else { panic!() };
-    assert_eq!((report.schema.applied.as_slice(), report.contents.shards), (&[][..], 2));
-    assert!(report.server.is_none());
+    let report = inspection(&options).await;
+    assert!(report.lines().all(|line| line.starts_with("ok")) && report.contains("ok shards: 2"), "{report}");
+    let report = inspection(&StoreOptions { shards: Some(4), ..options }).await;
+    assert!(report.contains("critical shards: the store has 2 shards, but store.shards is 4"), "{report}");
     let repaired = repair(&data, None, &Env::system(), &no_rules).await.unwrap();
     assert_eq!((repaired.coverage, repaired.corrected_counters), (CoverageRepair::default(), vec![]));
 }
@@ -252,9 +253,8 @@ async fn inspection_leaves_foreign_database_unmodified() {
     other.execute("CREATE TABLE theirs (id INTEGER)").await;
     other.close().await;
     let before = std::fs::read(database_path(&directory)).unwrap();
-    let data = directory.path().join("data");
-    let error = inspect(&data, None, &Env::system()).await.unwrap_err();
-    assert!(error.to_string().contains("another program"), "{error}");
+    let report = inspection(&options(&directory)).await;
+    assert!(report.starts_with("critical database") && report.contains("another program"), "{report}");
     assert_eq!(std::fs::read(database_path(&directory)).unwrap(), before);
 }
 

@@ -153,7 +153,7 @@ async fn host_survives_expansion_and_notices_contraction() {
     let contract = migration(101, "ALTER TABLE event DROP COLUMN later;\n");
     upgrade(&fixture, Migration { compatible_from: 100, ..contract }).await.unwrap();
     let blocker = fixture.store.check_claims().await.unwrap().unwrap();
-    assert!(blocker.message.contains("schema version 100 or later"), "{blocker:?}");
+    assert!(blocker.detail.contains("schema version 100 or later"), "{blocker:?}");
     fixture.store.close().await;
     let error = Store::open(fixture.options.clone(), fixture.env.clone()).await.err().unwrap();
     assert!(error.to_string().contains("run the newer binary"), "{error}");

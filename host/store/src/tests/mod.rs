@@ -152,3 +152,13 @@ impl Fixture {
 fn ids(items: &[ClaimedWorkItem]) -> Vec<WorkItemId> {
     items.iter().map(|item| item.id).collect()
 }
+
+/// Runs the doctor's checks, and returns one line per finding.
+async fn inspection(options: &StoreOptions) -> String {
+    let findings = inspect(options, &Env::system()).await.findings;
+    findings
+        .iter()
+        .map(|finding| format!("{} {}: {finding}", finding.severity, finding.name))
+        .collect::<Vec<_>>()
+        .join("\n")
+}

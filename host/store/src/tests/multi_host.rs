@@ -219,31 +219,23 @@ async fn pagination_skips_ordinal_gaps() {
 async fn live_server_can_be_inspected() {
     let host = start_host(LeaseClock::Host).await;
     host.deliver("d-1", None).await;
-    let url = host.options.database_url.as_ref();
-    let directory = TempDir::new().unwrap();
-    let inspection = inspect(directory.path(), url, &Env::system()).await.unwrap();
-    let Inspection::Found(report) = inspection else { panic!("{inspection:?}") };
-    assert_eq!((report.schema.applied.as_slice(), report.contents.shards), (&[][..], 2));
-    assert_eq!(report.contents.coverage, CoverageGap::default());
-    let server = report.server.unwrap();
-    if let Some(product) = Backend::current().product() {
-        assert_eq!(server.version.contains("MariaDB"), product == database::Product::MariaDb, "{server:?}");
-        assert!(server.packet_bytes >= PACKET_BYTES_MIN);
-        assert_eq!(server.capabilities, Some(ServerCapabilities { shared_locks: true }));
+    let report = inspection(&host.options).await;
+    for expected in ["ok schema", "ok shards: 2", "ok coverage", "ok database clock", "ok database locks"] {
+        assert!(report.contains(expected), "{expected}: {report}");
     }
-    assert!(server.clock_ahead_ms.abs() < 1_000, "the server shares our clock: {server:?}");
+    if let Some(product) = Backend::current().product() {
+        assert_eq!(report.contains("MariaDB"), product == database::Product::MariaDb, "{report}");
+        assert!(report.contains("shared locks block writers") && !report.contains("critical"), "{report}");
+    }
 
-    let empty: DatabaseUrl = Backend::current().create_database().parse().unwrap();
-    let Inspection::Found(report) = inspect(directory.path(), Some(&empty), &Env::system()).await.unwrap() else {
-        panic!()
-    };
-    assert_eq!((report.schema.from, report.contents.shards, report.server.unwrap().capabilities), (0, 0, None));
-    assert!(!report.schema.applied.is_empty());
-    let second_report = inspect(directory.path(), Some(&empty), &Env::system()).await.unwrap();
-    assert!(
-        matches!(second_report, Inspection::Found(report) if report.schema.from == 0),
-        "inspection must not migrate"
-    );
+    let database_url = Some(Backend::current().create_database().parse().unwrap());
+    let empty = StoreOptions { database_url, ..host.options.clone() };
+    // The second inspection shows that the first did not migrate.
+    for _ in 0..2 {
+        let report = inspection(&empty).await;
+        assert!(report.contains("warning schema: the schema has version 0"), "{report}");
+        assert!(report.contains("warning database locks: not tested"), "{report}");
+    }
 }
 
 // RDY-1
@@ -273,7 +265,7 @@ async fn revoked_privilege_is_a_capability_gap() {
     assert_eq!(host.store.check_claims().await.unwrap(), None);
     execute(&format!("REVOKE UPDATE ON work_item FROM {user}"));
     let blocker = host.store.check_claims().await.unwrap().unwrap();
-    assert_eq!(blocker.kind, ClaimBlockerKind::Capability, "{blocker:?}");
+    assert_eq!(blocker.name, "capability", "{blocker:?}");
     execute(&format!("GRANT UPDATE ON work_item TO {user}"));
     assert_eq!(host.store.check_claims().await.unwrap(), None);
     host.store.close().await;

@@ -10,7 +10,6 @@ use forebay_inbound::execute::testing::{Harness, Step, succeed};
 use forebay_store::testing::pack;
 
 use super::Pool;
-use crate::readiness::unready_reason;
 
 fn pool(harness: &Harness, slots: u32) -> Pool {
     Pool::start(ClaimOptions::default(), harness.deps(ExecuteOptions { slots, ..ExecuteOptions::default() }))
@@ -43,13 +42,15 @@ async fn dead_scheduler_is_rebuilt() {
     let mut pool = pool(&harness, 2);
     let first = pool.scheduler.id();
     pool.scheduler.abort();
-    while pool.health().scheduler_alive {
+    let check = |pool: &Pool| pool.check(&pack(), Duration::ZERO, Duration::MAX);
+    while check(&pool).is_none() {
         tokio::task::yield_now().await;
     }
+    assert_eq!(check(&pool).unwrap().detail, "claim scheduler for pack `github` is not running");
     harness.enqueue(["a"]).await;
     pool.ensure_running(&ClaimOptions::default());
     assert_ne!(pool.scheduler.id(), first);
-    assert!(pool.health().scheduler_alive);
+    assert_eq!(check(&pool), None);
     starts.recv().await.unwrap();
     pool.drain(Duration::from_secs(10)).await;
 }
@@ -68,7 +69,7 @@ async fn scheduler_is_rebuilt_only_when_config_changes() {
     assert_eq!(pool.scheduler.id(), first);
     // The old scheduler must exit first, because a pack has only one at a time.
     pool.ensure_running(&new_options);
-    while pool.health().scheduler_alive {
+    while !pool.scheduler.is_finished() {
         tokio::task::yield_now().await;
     }
     pool.ensure_running(&new_options);
@@ -91,7 +92,7 @@ async fn pool_survives_failed_probe_and_resumes() {
     pool.set_pressure(HostPressure { probe: ProbeStatus::Failed, ..HostPressure::default() });
     pool.ensure_running(&ClaimOptions::default());
     assert_eq!(pool.scheduler.id(), first);
-    assert!(pool.health().scheduler_alive);
+    assert!(!pool.scheduler.is_finished());
     harness.enqueue(["a"]).await;
     pool.set_pressure(HostPressure::default());
     starts.recv().await.unwrap();
@@ -112,7 +113,7 @@ async fn flow_panic_does_not_affect_scheduler_or_other_items() {
     assert_eq!(harness.detail(bad).await.failures, 1);
     assert_eq!(harness.detail(good).await.state, WorkState::Done);
     assert_eq!(pool.scheduler.id(), first);
-    assert!(pool.health().scheduler_alive);
+    assert!(!pool.scheduler.is_finished());
     pool.drain(Duration::ZERO).await;
 }
 
@@ -129,7 +130,7 @@ async fn pool_that_only_requeues_is_not_ready() {
     starts.recv().await.unwrap();
     starts.recv().await.unwrap();
     let now = harness.env.clock.monotonic();
-    let reason = unready_reason(&pack(), pool.health(), now, stall).unwrap();
+    let reason = pool.check(&pack(), now, stall).unwrap().detail;
     assert_eq!(reason, "pack `github` has made no progress for 11 s");
     pool.drain(Duration::ZERO).await;
 }

@@ -51,7 +51,7 @@ async fn tick_until(supervisor: &Supervisor, description: &str, condition: impl 
         }
         env::sleep(Duration::from_millis(1)).await;
     }
-    panic!("timed out waiting for {description}: {:?}", supervisor.readiness());
+    panic!("timed out waiting for {description}: {:?}", supervisor.findings());
 }
 
 // RDY-1: schema check.
@@ -64,12 +64,12 @@ async fn schema_gap_stops_pool_until_fixed() {
     tampering.execute("ALTER TABLE lane RENAME COLUMN head TO chief").await;
     supervisor.tick().await;
     assert!(supervisor.shared.pools.packs().is_empty());
-    let reasons = supervisor.readiness().reasons;
+    let reasons = critical(&supervisor);
     assert!(reasons[0].starts_with("a required table or column is missing ("), "{reasons:?}");
-    assert!(reasons[0].contains("forebay migrate"), "the reason should suggest a fix: {reasons:?}");
+    assert!(supervisor.findings()[0].remedy.as_ref().unwrap().contains("forebay migrate"));
     tampering.execute("ALTER TABLE lane RENAME COLUMN chief TO head").await;
     tick_until(&supervisor, "the pool to restart", |supervisor| supervisor.shared.pools.packs().len() == 1).await;
-    assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
+    assert!(critical(&supervisor).is_empty(), "{:?}", supervisor.findings());
     process_event(&harness, "after").await;
     supervisor.drain().await;
 }
@@ -88,8 +88,8 @@ async fn coverage_gap_stops_only_affected_pool_until_fixed() {
     tampering.execute("DELETE FROM work_item_counter").await;
     tick_until(&supervisor, "the pool to stop", |supervisor| supervisor.shared.pools.packs().len() == 1).await;
     assert!(supervisor.shared.pools.packs().contains(&other), "other pools keep running");
-    let reasons = supervisor.readiness().reasons;
-    assert!(reasons[0].starts_with("events of pack `github` have no work item (1, the first is evt_"), "{reasons:?}");
+    let reasons = critical(&supervisor);
+    assert!(reasons[0].starts_with("events of pack `github` have no run (1, the first is evt_"), "{reasons:?}");
     let pending_ids = harness.enqueue(["waits"]).await;
     supervisor.tick().await;
     assert_eq!(harness.detail(pending_ids[0]).await.state, WorkState::Ready, "the item must not be claimed");
@@ -132,7 +132,7 @@ async fn nothing_is_claimed_before_checks_pass() {
     let [id] = harness.enqueue(["a"]).await;
     assert!(supervisor.shared.pools.packs().is_empty());
     let reason = "pack `github` is waiting for the schema, privilege and coverage checks";
-    assert_eq!(supervisor.readiness().reasons, [reason]);
+    assert_eq!(critical(&supervisor), [reason]);
     assert_eq!(supervisor.run_next(&pack(), id, QueueClass::Default).await, None);
     supervisor.check_preconditions().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
@@ -152,7 +152,7 @@ async fn legacy_mode_stops_the_pool_but_keeps_the_host_ready() {
     harness.enqueue(["for a legacy worker"]).await;
     supervisor.tick().await;
     assert!(supervisor.shared.pools.packs().is_empty());
-    assert!(supervisor.readiness().ready, "{:?}", supervisor.readiness());
+    assert!(critical(&supervisor).is_empty(), "{:?}", supervisor.findings());
     harness.store.cut_over(&pack(), CutoverStep::Backfill, None, &harness.env).await.unwrap();
     tick_until(&supervisor, "the pool to restart", |supervisor| supervisor.shared.pools.packs().len() == 1).await;
     process_event(&harness, "after").await;
@@ -185,6 +185,6 @@ async fn service_that_ignores_work_types_stops_the_pool() {
     process_event(&harness, "under the scheduler lease").await;
     claims.is_scoped.store(false, atomic::Ordering::Relaxed);
     tick_until(&supervisor, "the pool to stop", |supervisor| supervisor.shared.pools.packs().is_empty()).await;
-    assert!(supervisor.readiness().reasons[0].contains("does not honour work types"));
+    assert!(critical(&supervisor)[0].contains("does not honour work types"));
     supervisor.drain().await;
 }

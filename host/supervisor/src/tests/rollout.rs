@@ -137,7 +137,7 @@ async fn rollouts_keep_serving_and_unload_old_generations() {
     }
     assert_eq!(host.supervisor.shared.generations.all(), [(hostile(), GenerationNumber(6))]);
     assert_eq!(host.guests.usage().instances, 0);
-    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
+    assert!(critical(&host.supervisor).is_empty(), "{:?}", host.supervisor.findings());
     // A retired generation is reloaded when new work refers to it.
     host.deliver_until_done(2, "replayed").await;
     host.supervisor.drain().await;
@@ -289,17 +289,17 @@ async fn activation_propagates_to_all_hosts() {
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
-async fn startup_file_that_fails_to_load_is_a_note_until_replaced() {
+async fn startup_file_that_fails_to_load_is_a_warning_until_replaced() {
     let host = TestHost::start_with(Fixture::new().await, vec![PackFile::parse(&version(1)).unwrap()]).await;
     host.deliver_until_done(1, "before").await;
     host.supervisor.drain().await;
     let host = TestHost::start_with(host.fixture, vec![unloadable_pack("hostile", "hostile")]).await;
     host.deliver_until_done(1, "still serving").await;
-    while host.supervisor.notes().is_empty() {
+    while host.supervisor.findings().is_empty() {
         tokio::task::yield_now().await;
     }
-    assert!(host.supervisor.readiness().ready, "{:?}", host.supervisor.readiness());
+    assert!(critical(&host.supervisor).is_empty(), "{:?}", host.supervisor.findings());
     host.roll_out(version(3)).await;
-    assert!(host.supervisor.notes().is_empty());
+    assert!(host.supervisor.findings().is_empty());
     host.supervisor.drain().await;
 }

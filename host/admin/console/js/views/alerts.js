@@ -40,10 +40,10 @@ export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, pac
 const SEVERITY_ORDER = ["bad", "uncertain", "warn", "info"];
 
 /** @param {Schema<"Readiness">} readiness */
-function readinessAlerts({ ready, reasons }) {
-  if (ready) return [];
-  const hint = "See “Health and readiness” in docs/how-to/monitor.md.";
-  return reasons.map((reason) => ({ tone: "bad", label: "not ready", text: reason, href: null, hint }));
+function readinessAlerts({ findings }) {
+  return findings
+    .filter(({ severity }) => severity === "critical")
+    .map(({ detail, remedy }) => ({ tone: "bad", label: "not ready", text: detail, href: null, hint: remedy }));
 }
 
 /**

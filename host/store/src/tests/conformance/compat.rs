@@ -295,7 +295,7 @@ async fn guard_and_statistics_follow_the_schema_stage() {
     test.sql.execute("ALTER TABLE work_item RENAME COLUMN absent TO projection_key").await;
     assert_eq!(test.scan(LegacyScan::List).await, ["free"]);
     test.sql.execute("ALTER TABLE legacy_event RENAME TO absent").await;
-    assert_eq!(test.fixture.store.check_claims().await.unwrap().unwrap().kind, ClaimBlockerKind::Schema);
+    assert_eq!(test.fixture.store.check_claims().await.unwrap().unwrap().name, "schema");
 }
 
 // OWN-9

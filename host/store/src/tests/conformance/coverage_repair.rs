@@ -3,6 +3,7 @@
 use forebay_core::model::pack::Coalescing;
 
 use super::*;
+use crate::maintenance::coverage::{CoverageGap, GAP_EVENTS_SHOWN_MAX};
 
 async fn gap(fixture: &Fixture) -> CoverageGap {
     coverage::gap(&mut RawConnection::open(fixture).await.connection()).await.unwrap()
@@ -36,6 +37,10 @@ async fn gap_reports_count_and_oldest_events() {
     fixture.deliver("covered", None).await;
     let report = gap(&fixture).await;
     assert_eq!((report.events, report.oldest.as_slice()), (50, &ids[..GAP_EVENTS_SHOWN_MAX]));
+    let finding = report.finding();
+    let prefix = format!("50 events have no run and will not be processed: {}, ", ids[0]);
+    assert!(finding.is_critical() && finding.detail.starts_with(&prefix), "{finding}");
+    assert!(finding.to_string().ends_with(", ..: run `forebay migrate` to create the missing runs"), "{finding}");
 }
 
 // RDY-3, MAT-6

@@ -36,8 +36,8 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
         let mut raw = RawConnection::open(&fixture).await;
         raw.execute(break_sql).await;
         let gap = fixture.store.check_claims().await.unwrap();
-        assert_eq!(gap.as_ref().map(|gap| gap.kind), Some(ClaimBlockerKind::Schema), "{break_sql}: {gap:?}");
-        assert!(gap.unwrap().message.contains("forebay migrate"), "{break_sql}: the message should suggest a fix");
+        assert_eq!(gap.as_ref().map(|gap| gap.name.as_str()), Some("schema"), "{break_sql}: {gap:?}");
+        assert!(gap.unwrap().to_string().contains("forebay migrate"), "{break_sql}: the message should suggest a fix");
         raw.execute(restore_sql).await;
         raw.close().await;
         assert_eq!(fixture.store.check_claims().await.unwrap(), None, "{restore_sql}");
@@ -65,12 +65,8 @@ async fn coverage_scan_detects_gap_and_repair() {
     add_uncovered_events(&fixture, 0..3).await;
     let progress = scan(&fixture, progress).await;
     let gap = progress.gap(&pack()).unwrap();
-    assert_eq!(gap.kind, ClaimBlockerKind::Coverage);
-    assert!(
-        gap.message.starts_with("events of pack `github` have no work item (4, the first is evt_"),
-        "{}",
-        gap.message
-    );
+    assert_eq!(gap.name, "coverage");
+    assert!(gap.detail.starts_with("events of pack `github` have no run (4, the first is evt_"), "{}", gap.detail);
     assert_eq!(progress.gap(&"gitlab".parse().unwrap()), None, "other packs are unaffected");
     assert_eq!(scan(&fixture, progress.clone()).await.gap(&pack()), progress.gap(&pack()));
 
@@ -81,7 +77,7 @@ async fn coverage_scan_detects_gap_and_repair() {
     // More uncovered Events than the scan tracks. It rescans for the rest once the tracked ones are repaired.
     add_uncovered_events(&fixture, 10..60).await;
     let mut progress = scan(&fixture, progress).await;
-    assert!(progress.gap(&pack()).unwrap().message.contains("(20 and more, "), "{progress:?}");
+    assert!(progress.gap(&pack()).unwrap().detail.contains("(20 and more, "), "{progress:?}");
     assert!(repair(&fixture).await >= 50);
     for _ in 0..2 {
         progress = scan(&fixture, progress).await;

@@ -1,0 +1,111 @@
+//! The health checks of a running host, which `/readyz` serves to load balancers, `forebay doctor` and the console.
+//!
+//! Each component words its own findings. To add a check, return its finding from a component that [`Checks::run`]
+//! already asks, or add one line there. A critical finding makes the host unready.
+
+use std::time::Duration;
+
+use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
+use forebay_delivery::timeline::Timeline;
+use tokio::sync::Mutex;
+
+use crate::deps::{AdminDeps, Services, Stage};
+use crate::wire;
+
+/// How long the result of a store probe is reused.
+const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
+/// Timeout for reading the stored destinations.
+const DESTINATIONS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How much of the result a caller may see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disclosure {
+    /// Only whether the host is ready, because findings reveal pack names, hostnames and errors.
+    Verdict,
+    /// Every problem.
+    Findings,
+}
+
+/// Runs the checks. Concurrent requests share a single store probe.
+#[derive(Default)]
+pub(crate) struct Checks {
+    /// The monotonic time and the result of the latest probe.
+    last_probe: Mutex<Option<(Duration, Option<Finding>)>>,
+}
+
+impl Checks {
+    /// Returns whether the host is ready, and its problems, the most severe first.
+    pub(crate) async fn readiness(&self, deps: &AdminDeps, disclosure: Disclosure) -> wire::Readiness {
+        let mut findings = self.run(deps, disclosure).await;
+        // A secret that only some tenants have may be meant for those alone, so it is no lasting cause for a warning.
+        findings.retain(|finding| match finding.name.as_str() {
+            SECRETS_CHECK => finding.severity >= Severity::Failure,
+            _ => finding.is_problem(),
+        });
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        let ready = !findings.iter().any(Finding::is_critical);
+        if disclosure == Disclosure::Verdict {
+            let redacted = Finding::critical("readiness", "the host is not ready")
+                .with_remedy("send the admin token to see the reasons");
+            findings = Vec::from_iter((!ready).then_some(redacted));
+        }
+        wire::Readiness { ready, findings }
+    }
+
+    async fn run(&self, deps: &AdminDeps, disclosure: Disclosure) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(self.probe_store(deps).await);
+        findings.extend(deps.store.failing_operations());
+        let stage = deps.stage.borrow().clone();
+        match stage {
+            Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),
+            Stage::Stopping => findings.push(Finding::critical("lifecycle", "the host is shutting down")),
+            Stage::Serving(services) => {
+                let Services { supervisor, timeline, destinations, intake, .. } = &*services;
+                findings.extend(supervisor.findings());
+                findings.extend(check_timeline(timeline));
+                findings.extend(destinations.check_polling());
+                // These read the store and the secrets but are never critical, so a load balancer's probe skips them.
+                if disclosure == Disclosure::Findings {
+                    findings.extend(intake.table.check_secrets(&intake.secrets, intake.public_url.as_deref()));
+                    let check = destinations.findings(supervisor.declared_destinations());
+                    // The probe reports a failure of the store.
+                    if let Ok(Ok(results)) = tokio::time::timeout(DESTINATIONS_TIMEOUT, check).await {
+                        findings.extend(results);
+                    }
+                }
+            }
+        }
+        findings
+    }
+
+    async fn probe_store(&self, deps: &AdminDeps) -> Option<Finding> {
+        let mut last_probe = self.last_probe.lock().await;
+        let clock = &deps.env.clock;
+        if let Some((at, result)) = &*last_probe
+            && clock.monotonic() < *at + PROBE_CACHE_TTL
+        {
+            return result.clone();
+        }
+        let result = deps.store.check_reachable().await.err();
+        *last_probe = Some((clock.monotonic(), result.clone()));
+        result
+    }
+}
+
+fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
+    const NAME: &str = "timeline";
+    let mut findings = Vec::new();
+    for fault in timeline.active_faults() {
+        let shard = fault.shard.0;
+        let detail = wire::ShardFaultStatus::from(fault).describe(shard);
+        findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
+    }
+    if timeline.is_stalled() {
+        let detail = "the timeline is not publishing: a shard has no owner, or is catching up";
+        findings.push(Finding::critical(NAME, detail).with_remedy("see `forebay shard list`"));
+    } else if !timeline.all_shards_owned() {
+        // All survivors take over shards at once, so a failover must not make them unready.
+        findings.push(Finding::warning(NAME, "some shards are moving or recovering"));
+    }
+    findings
+}

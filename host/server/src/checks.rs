@@ -1,0 +1,248 @@
+//! The health checks that need no running host. Each selection includes the one before it.
+//!
+//! | Selection | Adds | Used by |
+//! |---|---|---|
+//! | [`configuration`] | the environment, and the files that the configuration names | `forebay config --check` |
+//! | `startup` | the descriptor limit, and signs of a lost database | [`App::start`](crate::App::start) |
+//! | [`doctor`] | packs, secrets, directories, the checkpoint bucket and the database | `forebay doctor` |
+//!
+//! Startup meets the doctor's other checks as it loads each thing, through the same functions. The checks of a running
+//! host are listed in the admin crate, which serves them at `/readyz`.
+
+use std::path::PathBuf;
+
+use forebay_config::{CheckpointStorageConfig, Config, ConfigError, RetentionConfig};
+use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_delivery::destinations;
+use forebay_inbound::intake::{ActiveGeneration, RouteTable};
+use forebay_platform::env::Env;
+use forebay_platform::listener::Certificate;
+use forebay_platform::outbound;
+use forebay_platform::secrets::Secrets;
+use forebay_store::{DestinationRow, Inspection};
+use forebay_wasm::PackFile;
+
+use super::directories::{self, Directories};
+use super::{LaunchOptions, descriptors, options, packs, telemetry, token};
+
+/// Maximum number of problems with secrets and destinations that the doctor lists.
+const PROBLEMS_LISTED_MAX: usize = 20;
+
+/// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
+pub fn configuration(config: &Config) -> Vec<Finding> {
+    let mut findings: Vec<_> = config.warnings.iter().map(|text| Finding::warning("configuration", text)).collect();
+    findings.extend(telemetry::check_filter().err().map(|error| Finding::critical("environment", error)));
+    findings.extend(telemetry::traces::check().err().map(|error| Finding::failure("environment", error)));
+    findings.extend(options::shared_database(config).err());
+    findings.extend(token::load(config).err());
+    findings.extend(check_ca_files(config));
+    findings.extend(load_certificates(config).into_iter().filter_map(Result::err));
+    findings.extend(check_checkpoint_directory(config));
+    findings
+}
+
+/// Returns the checks that startup adds to [`configuration`]. Raises the descriptor limit.
+pub(super) fn startup(config: &Config, launch: &LaunchOptions) -> Vec<Finding> {
+    let mut findings = vec![descriptors::raise_and_check(config)];
+    findings.extend(check_lost_database(config, launch));
+    findings
+}
+
+/// Runs every check without starting a host. If `config` failed to load, that is the only finding.
+pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions) -> Vec<Finding> {
+    let config = match config {
+        Ok(config) => config,
+        Err(error) => {
+            let remedy = "see docs/reference/configuration.md or `forebay config --reference`";
+            return vec![Finding::critical("configuration", error).with_remedy(remedy)];
+        }
+    };
+    let env = Env::system();
+    let directories = Directories::new(launch);
+    let mut findings = configuration(&config);
+    if findings.is_empty() {
+        findings.push(Finding::ok("configuration", "valid"));
+    }
+    findings.extend(summarize(&config));
+    findings.extend(startup(&config, launch));
+    findings.extend(check_bucket(&config).await);
+    findings.extend(directories.check());
+    let mut packs = config.forwards.clone();
+    for path in &launch.packs {
+        match packs::read(path) {
+            Ok(pack) => {
+                findings.push(Finding::ok("pack", format_args!("{} contains {}", path.display(), pack.manifest.name)));
+                packs.push(pack);
+            }
+            Err(finding) => findings.push(finding),
+        }
+    }
+    let inspection = match options::store(&config, &directories) {
+        Ok(options) if check_lost_database(&config, launch).is_none() => forebay_store::inspect(&options, &env).await,
+        // The reason has been reported above.
+        Ok(_) | Err(_) => Inspection::default(),
+    };
+    findings.extend(inspection.findings);
+    match check_secrets_directory(&config, launch, &packs, &inspection.destinations, env) {
+        Ok(results) => findings.extend(results),
+        Err(finding) => findings.push(finding),
+    }
+    findings
+}
+
+/// Checks the secrets of the open routes, and the configured and `stored` destinations.
+pub(super) fn routes_and_destinations(
+    config: &Config,
+    routes: &RouteTable,
+    stored: &[DestinationRow],
+    secrets: &Secrets,
+) -> Vec<Finding> {
+    let mut findings = routes.check_secrets(secrets, config.intake.public_url.as_deref());
+    findings.extend(destinations::check(
+        &config.destinations,
+        stored,
+        config.in_flight_max(),
+        &config.tenants,
+        secrets,
+    ));
+    findings
+}
+
+/// Logs the problems that do not keep the host from starting, and returns those that do.
+pub(super) fn require(findings: Vec<Finding>) -> Result<(), Vec<Finding>> {
+    let (critical, others): (Vec<_>, Vec<_>) = findings.into_iter().partition(Finding::is_critical);
+    log(&others);
+    if critical.is_empty() { Ok(()) } else { Err(critical) }
+}
+
+/// Logs each problem among `findings`.
+pub(super) fn log(findings: &[Finding]) {
+    for finding in findings.iter().filter(|finding| finding.is_problem()) {
+        tracing::warn!(check = finding.name, "{finding}");
+    }
+}
+
+/// Loads the certificates of the intake and the admin listener.
+pub(super) fn load_certificates(config: &Config) -> [Result<Option<Certificate>, Finding>; 2] {
+    let load = |listener, chain: &Option<PathBuf>, private_key: &Option<PathBuf>| {
+        let certificate = match (chain, private_key) {
+            (None, None) => return Ok(None),
+            (Some(chain), Some(private_key)) => Certificate::load(listener, chain, private_key).map(Some),
+            _ => Err("set both or neither".to_owned()),
+        };
+        certificate.map_err(|error| {
+            let reason = format!("and `{listener}.tls_key_file` are invalid: {error}");
+            invalid_path("TLS", config, &format!("{listener}.tls_cert_file"), &reason)
+        })
+    };
+    [
+        load("intake", &config.intake.tls_cert_file, &config.intake.tls_key_file),
+        load("admin", &config.admin.tls_cert_file, &config.admin.tls_key_file),
+    ]
+}
+
+fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding {
+    Finding::critical(name, config.describe_problem(key, reason))
+        .with_remedy("fix the path, or grant the host's user access")
+}
+
+fn check_ca_files(config: &Config) -> Vec<Finding> {
+    let bucket_ca_file = match &config.checkpoints.storage {
+        CheckpointStorageConfig::Bucket(bucket) => bucket.ca_file.as_deref(),
+        CheckpointStorageConfig::Directory(_) => None,
+    };
+    let files = [("publish.ca_file", config.publish.ca_file.as_deref()), ("checkpoints.ca_file", bucket_ca_file)];
+    let problems = files.into_iter().filter_map(|(key, file)| {
+        let file = file?;
+        let reason = format!("refers to {}, which {}", file.display(), outbound::check_ca_file(file).err()?);
+        Some(invalid_path("certificate authorities", config, key, &reason))
+    });
+    problems.collect()
+}
+
+fn check_checkpoint_directory(config: &Config) -> Option<Finding> {
+    let CheckpointStorageConfig::Directory(Some(directory)) = &config.checkpoints.storage else { return None };
+    let reason = format!("is invalid: {}", directories::check_writable(directory).err()?);
+    Some(invalid_path("checkpoints", config, "checkpoints.directory", &reason))
+}
+
+fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Finding> {
+    if config.database_url.is_some() { None } else { directories::check_leftovers(&launch.data) }
+}
+
+async fn check_bucket(config: &Config) -> Option<Finding> {
+    let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage else { return None };
+    Some(match options::s3_location(bucket.clone()).check().await {
+        Ok(()) => Finding::ok("checkpoints", format_args!("bucket {} is reachable", bucket.bucket)),
+        Err(error) => {
+            Finding::failure("checkpoints", error).with_remedy("create the bucket, or correct `[checkpoints]`")
+        }
+    })
+}
+
+/// Restates the settings that are valid whatever their value, but that an operator should know.
+fn summarize(config: &Config) -> [Finding; 2] {
+    let token = if config.admin.token.is_some() { "configured" } else { "not set (admin listener is on loopback)" };
+    let RetentionConfig { events_days, messages_days, failed_days, .. } = config.retention;
+    let failed = match failed_days {
+        0 => "until resolved".to_owned(),
+        days => format!("{days} days"),
+    };
+    let retention = format!("events {events_days} days, messages {messages_days} days, failures {failed}");
+    [Finding::ok("admin token", token), Finding::ok("retention", retention)]
+}
+
+/// Checks `packs` and the destinations against the secrets directory. Only a running host can check the packs that
+/// exist solely in the store.
+fn check_secrets_directory(
+    config: &Config,
+    launch: &LaunchOptions,
+    packs: &[PackFile],
+    stored: &[DestinationRow],
+    env: Env,
+) -> Result<Vec<Finding>, Finding> {
+    let directory = Directories::new(launch).secrets;
+    let will_be_created = launch.secrets.is_none() && !directory.exists();
+    let secrets = if will_be_created { Secrets::empty(env) } else { Secrets::open(&directory, env) };
+    let secrets = secrets.map_err(|error| {
+        Finding::critical(SECRETS_CHECK, error).with_remedy("create the directory, or pass another with --secrets")
+    })?;
+    let results = routes_and_destinations(config, &build_routes(config, packs)?, stored, &secrets);
+    let (mut findings, passed): (Vec<_>, Vec<_>) = results.into_iter().partition(Finding::is_problem);
+    if findings.len() > PROBLEMS_LISTED_MAX {
+        let omitted = findings.split_off(PROBLEMS_LISTED_MAX);
+        let severity = omitted.iter().map(|finding| finding.severity).fold(Severity::Warning, Severity::max);
+        let detail = format!("{} more problems with secrets or destinations", omitted.len());
+        findings.push(Finding::new(SECRETS_CHECK, severity, detail).with_remedy("fix the above first"));
+    }
+    if findings.is_empty() {
+        let state = match passed.len() {
+            _ if will_be_created => "will be created at startup".to_owned(),
+            0 => "is readable; the configuration and --pack files need no secrets".to_owned(),
+            count => format!("contains all referenced secrets ({count} checked)"),
+        };
+        let stored = stored.iter().filter(|row| !row.removed).count();
+        findings.push(Finding::ok(SECRETS_CHECK, format_args!("{} {state}", directory.display())));
+        findings.extend((stored > 0).then(|| Finding::ok("destinations", format_args!("{stored} stored, all valid"))));
+    }
+    Ok(findings)
+}
+
+/// Builds the route table that `packs` would have in all tenants.
+fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, Finding> {
+    let to_generation = |file: &PackFile| ActiveGeneration {
+        pack: file.manifest.name.clone(),
+        number: GenerationNumber(0),
+        manifest: file.manifest.clone().into(),
+    };
+    let generations: Vec<_> = packs.iter().map(to_generation).collect();
+    let routes = RouteTable::empty();
+    routes
+        .replace(&options::tenant_directory(config), &generations)
+        .map_err(|error| Finding::critical("pack", error))?;
+    Ok(routes)
+}
+
+#[cfg(test)]
+mod tests;

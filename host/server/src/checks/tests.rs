@@ -1,0 +1,124 @@
+use std::path::Path;
+
+use super::*;
+use crate::tests::{config, launch};
+
+fn severity(findings: &[Finding], name: &str) -> Severity {
+    findings.iter().find(|finding| finding.name == name).unwrap_or_else(|| panic!("{name}: {findings:?}")).severity
+}
+
+#[tokio::test]
+async fn missing_store_passes_and_is_not_created() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let findings = doctor(Ok(config(&[])), &launch(&data)).await;
+    assert!(findings.iter().all(|finding| finding.severity < Severity::Failure), "{findings:?}");
+    assert_eq!(severity(&findings, "data directory"), Severity::Warning);
+    assert!(!data.exists());
+}
+
+#[tokio::test]
+async fn warns_when_data_directory_is_locked() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = config(&[]);
+    let launch = launch(directory.path());
+    let options = options::store(&config, &directories::prepare(&launch).unwrap()).unwrap();
+    let store = forebay_store::Store::open(options, Env::system()).await.unwrap();
+    let findings = doctor(Ok(config.clone()), &launch).await;
+    let database = findings.iter().find(|finding| finding.name == forebay_store::DATABASE_LOCK_CHECK).unwrap();
+    assert_eq!(database.severity, Severity::Warning);
+    assert!(database.detail.contains("forebay.lock"), "{database:?}");
+
+    store.close().await;
+    let findings = doctor(Ok(config), &launch).await;
+    for name in ["database", "schema", "shards", "coverage", "counters"] {
+        assert_eq!(severity(&findings, name), Severity::Ok, "{findings:?}");
+    }
+}
+
+#[tokio::test]
+async fn startup_errors_are_critical() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("forebay.sqlite"), "not a database, but long enough ".repeat(100)).unwrap();
+    let launch = LaunchOptions { packs: vec!["no-such.fpk".into()], ..launch(directory.path()) };
+    let findings = doctor(Ok(config(&[("admin.token_file", "/no/such/token")])), &launch).await;
+    for name in ["admin token", "pack", "database"] {
+        assert_eq!(severity(&findings, name), Severity::Critical, "{findings:?}");
+    }
+    let unreadable = Config::load(&forebay_config::Sources { file: Some(Path::new("/no/such")), ..Default::default() });
+    assert_eq!(doctor(unreadable, &launch).await[0].severity, Severity::Critical);
+}
+
+fn details<'f>(findings: &'f [Finding], name: &str) -> Vec<(Severity, &'f str)> {
+    let matching = findings.iter().filter(|finding| finding.name == name);
+    matching.map(|finding| (finding.severity, finding.detail.as_str())).collect()
+}
+
+fn write_pack(dir: &Path, name: &str) -> std::path::PathBuf {
+    let manifest = format!(
+        "name = \"{name}\"\nversion = \"0.1.0\"\n[build]\nkind = \"rust\"\n[[routes]]\npath = \"{name}\"\n\
+         verify = \"standard-webhooks\"\nsecret = \"{name}\"\n"
+    );
+    let path = dir.join(format!("{name}.fpk"));
+    std::fs::write(&path, forebay_wasm::PackFile::encode(&manifest, b"unused").unwrap()).unwrap();
+    path
+}
+
+#[tokio::test]
+async fn checks_referenced_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let secrets = dir.path().join("secrets");
+    std::fs::create_dir(&secrets).unwrap();
+    let launch = LaunchOptions {
+        packs: vec![write_pack(dir.path(), "inx")],
+        secrets: Some(secrets.clone()),
+        ..launch(&dir.path().join("data"))
+    };
+    let file = dir.path().join("forebay.toml");
+    std::fs::write(&file, "destinations.out = { url = 'http://a.example/', secret = 'outx' }").unwrap();
+    let run_doctor = async |tenants: &str| {
+        let environment = vec![("FOREBAY_TENANTS".into(), tenants.into())];
+        let sources = forebay_config::Sources { file: Some(&file), environment, flags: Vec::new() };
+        doctor(Config::load(&sources), &launch).await
+    };
+    let findings = run_doctor("default").await;
+    let results = details(&findings, "secrets");
+    assert_eq!(results.len(), 2, "{results:?}");
+    assert_eq!(results[0].0, Severity::Failure);
+    assert!(results[0].1.starts_with("route `inx` of pack `inx`: missing secret `inx`"), "{results:?}");
+    assert!(results[1].1.starts_with("destination `out`: missing secret `outx`"), "{results:?}");
+
+    std::fs::write(secrets.join("inx"), "whsec_!!!notbase64\n").unwrap();
+    std::fs::create_dir(secrets.join("acme")).unwrap();
+    std::fs::write(secrets.join("acme/outx"), "whsec_c2VjcmV0\n").unwrap();
+    let findings = run_doctor("acme, globex").await;
+    let results = details(&findings, "secrets");
+    assert_eq!(results[0].0, Severity::Failure);
+    assert!(results[0].1.contains("is not a valid key") && !results[0].1.contains("notbase64"), "{results:?}");
+    assert_eq!(results[1].0, Severity::Warning, "missing in only one tenant: {results:?}");
+
+    std::fs::write(secrets.join("inx"), "whsec_c2VjcmV0\n").unwrap();
+    std::fs::write(secrets.join("outx"), "whsec_c2VjcmV0\n").unwrap();
+    let findings = run_doctor("acme, globex").await;
+    assert_eq!(details(&findings, "secrets").len(), 1);
+    assert_eq!(severity(&findings, "secrets"), Severity::Ok);
+}
+
+#[tokio::test]
+async fn reports_every_invalid_path() {
+    let directory = tempfile::tempdir().unwrap();
+    for file in ["timeline", "cache"] {
+        std::fs::write(directory.path().join(file), "").unwrap();
+    }
+    let keys = [("publish.ca_file", "/nope"), ("checkpoints.directory", "/proc/x")];
+    let findings = doctor(Ok(config(&keys)), &launch(directory.path())).await;
+    let results = details(&findings, "data directory");
+    for file in ["timeline", "cache"] {
+        assert!(
+            results.iter().any(|(severity, detail)| *severity == Severity::Critical && detail.contains(file)),
+            "{results:?}"
+        );
+    }
+    assert_eq!(severity(&findings, "certificate authorities"), Severity::Critical);
+    assert_eq!(severity(&findings, "checkpoints"), Severity::Critical);
+}
