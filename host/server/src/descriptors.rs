@@ -174,7 +174,7 @@ mod tests {
         assert!(!check(&defaults, Some(1_024)).is_critical(), "defaults should fit the common limit");
 
         let large = config(&[("intake.requests_max", "1000")]);
-        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 64 + 64;
+        let needed = internal_descriptors(&large) + publish_reserve(&large) + 2_000 + 48 + 64;
         assert!(!check(&large, Some(needed as u64)).is_critical());
         let error = check(&large, Some(1_024));
         assert!(error.is_critical());

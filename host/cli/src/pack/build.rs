@@ -68,7 +68,7 @@ struct Report {
     sha256: String,
     routes: Vec<String>,
     destinations: Vec<String>,
-    /// Hosts and secrets of each reader.
+    /// Each reader and its destination.
     readers: Vec<String>,
     schedules: Vec<String>,
     /// Contract version that the component targets.

@@ -1,25 +1,27 @@
 //! The single access point for time, randomness, task spawning and OS resource usage.
 //!
 //! Decision logic takes `now` as a parameter, and the surrounding loops read it from a [`Clock`]. Tests use
-//! [`ManualClock`] and [`SeededEntropy`] to drive services deterministically.
+//! `ManualClock` and `SeededEntropy` to drive services deterministically.
 
 #![allow(clippy::disallowed_methods, reason = "this module wraps the disallowed methods")]
 
 mod resources;
 mod restart;
+#[cfg(any(test, feature = "test-util"))]
+mod testing;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use forebay_core::model::time::Timestamp;
-use parking_lot::Mutex;
-use rand::rngs::{StdRng, SysRng};
-use rand::{Rng, SeedableRng, TryRng};
+use rand::TryRng;
+use rand::rngs::SysRng;
 pub use resources::{descriptors, disk};
 pub use restart::PANICS_MAX;
 pub use restart::{RESTART_DELAY, TaskDisabled, restart_on_panic};
+#[cfg(any(test, feature = "test-util"))]
+pub use testing::{ManualClock, SeededEntropy};
 use tokio::task::JoinHandle;
 
 /// An injectable clock and source of randomness.
@@ -102,67 +104,12 @@ impl Clock for SystemClock {
     }
 }
 
-/// A manually advanced clock for tests.
-pub struct ManualClock {
-    wall_millis: AtomicI64,
-    monotonic_millis: AtomicI64,
-}
-
-impl ManualClock {
-    /// Creates a clock set to `now`.
-    pub fn at(now: Timestamp) -> Self {
-        Self { wall_millis: AtomicI64::new(now.as_millis()), monotonic_millis: AtomicI64::new(0) }
-    }
-
-    /// Advances both wall-clock and monotonic time.
-    pub fn advance(&self, by: Duration) {
-        let millis = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
-        self.wall_millis.fetch_add(millis, Ordering::SeqCst);
-        self.monotonic_millis.fetch_add(millis, Ordering::SeqCst);
-    }
-
-    /// Sets the wall clock without changing monotonic time, like an NTP step.
-    pub fn jump_to(&self, now: Timestamp) {
-        self.wall_millis.store(now.as_millis(), Ordering::SeqCst);
-    }
-}
-
-impl Clock for ManualClock {
-    fn now(&self) -> Timestamp {
-        Timestamp::from_millis(self.wall_millis.load(Ordering::SeqCst))
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_millis(u64::try_from(self.monotonic_millis.load(Ordering::SeqCst)).unwrap_or(0))
-    }
-}
-
 /// The operating system's random number generator.
 pub struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
     fn fill(&self, bytes: &mut [u8]) {
         SysRng.try_fill_bytes(bytes).expect("failed to read from the system RNG");
-    }
-}
-
-/// A deterministic random number generator.
-///
-/// Use a separate seed per purpose, so that an extra draw in one place does not shift the others.
-pub struct SeededEntropy {
-    generator: Mutex<StdRng>,
-}
-
-impl SeededEntropy {
-    /// Creates a generator from `seed`.
-    pub fn new(seed: u64) -> Self {
-        Self { generator: Mutex::new(StdRng::seed_from_u64(seed)) }
-    }
-}
-
-impl Entropy for SeededEntropy {
-    fn fill(&self, bytes: &mut [u8]) {
-        self.generator.lock().fill_bytes(bytes);
     }
 }
 

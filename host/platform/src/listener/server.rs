@@ -45,7 +45,7 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(20);
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum evicted connections that have yet to close. Beyond it, new connections wait in the listen backlog.
-const EVICTING_MAX: usize = 64;
+const EVICTING_MAX: usize = 48;
 
 /// Time allowed for a closing connection to write its final response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
