@@ -183,7 +183,7 @@ async fn rejects_export_with_wrong_type() {
     let component = Bytes::from(wat::parse_str(format!("(component {STUB_FLOW})")).unwrap());
     let manifest = Arc::new(example("hostile").manifest);
     let error = engine.host.load(GenerationNumber(1), manifest, component).await.unwrap_err();
-    expect!["the component is incompatible with forebay:connector@0.1.0: failed to convert function to given type: type mismatch with parameters: expected 2-tuple, found 0-tuple. Rebuild it against a supported contract version"].assert_eq(&error.to_string());
+    expect!["the component is incompatible with forebay:connector@0.1.0: failed to convert function to given type: type mismatch with parameters: expected 2-tuple, found 0-tuple. Rebuild it against that version"].assert_eq(&error.to_string());
 }
 
 // GST-3
