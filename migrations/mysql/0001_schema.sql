@@ -75,7 +75,7 @@ CREATE TABLE event (
     payload_digest BINARY(32) NOT NULL,
     body_bytes     BIGINT NOT NULL,
     UNIQUE KEY event_id (id),
-    UNIQUE KEY event_delivery (tenant, route, dedup_key),
+    UNIQUE KEY event_webhook (tenant, route, dedup_key),
     KEY event_by_receipt (receipt)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 

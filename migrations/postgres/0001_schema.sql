@@ -72,7 +72,7 @@ CREATE TABLE event (
     payload_digest BYTEA NOT NULL,
     body_bytes     BIGINT NOT NULL,
     CONSTRAINT event_id UNIQUE (id),
-    CONSTRAINT event_delivery UNIQUE (tenant, route, dedup_key)
+    CONSTRAINT event_webhook UNIQUE (tenant, route, dedup_key)
 );
 
 CREATE INDEX event_by_tenant ON event (tenant, ordinal);
