@@ -13,6 +13,8 @@ use crate::help::{GROUPS, with_overview};
 const REFERENCE: &str = "docs/reference/cli.md";
 /// The line of [`REFERENCE`] after which everything is generated.
 const MARKER: &str = "<!-- Generated from the help: run the tests of host/cli with UPDATE_EXPECT=1. -->\n";
+/// Strings that start with `forebay`, but are labels for hashes and keys.
+const LABELS: [&str; 3] = ["output 1", "encryption key", "key id"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -68,7 +70,7 @@ fn mentioned_commands_and_flags_exist() {
     let (mut count, mut findings) = (0, String::new());
     for file in files(&root()) {
         let Ok(text) = fs::read_to_string(&file) else { continue };
-        for words in mentions(&forebay, &text) {
+        for words in mentions(&forebay, &text).into_iter().filter(|words| !LABELS.contains(&words.join(" ").as_str())) {
             count += 1;
             if let Err(word) = check(&forebay, &words) {
                 let file = file.strip_prefix(root()).unwrap().display();
@@ -85,7 +87,7 @@ fn wrong_mentions_are_detected() {
     let mut forebay = Cli::command();
     forebay.build();
     for (text, wrong) in [
-        ("Run `forebay status` first.", "stats"),
+        ("Run `forebay statistics` first.", "statistics"),
         ("See `event\nlist`.", "list"),
         ("$ forebay event show --state dead \\\n  --latest", "--latest"),
         ("forebay cutover orders start", "orders"),
@@ -96,10 +98,11 @@ fn wrong_mentions_are_detected() {
     }
 }
 
-/// Returns the repository's files, except for build output and this crate's tests, which have wrong commands on purpose.
+/// Returns the repository's files, except for build output and those that name old or wrong commands on purpose.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let is_skipped = |path: &PathBuf| {
-        let skipped = ["target", "target-guests", "node_modules", ".git", "cli/src/tests", "cli/src/tests.rs"];
+        let skipped =
+            ["target", "target-guests", "node_modules", ".git", "CHANGELOG.md", "cli/src/tests", "cli/src/tests.rs"];
         skipped.iter().any(|suffix| path.ends_with(suffix))
     };
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).filter(|path| !is_skipped(path));
