@@ -6,10 +6,9 @@
 use bytes::Bytes;
 
 use crate::engine::compression::{compress, decompress};
-use crate::engine::connection::Connection;
-use crate::engine::row::{Columns, FromColumns, corrupt};
-use crate::engine::statement::Statement;
+use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::Values;
+use crate::engine::{Connection, Query, columns, corrupt, from_row, query};
 
 /// Uncompressed size of every part but the last.
 pub(crate) const PART_BYTES: usize = 1024 * 1024;
@@ -28,8 +27,8 @@ pub(crate) struct EncodedBody(Vec<Part>);
 /// The `codec` and `bytes` columns of one part.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
-    codec: i64,
-    bytes: Bytes,
+    pub(crate) codec: i64,
+    pub(crate) bytes: Bytes,
 }
 
 impl EncodedBody {
@@ -73,7 +72,7 @@ impl Part {
     }
 }
 
-crate::engine::from_row!(Part { codec, bytes });
+from_row!(Part { codec, bytes });
 
 impl FromColumns for Part {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
@@ -81,66 +80,41 @@ impl FromColumns for Part {
     }
 }
 
-/// A table with the columns `id`, `codec` and `bytes`. Declared with [`body_table!`].
-pub(crate) struct BodyTable {
-    pub(crate) insert: Statement,
-    pub(crate) select: Statement,
-    pub(crate) delete: Statement,
+/// A table of parts.
+#[derive(Clone, Copy)]
+pub(crate) enum BodyTable {
+    Events,
+    /// Holds the parts after the first, which is stored with the message's payload.
+    Messages,
 }
-
-/// Builds the [`BodyTable`] with the given name.
-macro_rules! body_table {
-    ($table:literal) => {{
-        use $crate::engine::dialect::Conflict;
-        use $crate::engine::statement::Statement;
-        $crate::body::BodyTable {
-            insert: Statement::insert(concat!($table, " (id, codec, bytes)"), Conflict::Fail),
-            select: Statement::select(
-                "(id)",
-                concat!(
-                    "SELECT part.id, codec, bytes FROM requested {join} ",
-                    $table,
-                    " AS part ON part.id = requested.id"
-                ),
-            ),
-            delete: Statement::delete($table, "id"),
-        }
-    }};
-}
-pub(crate) use body_table;
 
 impl BodyTable {
     /// Inserts bodies, given with their owners' ordinals.
-    pub(crate) async fn insert(
-        &'static self,
-        connection: &mut Connection<'_>,
-        bodies: Vec<(i64, EncodedBody)>,
-    ) -> Result<(), sqlx::Error> {
-        let mut rows = Vec::with_capacity(bodies.len());
-        for (owner, body) in bodies {
-            rows.extend(body.into_parts().map(|(position, part)| (owner * PARTS_MAX + position, part)));
-        }
-        self.insert.write(connection, rows, |values, (id, part)| Part::bind(values.push(id), Some(part))).await
+    pub(crate) fn insert(self, connection: &mut Connection<'_>, bodies: Vec<(i64, EncodedBody)>) {
+        let parts =
+            |(owner, body): (i64, EncodedBody)| body.into_parts().map(move |part| self.insert_part(owner, part));
+        connection.buffer(bodies.into_iter().flat_map(parts));
     }
 
     /// Inserts all parts but the first, which it returns for the caller to store in the owner's row.
-    pub(crate) async fn insert_rest(
-        &'static self,
-        connection: &mut Connection<'_>,
-        owner: i64,
-        body: EncodedBody,
-    ) -> Result<Option<Part>, sqlx::Error> {
-        let mut parts = body.into_parts().map(|(position, part)| (owner * PARTS_MAX + position, part));
+    pub(crate) fn insert_rest(self, connection: &mut Connection<'_>, owner: i64, body: EncodedBody) -> Option<Part> {
+        let mut parts = body.into_parts();
         let first = parts.next().map(|(_, part)| part);
-        self.insert
-            .write(connection, parts.collect(), |values, (id, part)| Part::bind(values.push(id), Some(part)))
-            .await?;
-        Ok(first)
+        connection.buffer(parts.map(|part| self.insert_part(owner, part)));
+        first
+    }
+
+    fn insert_part(self, owner: i64, (position, Part { codec, bytes }): (i64, Part)) -> Query {
+        let id = owner * PARTS_MAX + position;
+        match self {
+            Self::Events => query!("INSERT INTO event_body (id, codec, bytes) VALUES {batch}", id, codec, bytes),
+            Self::Messages => query!("INSERT INTO message_body (id, codec, bytes) VALUES {batch}", id, codec, bytes),
+        }
     }
 
     /// Returns the whole body, given its decoded first part. Most bodies have no other, and need no query.
     pub(crate) async fn complete(
-        &'static self,
+        self,
         connection: &mut Connection<'_>,
         owner: i64,
         length: u64,
@@ -149,9 +123,11 @@ impl BodyTable {
         if first.len() as u64 == length {
             return Ok(first);
         }
-        let ids = part_ids(owner, length).skip(1).collect();
-        let mut rest: Vec<(i64, Part)> =
-            self.select.fetch(connection, ids, Values::bind_one, FromColumns::read).await?;
+        let parts = part_ids(owner, length).skip(1).map(|id| match self {
+            Self::Events => query!("SELECT id, codec, bytes FROM {batch} {join} event_body ON id = :id", id),
+            Self::Messages => query!("SELECT id, codec, bytes FROM {batch} {join} message_body ON id = :id", id),
+        });
+        let mut rest: Vec<(i64, Part)> = connection.query(parts).await?.all(columns!(id, part))?;
         rest.sort_unstable_by_key(|(id, _)| *id);
         let mut body = Vec::from(first);
         body.reserve_exact(rest.len() * PART_BYTES);
@@ -165,13 +141,13 @@ impl BodyTable {
     }
 
     /// Deletes bodies, given by their owners' ordinals and their lengths.
-    pub(crate) async fn delete(
-        &'static self,
-        connection: &mut Connection<'_>,
-        bodies: Vec<(i64, u64)>,
-    ) -> Result<(), sqlx::Error> {
-        let ids = bodies.into_iter().flat_map(|(owner, length)| part_ids(owner, length)).collect();
-        self.delete.write(connection, ids, Values::bind_one).await
+    pub(crate) fn delete(self, connection: &mut Connection<'_>, bodies: Vec<(i64, u64)>) {
+        connection.buffer(bodies.into_iter().flat_map(|(owner, length)| part_ids(owner, length)).map(
+            |id| match self {
+                Self::Events => query!("DELETE FROM event_body WHERE id IN {batch}", id),
+                Self::Messages => query!("DELETE FROM message_body WHERE id IN {batch}", id),
+            },
+        ));
     }
 }
 

@@ -63,7 +63,7 @@ pub struct CentralClaimScheduler {
     unconfirmed: UnconfirmedClaims,
     empty: EmptyClasses,
     /// Whether a class was marked empty although other hosts held some of its rows.
-    outrun: bool,
+    is_contended: bool,
     metrics: ClaimMetrics,
 }
 
@@ -98,7 +98,7 @@ pub enum Tick {
         rows: u32,
     },
     /// The batch was short because other hosts held rows or the shared budget. They may not claim all of those rows.
-    Outrun {
+    Contended {
         /// Number of rows claimed.
         rows: u32,
     },
@@ -131,7 +131,7 @@ impl CentralClaimScheduler {
             rotation: Rotation::default(),
             empty: EmptyClasses::NONE,
             unconfirmed: UnconfirmedClaims::default(),
-            outrun: false,
+            is_contended: false,
             metrics,
         };
         scheduler.set_health(StoreHealth::Healthy);
@@ -324,10 +324,14 @@ impl CentralClaimScheduler {
     /// Marks the classes of `shape` empty after a short batch. The set is reset once it contains all classes.
     fn mark_drained(&mut self, shape: Shape, rows: u32, at: Duration) -> Tick {
         self.empty.mark(shape.classes(), at);
-        self.outrun |= self.executors.shares(shape).was_outrun();
+        self.is_contended |= self.executors.shares(shape).was_contended();
         if self.empty.covers(QueueClasses::ALL) {
             self.empty = EmptyClasses::NONE;
-            return if std::mem::take(&mut self.outrun) { Tick::Outrun { rows } } else { Tick::Drained { rows } };
+            return if std::mem::take(&mut self.is_contended) {
+                Tick::Contended { rows }
+            } else {
+                Tick::Drained { rows }
+            };
         }
         Tick::ShapeDrained { rows }
     }
@@ -392,7 +396,7 @@ impl CentralClaimScheduler {
                 self.watcher.wait_for_work(now, &self.handle).await;
                 return WakeReason::Work;
             }
-            Tick::Outrun { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
+            Tick::Contended { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
             Tick::NothingLoaded => self.handle.notified().await,
             Tick::StaleOnly { reason: StaleOnlyReason::Degraded | StaleOnlyReason::Pool, .. } => {
                 self.wait_while_degraded().await;

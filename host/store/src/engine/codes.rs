@@ -114,7 +114,7 @@ const FRAGMENTS: &[(&str, &str)] = &[
 ];
 
 /// Returns the SQL for the placeholder `{name}`.
-pub(super) const fn constant(name: &str) -> Option<&'static str> {
+pub(crate) const fn constant(name: &str) -> Option<&'static str> {
     let mut index = 0;
     while index < CODES.len() + FRAGMENTS.len() {
         let (known, sql) = if index < CODES.len() { CODES[index] } else { FRAGMENTS[index - CODES.len()] };

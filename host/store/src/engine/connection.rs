@@ -32,6 +32,9 @@ pub(crate) struct Connection<'c> {
     /// Position in `buffered` of the query for `time`.
     time_query: Option<usize>,
     time: Option<Timestamp>,
+    /// The text of every statement that was sent.
+    #[cfg(test)]
+    pub(crate) sent: Vec<String>,
 }
 
 enum Target<'c> {
@@ -50,7 +53,14 @@ impl<'c> Connection<'c> {
     }
 
     fn new(target: Target<'c>) -> Self {
-        Self { target, buffered: Vec::new(), time_query: None, time: None }
+        Self {
+            target,
+            buffered: Vec::new(),
+            time_query: None,
+            time: None,
+            #[cfg(test)]
+            sent: Vec::new(),
+        }
     }
 }
 
@@ -197,11 +207,11 @@ impl Connection<'_> {
         Ok(self.run(Vec::new()).await.map(drop)?)
     }
 
-    /// Executes a script verbatim. It must not contain stored data, because its errors are not redacted.
-    pub(crate) async fn execute_raw(&mut self, sql: &str) -> Result<(), sqlx::Error> {
+    /// Executes a script, such as a migration, without translating it. Its errors are not redacted.
+    pub(crate) async fn execute_raw(&mut self, sql: &'static str) -> Result<(), sqlx::Error> {
         self.flush().await?;
         match &mut self.target {
-            Target::Sqlite(connection) => connection.execute(sqlx::raw_sql(AssertSqlSafe(sql))).await.map(drop),
+            Target::Sqlite(connection) => connection.execute(sqlx::raw_sql(sql)).await.map(drop),
             Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
     }
@@ -248,6 +258,8 @@ impl Connection<'_> {
             let mut all: Vec<Command<'a>> = std::mem::take(&mut self.buffered);
             let (buffered, clock) = (all.len(), self.time_query.take());
             all.extend(commands);
+            #[cfg(test)]
+            self.sent.extend(all.iter().map(|command| command.text().to_owned()));
             let mut outputs = match &mut self.target {
                 Target::Sqlite(connection) => run_sqlite(connection, all).await?,
                 Target::Server(session) => session.run(all).await?,

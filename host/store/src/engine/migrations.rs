@@ -11,7 +11,8 @@ use sqlx::mysql::MySqlDatabaseError;
 
 use super::connection::Connection;
 use super::dialect::Engine;
-use super::values::values;
+use super::row::columns;
+use super::sql::{Query, query};
 use crate::StoreError;
 
 /// One change to the schema, with a script for each engine.
@@ -43,20 +44,22 @@ const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (versi
 /// How one engine migrates.
 struct Dialect {
     script: fn(&Migration) -> &'static str,
-    list_tables: &'static str,
+    list_tables: fn() -> Query,
     /// Begins a transaction and waits for other migrators. `None` if DDL is not transactional.
     begin_exclusive: Option<&'static str>,
 }
 
 const SQLITE: Dialect = Dialect {
     script: |migration| migration.sqlite,
-    list_tables: "SELECT name FROM sqlite_schema WHERE type = 'table'",
+    list_tables: || query!("SELECT name FROM sqlite_schema WHERE type = 'table'"),
     begin_exclusive: Some("BEGIN IMMEDIATE"),
 };
 
 const MYSQL: Dialect = Dialect {
     script: |migration| migration.mysql,
-    list_tables: "SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()",
+    list_tables: || {
+        query!("SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()")
+    },
     begin_exclusive: None,
 };
 
@@ -64,7 +67,7 @@ const MYSQL: Dialect = Dialect {
 /// running hosts queue behind DDL that is itself waiting for a table.
 const POSTGRES: Dialect = Dialect {
     script: |migration| migration.postgres,
-    list_tables: "SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()",
+    list_tables: || query!("SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()"),
     begin_exclusive: Some(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; \
          SET LOCAL idle_in_transaction_session_timeout = '60s'; SELECT pg_advisory_xact_lock(1180852601); \
@@ -123,8 +126,11 @@ pub(crate) async fn compare(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
 ) -> Result<MigrationReport, MigrationError> {
-    let sql = "SELECT coalesce(max(version * finished), 0), coalesce(max(compatible_from), 0) FROM schema_migration";
-    let (version, required): (i64, i64) = connection.read_one(sql, values![]).await?;
+    let history = query!(
+        "SELECT coalesce(max(version * finished), 0) AS version, coalesce(max(compatible_from), 0) AS required
+        FROM schema_migration"
+    );
+    let (version, required): (i64, i64) = connection.query(history).await?.one(columns!(version, required))?;
     let supported = migrations.last().map_or(0, |migration| migration.version);
     if required > supported {
         return Err(MigrationError::Incompatible { required, supported });
@@ -140,8 +146,7 @@ fn report(migrations: &[Migration], from: i64) -> MigrationReport {
 
 /// Returns the names of all tables in the database.
 pub(crate) async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, sqlx::Error> {
-    let sql = dialect(connection.engine()).list_tables;
-    connection.read_all(sql, values![]).await
+    connection.query_all((dialect(connection.engine()).list_tables)()).await
 }
 
 /// Reports what [`run`] would do.
@@ -182,18 +187,22 @@ pub(crate) async fn run(
             continue;
         }
         tracing::info!(version, description, "applying schema migration");
-        let progress = format!("SELECT statements FROM schema_migration WHERE version = {version}");
-        let resume_at: Option<i64> = connection.read_optional(&progress, values![]).await?;
+        let progress = query!("SELECT statements FROM schema_migration WHERE version = :version", version);
+        let resume_at: Option<i64> = connection.query_optional(progress).await?;
         if resume_at.is_none() {
-            let start = format!("INSERT INTO schema_migration VALUES ({version}, {compatible_from}, 0, 0)");
-            connection.execute_raw(&start).await?;
+            let start = query!(
+                "INSERT INTO schema_migration VALUES (:version, :compatible_from, 0, 0)",
+                version,
+                compatible_from
+            );
+            connection.modify(start).await?;
         }
         let script = (dialect.script)(migration);
         match dialect.begin_exclusive {
             Some(_) => connection.execute_raw(script).await?,
             None => apply_stepwise(connection, version, script, resume_at).await?,
         }
-        connection.execute_raw(&format!("UPDATE schema_migration SET finished = 1 WHERE version = {version}")).await?;
+        connection.modify(query!("UPDATE schema_migration SET finished = 1 WHERE version = :version", version)).await?;
     }
     connection.execute_raw(if dialect.begin_exclusive.is_some() { "COMMIT" } else { "DO RELEASE_ALL_LOCKS()" }).await?;
     Ok(report)
@@ -204,8 +213,8 @@ async fn lock_session(connection: &mut Connection<'_>) -> Result<(), sqlx::Error
     // The timeouts serve the same purposes as on PostgreSQL.
     connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
     // Lock names are server-wide and limited to 64 characters.
-    let lock = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
-    while connection.read_one::<i64>(lock, values![]).await? == 0 {
+    const LOCK: &str = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
+    while connection.query_one::<i64>(query!(LOCK)).await? == 0 {
         tracing::info!("waiting for another host to finish migrating the schema");
     }
     Ok(())
@@ -218,7 +227,7 @@ async fn lock_session(connection: &mut Connection<'_>) -> Result<(), sqlx::Error
 async fn apply_stepwise(
     connection: &mut Connection<'_>,
     version: i64,
-    script: &str,
+    script: &'static str,
     resume_at: Option<i64>,
 ) -> Result<(), sqlx::Error> {
     for (index, statement) in (0_i64..).zip(script.trim_end().split_inclusive(";\n")) {
@@ -230,8 +239,9 @@ async fn apply_stepwise(
             Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}
             result => result?,
         }
-        let record = format!("UPDATE schema_migration SET statements = {} WHERE version = {version}", index + 1);
-        connection.execute_raw(&record).await?;
+        let record =
+            query!("UPDATE schema_migration SET statements = :index + 1 WHERE version = :version", index, version);
+        connection.modify(record).await?;
         connection.execute_raw("COMMIT").await?;
     }
     Ok(())

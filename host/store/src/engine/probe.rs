@@ -1,6 +1,6 @@
 //! Startup probes that verify a server's transaction semantics, using two sessions and a scratch row.
 //!
-//! The probes use the same statement shapes as the store, because TiDB honours a lock in some shapes only.
+//! The probes use the same forms of statement as the store, because TiDB honours a lock in some forms only.
 //!
 //! | property | if it does not hold |
 //! |---|---|
@@ -14,22 +14,12 @@
 use super::connection::{CommitError, Connection};
 use super::dialect::{Engine, Lock};
 use super::errors::{self, Class, is_conflict};
-use super::row::FromColumns;
-use super::statement::Statement;
-use super::values::{Values, values};
+use super::sql::query;
 use crate::StoreError;
 
-const SELECT: &str = "SELECT sequence.last FROM requested {join} sequence ON sequence.name = requested.name";
-
-static READ: Statement = Statement::select("(name)", SELECT);
-static LOCK: Statement = Statement::lock("(name)", SELECT, Lock::Update);
-static SHARE: Statement = Statement::lock("(name)", SELECT, Lock::Share);
-static SKIP: Statement = Statement::lock("(name)", SELECT, Lock::SkipLocked);
-
-static SET: Statement =
-    Statement::update("sequence", "last = probed.last", "probed (name, last)", "sequence.name = probed.name");
-
-const DELETE: &str = "DELETE FROM sequence WHERE name = ?";
+const SELECT: &str = "SELECT last FROM {batch} {join} sequence ON name = :name FOR UPDATE OF sequence";
+const SET: &str = "UPDATE sequence SET last = :last FROM {batch} WHERE name = :name";
+const DELETE: &str = "DELETE FROM sequence WHERE name = :name";
 
 /// Two sessions that contend for a scratch row in the `sequence` table.
 struct Probe<'c> {
@@ -45,10 +35,10 @@ struct Probe<'c> {
 /// [`StoreError::InvalidState`] if the server could lose data.
 pub(super) async fn probe<'c>(mut first: Connection<'c>, second: Connection<'c>) -> Result<Engine, StoreError> {
     // Other hosts may be probing concurrently.
-    let unique = if first.engine() == Engine::Postgres { "SELECT txid_current()" } else { "SELECT CONNECTION_ID()" };
-    let row = format!("probe-{}", first.read_one::<String>(unique, values![]).await?);
-    first.write(DELETE, values![row.as_str()]).await?;
-    first.execute("INSERT INTO sequence (name, last) VALUES (?, 0)", values![row.as_str()]).await?;
+    let unique = first.engine().unless_mysql(query!("SELECT txid_current()"), query!("SELECT CONNECTION_ID()"));
+    let row = format!("probe-{}", first.query_one::<String>(unique).await?);
+    first.buffer(query!(DELETE, name = row.as_str()));
+    first.modify(query!("INSERT INTO sequence (name, last) VALUES (:name, 0)", name = row.as_str())).await?;
     let mut probe = Probe { first, second, row };
     let engine = probe.run().await;
     let cleanup = probe.cleanup().await;
@@ -59,11 +49,11 @@ impl Probe<'_> {
     async fn run(&mut self) -> Result<Engine, StoreError> {
         require(self.counts_matched_rows().await?, "statements do not report the number of matched rows")?;
         require(self.is_atomic().await?, "a failed transaction keeps its writes; use InnoDB tables")?;
-        require(self.blocks_writers(&LOCK).await?, "row locks do not block other writers")?;
+        require(self.blocks_writers(Lock::Update).await?, "row locks do not block other writers")?;
         require(self.locks_latest_version().await?, "locking reads return stale data")?;
         Ok(match self.first.engine() {
             Engine::MySql { shared_locks, skip_locked } => Engine::MySql {
-                shared_locks: shared_locks && optional(self.blocks_writers(&SHARE).await)?,
+                shared_locks: shared_locks && optional(self.blocks_writers(Lock::Share).await)?,
                 skip_locked: skip_locked && optional(self.skips_locked_rows().await)?,
             },
             engine @ (Engine::Sqlite | Engine::Postgres) => engine,
@@ -73,42 +63,43 @@ impl Probe<'_> {
     async fn cleanup(&mut self) -> Result<(), sqlx::Error> {
         self.second.rollback().await?;
         self.first.rollback().await?;
-        self.first.execute(DELETE, values![self.row.as_str()]).await.map(drop)
+        self.first.modify(query!(DELETE, name = self.row.as_str())).await.map(drop)
     }
 
     async fn counts_matched_rows(&mut self) -> Result<bool, sqlx::Error> {
-        set(&mut self.first, &self.row, 0).await?;
+        set(&mut self.first, &self.row, 0);
         Ok(!conflicted(self.first.flush().await)?)
     }
 
     async fn is_atomic(&mut self) -> Result<bool, sqlx::Error> {
         self.first.begin();
-        set(&mut self.first, &self.row, 7).await?;
-        set(&mut self.first, "", 7).await?;
+        set(&mut self.first, &self.row, 7);
+        set(&mut self.first, "", 7);
         let stopped = match self.first.commit().await {
             Err(CommitError::BeforeCommit(error)) if is_conflict(&error) => true,
             result => result.map(|()| false)?,
         };
         self.first.rollback().await?;
-        Ok(stopped && get(&mut self.first, &READ, &self.row).await? == [0])
+        Ok(stopped && get(&mut self.first, Lock::None, &self.row).await? == [0])
     }
 
-    async fn blocks_writers(&mut self, lock: &'static Statement) -> Result<bool, sqlx::Error> {
+    async fn blocks_writers(&mut self, lock: Lock) -> Result<bool, sqlx::Error> {
         self.first.begin();
         get(&mut self.first, lock, &self.row).await?;
         self.second.begin();
-        let contend = "SELECT last FROM sequence WHERE name = ? FOR UPDATE NOWAIT";
-        let result = self.second.execute(contend, values![self.row.as_str()]).await;
+        let contend =
+            query!("SELECT last FROM sequence WHERE name = :name FOR UPDATE NOWAIT", name = self.row.as_str());
+        let result = self.second.query(contend).await;
         self.second.rollback().await?;
         conflicted(result)
     }
 
     async fn locks_latest_version(&mut self) -> Result<bool, sqlx::Error> {
         self.first.begin();
-        get(&mut self.first, &READ, &self.row).await?;
-        set(&mut self.second, &self.row, 2).await?;
+        get(&mut self.first, Lock::None, &self.row).await?;
+        set(&mut self.second, &self.row, 2);
         self.second.flush().await?;
-        match get(&mut self.first, &LOCK, &self.row).await {
+        match get(&mut self.first, Lock::Update, &self.row).await {
             Ok(current) => Ok(current == [2]),
             // MariaDB 11.6 and later report a conflict, which is safe because the transaction is retried.
             error => conflicted(error),
@@ -117,22 +108,19 @@ impl Probe<'_> {
 
     async fn skips_locked_rows(&mut self) -> Result<bool, sqlx::Error> {
         self.first.begin();
-        get(&mut self.first, &SKIP, &self.row).await?;
+        get(&mut self.first, Lock::SkipLocked, &self.row).await?;
         self.second.begin();
-        Ok(get(&mut self.second, &SKIP, &self.row).await?.is_empty())
+        Ok(get(&mut self.second, Lock::SkipLocked, &self.row).await?.is_empty())
     }
 }
 
-async fn set(connection: &mut Connection<'_>, row: &str, value: i64) -> Result<(), sqlx::Error> {
-    SET.write_exact(connection, vec![value], |values, value| {
-        values.push(row).push(value);
-    })
-    .await
+fn set(connection: &mut Connection<'_>, name: &str, last: i64) {
+    connection.buffer_exact(query!(SET, name, last));
 }
 
 /// Reads the row through a list of two keys, which the server cannot reduce to a point lookup.
-async fn get(connection: &mut Connection<'_>, query: &'static Statement, row: &str) -> Result<Vec<i64>, sqlx::Error> {
-    let mut found = query.fetch(connection, vec![row.to_owned(); 2], Values::bind_one, FromColumns::read).await?;
+async fn get(connection: &mut Connection<'_>, lock: Lock, name: &str) -> Result<Vec<i64>, sqlx::Error> {
+    let mut found = connection.query_all(vec![query!(SELECT, name).with_lock(lock); 2]).await?;
     found.dedup();
     Ok(found)
 }

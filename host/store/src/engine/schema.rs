@@ -8,9 +8,9 @@ use std::time::Duration;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _};
 
-use super::codes::sql;
 use super::connection::Connection;
 use super::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
+use super::sql::query;
 use crate::StoreError;
 
 pub(crate) const DATABASE_FILE: &str = "forebay.sqlite";
@@ -261,13 +261,13 @@ async fn quick_check(connection: &mut SqliteConnection, path: &Path) -> Result<(
 }
 
 async fn release_leases(connection: &mut SqliteConnection) -> Result<(), StoreError> {
+    let mut connection = Connection::sqlite(connection);
     // We hold the directory lock, so the previous owner has exited. Release its shards immediately.
-    sqlx::query("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL").execute(&mut *connection).await?;
-    // Expire its WorkItem leases too (`sort_key` is the expiry). The next claim takes them over with a new epoch.
-    sqlx::query(sql!("UPDATE work_item SET sort_key = 0 WHERE state = {processing} AND state IN ({claimable})"))
-        .execute(&mut *connection)
-        .await?;
-    Ok(())
+    connection.buffer(query!("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL"));
+    // Expire its WorkItem leases too. The next claim takes them over with a new epoch.
+    connection
+        .buffer(query!("UPDATE work_item SET sort_key = 0 WHERE state = {processing} AND state IN ({claimable})"));
+    Ok(connection.flush().await?)
 }
 
 /// SQLite result codes that point to the environment and not to corruption: PERM, BUSY, LOCKED, NOMEM, READONLY,

@@ -10,18 +10,25 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 use super::dialect::Engine;
-use super::row::FromColumns as _;
+use super::sql::query;
 use super::statement::ReadBatch;
-use super::values::values;
 
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
 
-/// A row can create up to two lanes: its source lane and its route's route lane.
+/// A row can create up to two lanes: its source lane and its route lane.
 const LANES_PER_ROW: i64 = 2;
 
 /// Row names in the `sequence` table.
 const NAMES: [&str; 5] = ["receipt", "event", "lane", "message", "replay"];
+
+const LAST: &str = "SELECT last FROM sequence WHERE name = :name";
+
+/// Selects the largest stored value of each sequence, in a column of the same name.
+const STORED: &str = "
+    SELECT (SELECT max(ordinal) FROM receipt) AS receipt, (SELECT max(ordinal) FROM event) AS event,
+        (SELECT max(id) FROM lane) AS lane, (SELECT max(ordinal) FROM message) AS message,
+        (SELECT max(0, (15 - min(ordinal)) / 16) FROM work_item) AS replay";
 
 /// The ordinal allocators of a host. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -90,15 +97,12 @@ impl Sequences {
     }
 
     async fn from_max_ordinals(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
-        let sql = "SELECT (SELECT max(ordinal) FROM receipt), (SELECT max(ordinal) FROM event), \
-                    (SELECT max(id) FROM lane), (SELECT max(ordinal) FROM message), \
-                    (SELECT max(0, (15 - min(ordinal)) / 16) FROM work_item)";
-        let range_after = |last: Option<i64>| Range { last: last.unwrap_or(0), end: i64::MAX };
-        let ((receipt, event, lane), (message, replay)) = connection.read_one(sql, values![]).await?;
-        let mut ranges = [receipt, event, lane, message, replay].map(range_after);
-        for (name, range) in NAMES.into_iter().zip(&mut ranges) {
-            range.last =
-                range.last.max(connection.read_one("SELECT last FROM sequence WHERE name = ?", values![name]).await?);
+        let stored = connection.query(query!(STORED)).await?;
+        let stored =
+            stored.one(|row| NAMES.iter().map(|name| row.get(name)).collect::<Result<Vec<Option<i64>>, _>>())?;
+        let mut ranges = [Range { last: 0, end: i64::MAX }; NAMES.len()];
+        for (index, name) in NAMES.into_iter().enumerate() {
+            ranges[index].last = stored[index].unwrap_or(0).max(connection.query_one(query!(LAST, name)).await?);
         }
         let sequences = Self::default();
         sequences.0.state.lock().ranges = ranges;
@@ -106,14 +110,17 @@ impl Sequences {
     }
 
     /// Keeps the ordinals allocated so far from being reused, even if the newest rows are deleted.
-    pub(crate) async fn persist(&self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+    pub(crate) fn persist(&self, connection: &mut Connection<'_>) {
         if !connection.engine().is_server() {
             let ranges = self.0.state.lock().ranges;
             for (name, range) in NAMES.into_iter().zip(ranges) {
-                connection.write("UPDATE sequence SET last = ? WHERE name = ?", values![range.last, name]).await?;
+                connection.buffer(query!(
+                    "UPDATE sequence SET last = :last WHERE name = :name",
+                    name,
+                    last = range.last
+                ));
             }
         }
-        Ok(())
     }
 
     /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.
@@ -201,9 +208,9 @@ async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block:
     let (mut reads, mut ends) = (ReadBatch::new(connection.engine()), Vec::new());
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.
-        reads.push_sql("UPDATE sequence SET last = last + ? WHERE name = ?", values![block, name]);
-        ends.push(reads.push_sql("SELECT last FROM sequence WHERE name = ?", values![name]));
+        reads.add(query!("UPDATE sequence SET last = last + :block WHERE name = :name", name, block));
+        ends.push(reads.add(query!(LAST, name)));
     }
     let results = reads.commit(connection).await?;
-    ends.into_iter().map(|end| results.decode(end, i64::read)?.pop().ok_or(sqlx::Error::RowNotFound)).collect()
+    ends.into_iter().map(|end| results.read(end)?.pop().ok_or(sqlx::Error::RowNotFound)).collect()
 }

@@ -10,10 +10,11 @@ use std::time::Duration;
 use super::dialect::Engine;
 use super::migrations::{self, MIGRATIONS, MigrationReport};
 use super::probe;
+use super::row::Row;
 use super::session::{Session, SessionOptions};
+use super::sql::query;
 use super::timeouts::TransactionTimeouts;
 use super::url::DatabaseUrl;
-use super::values::values;
 use crate::StoreError;
 
 /// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
@@ -102,8 +103,9 @@ impl Server {
             let mut session = session(url).await?;
             let names = MYSQL_SETTINGS.map(|(name, _)| name);
             let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "optimizer_switch"]].concat();
-            let sql = format!("SHOW VARIABLES WHERE Variable_name IN ('{}')", names.join("', '"));
-            variables.extend(session.connection().read_all::<(String, Option<String>)>(&sql, values![]).await?);
+            let queries = names.into_iter().map(|name| query!("SHOW VARIABLES WHERE Variable_name = :name", name));
+            let decode = |row: &Row| Ok((row.get::<String>("Variable_name")?, row.get::<Option<String>>("Value")?));
+            variables.extend(session.connection().query(queries).await?.all(decode)?);
             session.close().await;
         }
         Ok(Self { url: url.clone(), engine: url.engine(), variables, timeouts: REPAIR_TIMEOUTS })

@@ -3,12 +3,9 @@
 use bytes::Bytes;
 use forebay_core::model::ids::MessageId;
 
-use crate::body::{BodyTable, PART_BYTES, body_table};
+use crate::body::{BodyTable, PART_BYTES};
 use crate::engine::connection::Connection;
 use crate::engine::values::values;
-
-/// The parts after the first.
-pub(crate) static OVERFLOW: BodyTable = body_table!("message_body");
 
 const LENGTH: &str = "SELECT payload.ordinal, payload.body_bytes FROM message \
      {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?";
@@ -21,7 +18,7 @@ pub(crate) async fn complete(
 ) -> Result<(), sqlx::Error> {
     if body.len() == PART_BYTES {
         let (ordinal, length) = connection.read_one(LENGTH, values![id]).await?;
-        *body = OVERFLOW.complete(connection, ordinal, length, std::mem::take(body)).await?;
+        *body = BodyTable::Messages.complete(connection, ordinal, length, std::mem::take(body)).await?;
     }
     Ok(())
 }

@@ -7,9 +7,9 @@ use std::collections::HashSet;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 
+use super::send;
 use super::sequencer::{self, Pending};
-use super::{bodies, send};
-use crate::body::{EncodedBody, Part};
+use crate::body::{BodyTable, EncodedBody, Part};
 use crate::engine::dialect::Conflict;
 use crate::engine::row::FromColumns;
 use crate::engine::statement::Statement;
@@ -131,8 +131,7 @@ async fn insert(tx: &mut Transaction<'_>, sequenced: Vec<SequencedMessage>) -> R
         let content_type = std::mem::take(&mut message.content_type);
         let headers = std::mem::take(&mut message.headers);
         let body = std::mem::take(&mut message.body);
-        let first =
-            bodies::OVERFLOW.insert_rest(&mut tx.connection, sequenced.ordinal, EncodedBody::new(&body)).await?;
+        let first = BodyTable::Messages.insert_rest(&mut tx.connection, sequenced.ordinal, EncodedBody::new(&body));
         payloads.push((
             sequenced.ordinal,
             key,

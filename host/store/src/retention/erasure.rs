@@ -290,7 +290,7 @@ async fn record_progress(
     events: &[TenantName],
     messages: &[TenantName],
 ) -> Result<(), sqlx::Error> {
-    tx.sequences.persist(&mut tx.connection).await?;
+    tx.sequences.persist(&mut tx.connection);
     let bind = |values: &mut Values, (name, deleted_at): (TenantName, Timestamp)| {
         let count = |owners: &[TenantName]| owners.iter().filter(|owner| **owner == name).count() as u64;
         values.push(&name).push(deleted_at).push(count(events)).push(count(messages));

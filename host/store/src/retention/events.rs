@@ -7,6 +7,7 @@ use forebay_core::model::retention::RetentionCutoffs;
 
 use super::items::{self, Item, decode_item, item_columns};
 use super::{DeletedRows, ReadMode, sorted_unique};
+use crate::body::BodyTable;
 use crate::compat::ownership;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
@@ -14,7 +15,6 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::transaction::{Transaction, check_row_count};
-use crate::work::events::BODIES;
 use crate::work::materialize::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
 const EVENTS: &str = "SELECT event.ordinal, event.id, event.receipt, event.body_bytes FROM requested {join} event ON event.ordinal = requested.ordinal";
@@ -111,7 +111,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let ordinals: Vec<i64> = candidates.iter().map(|event| event.ordinal).collect();
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
-    BODIES.delete(&mut tx.connection, bodies).await?;
+    BodyTable::Events.delete(&mut tx.connection, bodies);
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
     ownership::DELETE.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     DELETE_DUPLICATES.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;

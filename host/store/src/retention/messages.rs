@@ -11,6 +11,7 @@ use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 
 use super::items::{self, Item, decode_item, item_columns};
 use super::{DeletedRows, ReadMode, sorted_unique};
+use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
@@ -18,7 +19,6 @@ use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
 use crate::flows::timers;
-use crate::messages::bodies;
 use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
 
@@ -146,7 +146,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     timers::DELETE_BY_MESSAGE.write(&mut tx.connection, actions, Values::bind_one).await?;
     let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
     let large = large.map(|message| (message.ordinal, message.bytes)).collect();
-    bodies::OVERFLOW.delete(&mut tx.connection, large).await?;
+    BodyTable::Messages.delete(&mut tx.connection, large);
     let work_items = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
     let expected = ordinals.len();
     DELETE_ATTEMPTS.write(&mut tx.connection, with_failures, Values::bind_one).await?;

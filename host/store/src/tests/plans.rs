@@ -3,21 +3,18 @@
 use expect_test::{Expect, expect};
 
 use super::*;
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{Query, explainable};
 use crate::packs;
-use crate::work::{claiming, drain, fairness, finalize, handoff, lane, projection, promotion, supersede};
+use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
 
 /// Returns the plan steps that access tables, omitting value lists and sorts.
 async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
-    let explain = format!("EXPLAIN QUERY PLAN {sql}");
-    let mut nulls = values![];
-    nulls.pad(sql.matches('?').count() + sql.matches("{limit}").count());
-    let rows: Vec<(i64, i64, i64, String)> = raw.connection().read_all(&explain, nulls).await.unwrap();
-    let steps = rows.into_iter().map(|(_, _, _, step)| step);
+    // SQLite treats the unbound parameters as NULL.
+    let explain = Query::unchecked(&format!("EXPLAIN QUERY PLAN {}", explainable(sql)));
+    let steps: Vec<String> = raw.connection().query(explain).await.unwrap().all(|row| row.get("detail")).unwrap();
     let tables = ["work_item", "waiting", "lane", "work_item_counter"];
     let mut steps: Vec<String> =
-        steps.filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
+        steps.into_iter().filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
     steps.dedup();
     steps
 }
@@ -25,77 +22,59 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
 // CLM-9
 #[tokio::test]
 async fn queue_statements_use_indexes() {
-    let engine = Engine::Sqlite;
-    let batch_sql = |statement: &'static Statement| statement.sql(engine, 32);
     let statements: [(&str, &str, Expect); 12] = [
         (
             "claim: candidates",
-            claiming::READY,
+            candidate::READY,
             expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
         (
             "claim: due",
-            claiming::DUE,
+            candidate::EXPIRED,
             expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND sort_key<?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
-        (
-            "claim: lease",
-            batch_sql(&claiming::ACQUIRE),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
+        ("claim: lease", claiming::ACQUIRE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         (
             "claim: bounds",
-            claiming::BOUNDS,
+            candidate::BOUNDS,
             expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=?)
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"#]],
         ),
         (
             "finish: load",
-            batch_sql(&finalize::LOAD),
+            finalize::LOAD,
             expect![[r#"
                 SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)
                 SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
-        (
-            "finish: update",
-            batch_sql(&finalize::FINALIZE),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
-        (
-            "renew",
-            batch_sql(&finalize::RENEW),
-            expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"],
-        ),
+        ("finish: update", finalize::FINALIZE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("renew", finalize::RENEW, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
         (
             "renew: read back",
-            batch_sql(&finalize::SELECT_OWNED),
+            finalize::SELECT_OWNED,
             expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"],
         ),
         (
             "promote: route lanes",
-            batch_sql(&promotion::ROUTE_SUCCESSORS),
+            promotion::ROUTE_SUCCESSORS,
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
             SEARCH waiting USING INDEX work_item_waiting_route (waiting_route=? AND lane_ordinal>?)"#]],
         ),
         (
             "promote: source lanes",
-            batch_sql(&promotion::SOURCE_SUCCESSORS),
+            promotion::SOURCE_SUCCESSORS,
             expect![[r#"
             SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)
             SEARCH waiting USING INDEX work_item_waiting_source (waiting_source=? AND lane_ordinal>?)"#]],
         ),
-        (
-            "promote: blockers",
-            batch_sql(&promotion::SET_BLOCKERS),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
-        ("promote: heads", batch_sql(&lane::SAVE), expect!["SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("promote: blockers", promotion::SET_BLOCKERS, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("promote: heads", lane::SAVE, expect!["SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"]),
     ];
     assert_plans(statements).await;
 }
@@ -103,7 +82,6 @@ async fn queue_statements_use_indexes() {
 // CLM-9
 #[tokio::test]
 async fn handoff_projection_and_drain_use_indexes() {
-    let batch_sql = |statement: &'static Statement| statement.sql(Engine::Sqlite, 32);
     let statements: [(&str, &str, Expect); 7] = [
         (
             "handoff: waiters",
@@ -114,29 +92,13 @@ async fn handoff_projection_and_drain_use_indexes() {
         ),
         (
             "projection: queued",
-            batch_sql(&projection::QUEUED),
+            projection::QUEUED,
             expect!["SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)"],
         ),
-        (
-            "supersede",
-            batch_sql(&supersede::SUPERSEDE),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
-        (
-            "drain: load",
-            crate::engine::explainable(drain::LOAD),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
-        (
-            "drain: move",
-            crate::engine::explainable(drain::MOVE),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
-        (
-            "drain: dead-letter",
-            crate::engine::explainable(drain::MARK_DEAD),
-            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
-        ),
+        ("supersede", supersede::SUPERSEDE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("drain: load", drain::LOAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("drain: move", drain::MOVE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("drain: dead-letter", drain::MARK_DEAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         (
             "serving generations",
             packs::SERVING,
@@ -156,7 +118,7 @@ async fn tenant_reads_use_claim_index() {
     let rows = expect![[r#"
             SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=?)
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]];
-    let statements = [("search", fairness::TENANTS_AFTER, search), ("rows", fairness::TENANT_ROWS, rows)];
+    let statements = [("search", candidate::TENANTS_AFTER, search), ("rows", candidate::READY_OF_TENANT, rows)];
     assert_plans(statements).await;
 }
 

@@ -1,4 +1,4 @@
-//! API for schedulers and workers: claiming WorkItems and renewing leases. The claim transaction is in `claiming`.
+//! API for schedulers and executors: claiming WorkItems and renewing leases. The claim transaction is in `claiming`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,13 +8,10 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClasses;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkType;
 
 use super::shares::TenantShares;
-use crate::engine::codes::sql;
-use crate::engine::connection::database_now;
-use crate::engine::row::Sum;
-use crate::engine::values::values;
+use crate::engine::{Sum, columns, database_now, query};
 use crate::transaction::Scope;
 use crate::{Store, StoreError};
 
@@ -90,13 +87,10 @@ impl Store {
     /// unknown outcome.
     pub async fn find_claimed(&self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
         let mut reader = self.reader().await?;
-        let mut claimed = Vec::new();
-        for scope in scopes(request) {
-            let mut values = scope.values();
-            values.push(request.lease);
-            claimed.extend(reader.connection().read_all::<(WorkItemId, u32)>(BY_LEASE_TOKEN, values).await?);
-        }
-        Ok(claimed)
+        let queries = scopes(request).into_iter().map(|Scope { pack, work_type, generation }| {
+            query!(BY_LEASE_TOKEN, pack = &pack, work_type, generation, lease = request.lease)
+        });
+        Ok(reader.connection().query(queries).await?.all(columns!(id, epoch))?)
     }
 
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is
@@ -105,8 +99,8 @@ impl Store {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
-        let values = values![now, pack, pack, WorkState::Processing];
-        let (Sum(rows), stale) = connection.read_one(PROCESSING_ROWS, values).await?;
+        let (Sum(rows), stale) =
+            connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
         Ok(ProcessingRows { rows, stale })
     }
 
@@ -120,40 +114,44 @@ impl Store {
         let mut connection = reader.connection();
         let database_now = database_now(&mut connection, self.lease_clock).await?;
         let offset_ms = database_now.map_or(0, |now| now.as_millis() - from.as_millis());
-        let values = values![from.as_millis() + offset_ms, pack];
-        let at: Option<Timestamp> = connection.read_one(NEXT_CLAIMABLE, values).await?;
+        let from = from.as_millis() + offset_ms;
+        let at: Option<Timestamp> = connection.query_one(query!(NEXT_CLAIMABLE, pack, from)).await?;
         Ok(at.map(|at| Timestamp::from_millis(at.as_millis() - offset_ms)))
     }
 }
 
 /// Finds one scope's processing rows by lease token, using the claim index.
-const BY_LEASE_TOKEN: &str = sql!(
-    "SELECT id, epoch FROM work_item WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = {processing} \
-    AND queue_class IN ({any_class}) AND lease_token = ?"
-);
+const BY_LEASE_TOKEN: &str = "
+    SELECT id, epoch FROM work_item
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state IN ({claimable})
+        AND state = {processing} AND queue_class IN ({any_class}) AND lease_token = :lease";
 
 /// Sums the counter stripes, and counts expired leases with one short range of the claim index per scope and queue
-/// class. A lease is valid through its last millisecond. The casts are needed because `sum` returns a decimal on MySQL.
-const PROCESSING_ROWS: &str = sql!(
-    "SELECT coalesce(sum(count), 0), (SELECT coalesce(sum((SELECT count(*) FROM work_item \
-    WHERE work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
-    AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = {processing} \
-    AND work_item.queue_class = class.code AND work_item.ready_tenant = '' AND work_item.sort_key < ?)), 0) \
-    FROM (SELECT pack, work_type, generation FROM work_item_counter WHERE pack = ? AND state = {processing} \
-    GROUP BY pack, work_type, generation) AS scope \
-    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) \
-    FROM work_item_counter WHERE pack = ? AND state = ?"
-);
+/// class. A lease is valid through its last millisecond.
+const PROCESSING_ROWS: &str = "
+    SELECT coalesce(sum(count), 0) AS total, (
+        SELECT coalesce(sum((
+            SELECT count(*) FROM work_item
+            WHERE pack = scope.pack AND work_type = scope.work_type AND generation = scope.generation
+                AND state IN ({claimable}) AND state = {processing} AND queue_class = class.code
+                AND ready_tenant = '' AND sort_key < :now)), 0)
+        FROM (
+            SELECT pack, work_type, generation FROM work_item_counter WHERE pack = :pack AND state = {processing}
+            GROUP BY pack, work_type, generation) AS scope
+        CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) AS stale
+    FROM work_item_counter WHERE pack = :pack AND state = {processing}";
 
-/// Finds the earliest `sort_key` from a given time among delayed and processing rows. Takes one index seek per counter row
-/// and queue class.
-const NEXT_CLAIMABLE: &str = sql!(
-    "SELECT min((SELECT {min}(work_item.sort_key) FROM work_item WHERE work_item.pack = counter.pack \
-    AND work_item.work_type = counter.work_type AND work_item.generation = counter.generation \
-    AND work_item.state = counter.state AND work_item.state IN ({claimable}) AND work_item.queue_class = class.code \
-    AND work_item.ready_tenant = '' AND work_item.sort_key >= ? {min_end})) FROM work_item_counter AS counter \
-    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class WHERE counter.pack = ? AND counter.state IN ({delayed}, {processing})"
-);
+/// Finds the earliest `sort_key` from a given time among delayed and processing rows. Takes one index seek per counter
+/// row and queue class.
+const NEXT_CLAIMABLE: &str = "
+    SELECT min((
+        SELECT {min}(sort_key) FROM work_item
+        WHERE pack = counter.pack AND work_type = counter.work_type AND generation = counter.generation
+            AND state = counter.state AND state IN ({claimable}) AND queue_class = class.code
+            AND ready_tenant = '' AND sort_key >= :from))
+    FROM work_item_counter AS counter
+    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class
+    WHERE counter.pack = :pack AND counter.state IN ({delayed}, {processing})";
 
 /// Returns the distinct scopes that a request covers.
 pub(crate) fn scopes(request: &ClaimRequest) -> BTreeSet<Scope> {

@@ -1,6 +1,6 @@
-//! Deliveries whose key is already in use (ADM-5).
+//! Webhooks whose key is already in use (ADM-5).
 //!
-//! Events are immutable, so their redeliveries are counted in a separate table. A webhook with a new key never
+//! Events are immutable, so their duplicates are counted in a separate table. A webhook with a new key never
 //! touches it.
 
 use std::collections::BTreeMap;
@@ -13,12 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::enqueue::NewEvent;
 use crate::body::{EncodedBody, Part};
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::{Conflict, Engine, Lock};
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, from_row, query};
 
 /// Fingerprint of exact duplicates.
 const EXACT: [u8; 32] = [0; 32];
@@ -26,26 +21,23 @@ const EXACT: [u8; 32] = [0; 32];
 /// Maximum number of variants that [`variants`] returns.
 const VARIANTS_MAX: u32 = 16;
 
-static LOCK_EVENTS: Statement = Statement::lock(
-    "(ordinal)",
-    "SELECT event.ordinal FROM requested {join} event {index:PRIMARY} ON event.ordinal = requested.ordinal",
-    Lock::Share,
-);
+const LOCK_EVENTS: &str =
+    "SELECT ordinal FROM {batch} {join} event {index:PRIMARY} ON ordinal = :ordinal FOR SHARE OF event";
 
-static UPSERT: Statement = Statement::insert(
-    "event_duplicate (ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)",
-    Conflict::Add("ordinal, fingerprint, part", "count"),
-);
+const UPSERT: &str = "
+    INSERT INTO event_duplicate (ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)
+    VALUES {batch} ON CONFLICT (ordinal, fingerprint, part) DO UPDATE SET count = event_duplicate.count + excluded.count";
 
-const VARIANTS: &str = sql!(
-    "SELECT variant.received_at, variant.count, variant.event_type, variant.body_bytes, \
-     coalesce(variant.codec, event_body.codec), coalesce(variant.bytes, event_body.bytes) FROM event \
-     {join} event_body ON event_body.id = event.ordinal * {body_parts} \
-     {join} event_duplicate AS variant ON variant.ordinal = event.ordinal \
-     WHERE event.id = ? AND variant.fingerprint <> ? AND variant.part = 0 ORDER BY variant.fingerprint {limit}"
-);
+const VARIANTS: &str = "
+    SELECT variant.received_at, variant.count, variant.event_type, variant.body_bytes,
+        coalesce(variant.codec, event_body.codec) AS codec, coalesce(variant.bytes, event_body.bytes) AS bytes
+    FROM event
+    {join} event_body ON event_body.id = event.ordinal * {body_parts}
+    {join} event_duplicate AS variant ON variant.ordinal = event.ordinal
+    WHERE event.id = :id AND variant.fingerprint <> :exact AND variant.part = 0
+    ORDER BY variant.fingerprint LIMIT :limit";
 
-/// A redelivery that differs from its Event in body or type. It is stored, but not processed.
+/// A duplicate that differs from its Event in body or type. It is stored, but not processed.
 #[derive(Debug, Clone)]
 pub struct EventVariant {
     /// Time at which the variant first arrived.
@@ -60,7 +52,7 @@ pub struct EventVariant {
     pub body: Bytes,
 }
 
-/// How a redelivery differs from its Event.
+/// How a duplicate differs from its Event.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Difference {
     None,
@@ -68,7 +60,7 @@ pub(super) enum Difference {
     Body,
 }
 
-/// The redeliveries in one transaction, by Event ordinal and fingerprint.
+/// The duplicates in one transaction, by Event ordinal and fingerprint.
 #[derive(Default)]
 pub(super) struct Duplicates(BTreeMap<(i64, [u8; 32]), Duplicate>);
 
@@ -81,7 +73,7 @@ struct Duplicate {
 }
 
 impl Duplicates {
-    /// Records `event` as a redelivery of the Event `ordinal`.
+    /// Records `event` as a duplicate of the Event `ordinal`.
     pub(super) fn add(
         &mut self,
         ordinal: i64,
@@ -100,31 +92,30 @@ impl Duplicates {
         self.0.entry((ordinal, fingerprint)).or_insert(first).count += 1;
     }
 
-    /// Writes the redeliveries. Their Events must already be inserted.
+    /// Writes the duplicates. Their Events must already be inserted.
     pub(super) async fn store(mut self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
-        if connection.engine() != Engine::Sqlite {
+        if connection.engine().is_server() {
             // Retention may have deleted an Event since the snapshot. Nothing would ever delete its duplicates.
-            let ordinals = self.0.keys().map(|(ordinal, _)| *ordinal).collect();
-            let mut live = LOCK_EVENTS.fetch(connection, ordinals, Values::bind_one, i64::read).await?;
+            let lock = self.0.keys().map(|&(ordinal, _)| query!(LOCK_EVENTS, ordinal));
+            let mut live: Vec<i64> = connection.query_all(lock).await?;
             live.sort_unstable();
             self.0.retain(|(ordinal, _), _| live.binary_search(ordinal).is_ok());
         }
         let mut rows = Vec::new();
-        for (key, duplicate) in &self.0 {
-            match duplicate.body.clone() {
+        for ((ordinal, fingerprint), Duplicate { count, received_at, event_type, body_bytes, body }) in self.0 {
+            let row = |part: i64, codec: Option<i64>, bytes: Option<Bytes>| {
+                let (count, event_type) = (if part == 0 { count } else { 0 }, event_type.as_deref());
+                query!(UPSERT, ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)
+            };
+            match body {
                 Some(body) => {
-                    rows.extend(body.into_parts().map(|(position, part)| (*key, position, duplicate, Some(part))))
+                    rows.extend(body.into_parts().map(|(n, part)| row(n, Some(part.codec), Some(part.bytes))))
                 }
-                None => rows.push((*key, 0, duplicate, None)),
+                None => rows.push(row(0, None, None)),
             }
         }
-        UPSERT
-            .write(connection, rows, |values, ((ordinal, fingerprint), position, duplicate, part)| {
-                let count = if position == 0 { duplicate.count } else { 0 };
-                values.push(ordinal).push(fingerprint).push(position).push(count).push(duplicate.received_at);
-                Part::bind(values.push(duplicate.event_type.as_deref()).push(duplicate.body_bytes), part);
-            })
-            .await
+        connection.buffer(rows);
+        Ok(())
     }
 }
 
@@ -144,14 +135,10 @@ fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
 
 /// Returns up to [`VARIANTS_MAX`] of an Event's variants, oldest first.
 pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, sqlx::Error> {
-    let mut variants: Vec<EventVariant> = connection.read_all(VARIANTS, values![id, EXACT, VARIANTS_MAX]).await?;
+    let mut variants: Vec<EventVariant> =
+        connection.query_all(query!(VARIANTS, id, exact = EXACT, limit = VARIANTS_MAX)).await?;
     variants.sort_by_key(|variant| variant.received_at);
     Ok(variants)
 }
 
-impl FromColumns for EventVariant {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (received_at, count, event_type, body_bytes) = columns.next()?;
-        Ok(Self { received_at, count, event_type, body_bytes, body: columns.next::<Part>()?.decode()? })
-    }
-}
+from_row!(|row| EventVariant { received_at, count, event_type, body_bytes, body: row.read::<Part>()?.decode()? });

@@ -14,7 +14,7 @@ use crate::StoreError;
 use crate::body::EncodedBody;
 use crate::engine::headers;
 
-/// Deliveries up to this size are compressed on the caller's thread, in about a millisecond.
+/// Webhooks up to this size are compressed on the caller's thread, in about a millisecond.
 const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;
 
 /// A verified inbound request.
@@ -36,7 +36,7 @@ pub struct Webhook {
     pub headers: Vec<Header>,
     /// Admission time.
     pub received_at: Timestamp,
-    /// The route's ordering mode. Source ordering puts events in their source lanes. Delivery ordering also puts them
+    /// The route's ordering mode. Source ordering puts events in their source lanes. Route ordering also puts them
     /// in the route's lane.
     pub ordering: Ordering,
     /// Whether later events of a source supersede earlier ones that are still waiting.
@@ -99,9 +99,9 @@ pub enum EnqueueOutcome {
 /// Counts of the events in a webhook that were not plain new Events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EnqueueCounts {
-    /// Exact redeliveries.
+    /// Exact duplicates.
     pub duplicates: u32,
-    /// Redeliveries that were kept as variants.
+    /// Duplicates that were kept as variants.
     pub variants: u32,
     /// New Events with each of [`Anomaly::ALL`].
     pub anomalies: [u32; Anomaly::ALL.len()],

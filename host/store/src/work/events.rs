@@ -5,31 +5,20 @@ use std::collections::HashMap;
 use forebay_core::model::event::Event;
 use forebay_core::model::ids::EventId;
 
-use crate::body::{BodyTable, Part, body_table};
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::body::{BodyTable, Part};
+use crate::engine::{Connection, columns, from_row, query};
 use crate::{Store, StoreError};
 
-pub(crate) static BODIES: BodyTable = body_table!("event_body");
+const EVENTS: &str = "
+    SELECT event.ordinal, event.body_bytes, event.id, receipt.id AS receipt_id, tenant, pack, generation, route,
+        source_key, dedup_key, event_type, payload_digest, content_type, headers, codec, bytes, received_at,
+        traceparent AS trace
+    FROM {batch}
+    {join} event ON event.id = :id AND event.body_bytes <= :body_bytes_max
+    {join} receipt ON receipt.ordinal = event.receipt
+    {join} event_body ON event_body.id = event.ordinal * {body_parts}";
 
-static EVENTS: Statement = Statement::select(
-    "(id, bytes_max)",
-    sql!(
-        "SELECT event.ordinal, event.body_bytes, event.id, receipt.id, event.tenant, receipt.pack, receipt.generation, \
-         event.route, event.source_key, event.dedup_key, event.event_type, event.payload_digest, receipt.content_type, \
-         receipt.headers, event_body.codec, event_body.bytes, receipt.received_at, receipt.traceparent \
-         FROM requested {join} event ON event.id = requested.id AND event.body_bytes <= requested.bytes_max \
-         {join} receipt ON receipt.ordinal = event.receipt {join} event_body ON event_body.id = event.ordinal * {body_parts}"
-    ),
-);
-
-static SIZES: Statement = Statement::select(
-    "(id)",
-    "SELECT event.id, event.body_bytes FROM requested {join} event ON event.id = requested.id",
-);
+const SIZES: &str = "SELECT id, body_bytes FROM {batch} {join} event ON id = :id";
 
 impl Store {
     /// Loads Events in the order of `ids`. Missing Events are omitted.
@@ -48,8 +37,8 @@ impl Store {
     /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
     pub async fn event_sizes(&self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
         let mut reader = self.reader().await?;
-        let sizes = SIZES.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, FromColumns::read).await?;
-        Ok(sizes.into_iter().collect())
+        let sizes = reader.connection().query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+        Ok(sizes.all(columns!(id, body_bytes))?.into_iter().collect())
     }
 }
 
@@ -59,36 +48,20 @@ pub(crate) async fn load(
     ids: &[EventId],
     body_bytes_max: u32,
 ) -> Result<Vec<Event>, sqlx::Error> {
-    let bind = |values: &mut Values, id: EventId| {
-        values.push(id).push(body_bytes_max);
-    };
-    let mut events = Vec::with_capacity(ids.len());
-    for (ordinal, length, mut event) in EVENTS.fetch(connection, ids.to_vec(), bind, decode).await? {
-        event.body = BODIES.complete(connection, ordinal, length, event.body).await?;
+    let rows = connection.query(ids.iter().map(|&id| query!(EVENTS, id, body_bytes_max))).await?;
+    let rows: Vec<(i64, u64, Event)> = rows.all(columns!(ordinal, body_bytes, event))?;
+    let mut events = Vec::with_capacity(rows.len());
+    for (ordinal, length, mut event) in rows {
+        event.body = BodyTable::Events.complete(connection, ordinal, length, event.body).await?;
         events.push(event);
     }
     Ok(events)
 }
 
-/// Returns the ordinal, the body's length, and the Event with only the first part of its body.
-fn decode(columns: &mut Columns<'_>) -> Result<(i64, u64, Event), sqlx::Error> {
-    let (ordinal, length) = columns.next()?;
-    let event = Event {
-        id: columns.next()?,
-        receipt_id: columns.next()?,
-        tenant: columns.next()?,
-        pack: columns.next()?,
-        generation: columns.next()?,
-        route: columns.next()?,
-        source_key: columns.next()?,
-        dedup_key: columns.next()?,
-        event_type: columns.next()?,
-        payload_digest: columns.next()?,
-        content_type: columns.next()?,
-        headers: columns.next()?,
-        body: columns.next::<Part>()?.decode()?,
-        received_at: columns.next()?,
-        trace: columns.next()?,
-    };
-    Ok((ordinal, length, event))
+// The body is only the first part.
+from_row! {
+    |row| Event {
+        id, receipt_id, tenant, pack, generation, route, source_key, dedup_key, event_type, payload_digest, content_type,
+        headers, received_at, trace, body: row.read::<Part>()?.decode()?,
+    }
 }

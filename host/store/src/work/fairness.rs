@@ -1,44 +1,37 @@
 //! Divides the ready rows of a claim between tenants (CLM-10).
 //!
-//! The claim index sorts each range of ready rows by tenant, then by sort_key. A claim starts with the first page of
-//! every range. If each range fits its page or has a single tenant, nothing else is read. Otherwise the tier is
-//! *contended*, and the claim
+//! The claim index sorts each range of ready rows by tenant, so a plain `LIMIT` would always favour the first tenants.
+//! Instead, a deficit round robin (DRR) picks the tenant of each row, separately for each [`Tier`] of queue classes.
 //!
-//! 1. searches a few pages of the index for tenants, skipping the rest of a backlog after each page,
-//! 2. lets the DRR select a tenant for each row, and
-//! 3. reads that many rows of each selected tenant.
+//! A claim has already read the first page of every range. If each range fits in its page or has a single tenant, the
+//! pages show every tenant with ready rows, and nothing else is read. Otherwise the claim
+//!
+//! 1. searches a few more pages of the index for tenants, skipping the rest of a tenant's rows after each page,
+//! 2. lets the DRR pick a tenant for each row, and
+//! 3. reads that many rows of each picked tenant.
 //!
 //! Invariants:
 //! - The rows and statements of a claim are bounded, whatever the number of tenants and their backlogs.
-//! - The rows taken from a tenant are its first ones in the tier (CLM-3).
-//! - A claim is short only if the tier has no more ready rows, other than those that concurrent claims have locked.
+//! - Each tenant's rows in a tier are claimed in order (CLM-3).
+//! - A claim returns fewer rows than it asked for only if all other ready rows are locked by concurrent claims.
 
 use std::collections::BTreeMap;
 
 use forebay_core::model::names::TenantName;
 
-use super::candidate::{Candidate, Range, fetch_each, from_range, lock_candidates};
+use super::candidate::{Candidate, Range};
 use super::claim::ClaimRequest;
 use super::shares::{TenantShares, Tier};
-use crate::engine::codes::sql;
-use crate::engine::row::FromColumns;
 use crate::transaction::Transaction;
 
 /// Index entries per page of the search for tenants.
 const SEARCH_PAGE_ROWS: usize = 32;
 /// Pages searched per claim. Each finds at least one tenant, and the next claim continues the search.
 const SEARCH_PAGES_MAX: usize = 4;
-/// Reads per claim. Another read is needed when a selected tenant has fewer rows than expected.
+/// Maximum number of times that a claim reads the picked tenants. It reads again if one has fewer rows than expected.
 const READS_MAX: usize = 3;
-/// Backlog of a tenant whose last ready row has not been seen.
+/// The backlog that is reported to the DRR for a tenant whose rows continue beyond the end of a page.
 const UNKNOWN_BACKLOG: usize = usize::MAX;
-
-/// Selects the tenant of each ready row that sorts after a given tenant.
-pub(crate) const TENANTS_AFTER: &str =
-    sql!(concat!("SELECT ready_tenant", from_range!("{ready}"), " AND ready_tenant > ? ORDER BY ready_tenant {limit}"));
-
-/// Locks the first ready rows of a tenant.
-pub(crate) const TENANT_ROWS: &str = lock_candidates!("{ready}", where "ready_tenant = ?");
 
 /// The first page of each non-empty range.
 #[derive(Default)]
@@ -74,7 +67,7 @@ impl ReadyPages {
                 let (ranges, pages) = pages.into_iter().unzip();
                 let (shares, queues, taken) = (&request.shares, BTreeMap::new(), Vec::new());
                 let selection = Selection { shares, tier, ranges, rows_max, queues, taken };
-                candidates.extend(selection.run(tx, pages, request.rows()).await?);
+                candidates.extend(selection.complete(tx, pages, request.rows()).await?);
             }
         }
         Ok(candidates)
@@ -100,36 +93,36 @@ struct Queue {
 }
 
 impl Selection<'_> {
-    async fn run(
+    async fn complete(
         mut self,
         tx: &mut Transaction<'_>,
         pages: Vec<Page>,
         page_rows: usize,
     ) -> Result<Vec<Candidate>, sqlx::Error> {
-        let is_contended = pages.iter().any(|page| page.rows.len() == page_rows && page.last_tenant.is_some());
+        let needs_search = pages.iter().any(|page| page.rows.len() == page_rows && page.last_tenant.is_some());
         let last = pages.iter().map(|page| page.last_tenant.as_ref().unwrap_or(&page.rows[0].tenant)).max().cloned();
         let mut rows = sorted(pages.into_iter().flat_map(|page| page.rows).collect());
-        if is_contended {
-            // Beyond this length, the merged pages may have gaps.
+        if needs_search {
+            // Only the first `page_rows` merged rows are certain to be consecutive in index order.
             rows.truncate(page_rows);
             let first_page = rows.iter().map(|row| row.tenant.clone()).collect();
             self.search(tx, first_page, last).await?;
         } else {
-            for run in rows.chunk_by(|a, b| a.tenant == b.tenant) {
-                self.set_backlog(&run[0].tenant, if run.len() < page_rows { run.len() } else { UNKNOWN_BACKLOG });
+            for group in rows.chunk_by(|a, b| a.tenant == b.tenant) {
+                self.set_backlog(&group[0].tenant, if group.len() < page_rows { group.len() } else { UNKNOWN_BACKLOG });
             }
         }
         for row in rows {
             self.queues.entry(row.tenant.clone()).or_default().rows.push(row);
         }
-        // Every round fills the claim or finds that a tenant is empty.
+        // The loop ends, because every round either fills the claim or removes an empty tenant from the DRR.
         for round in 1.. {
             let selected = self.shares.select(self.tier, self.rows_max - self.taken.len());
-            if is_contended {
+            if needs_search {
                 self.read(tx, &selected).await?;
             }
             selected.iter().for_each(|tenant| self.take(tenant));
-            if selected.is_empty() || (is_contended && round == READS_MAX) {
+            if selected.is_empty() || (needs_search && round == READS_MAX) {
                 break;
             }
         }
@@ -138,7 +131,8 @@ impl Selection<'_> {
         Ok(self.taken.into_iter().chain(spare).take(self.rows_max).collect())
     }
 
-    /// Reports the tenants of the first page to the DRR, then continues the search, which restarts after `last`.
+    /// Reports the tenants of the first page to the DRR, then searches for more from where the previous claim stopped.
+    /// Once the search has reached the `last` tenant, the next claim starts from the beginning.
     async fn search(
         &self,
         tx: &mut Transaction<'_>,
@@ -150,7 +144,8 @@ impl Selection<'_> {
         let mut cursor = self.report_page(&first_page, first_page.len()).max(saved);
         for _ in 0..SEARCH_PAGES_MAX {
             let Some(after) = cursor.take().filter(is_before_last) else { break };
-            let mut page: Vec<TenantName> = self.fetch(tx, TENANTS_AFTER, &[(after, SEARCH_PAGE_ROWS)]).await?;
+            let pages = self.ranges.iter().map(|range| range.tenants_after(&after, SEARCH_PAGE_ROWS));
+            let mut page: Vec<TenantName> = tx.connection.query_all(pages).await?;
             page.sort_unstable();
             page.truncate(SEARCH_PAGE_ROWS);
             cursor = self.report_page(&page, SEARCH_PAGE_ROWS);
@@ -159,16 +154,16 @@ impl Selection<'_> {
         Ok(())
     }
 
-    /// Reports the backlogs in a sorted page to the DRR. If the page is full, returns the tenant that it cuts off.
+    /// Reports the backlogs in a sorted page to the DRR. If the page is full, returns its last tenant.
     fn report_page(&self, page: &[TenantName], page_rows: usize) -> Option<TenantName> {
         let cut_off = page.get(page_rows - 1);
-        for run in page.chunk_by(PartialEq::eq) {
-            self.set_backlog(&run[0], if run.first() == cut_off { UNKNOWN_BACKLOG } else { run.len() });
+        for group in page.chunk_by(PartialEq::eq) {
+            self.set_backlog(&group[0], if group.first() == cut_off { UNKNOWN_BACKLOG } else { group.len() });
         }
         cut_off.cloned()
     }
 
-    /// Reads the queues that are too short to supply `selected`.
+    /// Reads more rows of the tenants that occur in `selected` more often than their queues have rows left.
     async fn read(&mut self, tx: &mut Transaction<'_>, selected: &[TenantName]) -> Result<(), sqlx::Error> {
         let mut limits = BTreeMap::new();
         for tenant in selected {
@@ -176,7 +171,11 @@ impl Selection<'_> {
             *limits.entry(tenant.clone()).or_insert(taken) += 1;
         }
         limits.retain(|tenant, limit| self.queues[tenant].rows.len() < *limit);
-        for row in sorted(self.fetch(tx, TENANT_ROWS, &Vec::from_iter(limits.clone())).await?) {
+        let mut queries = Vec::new();
+        for (tenant, limit) in &limits {
+            queries.extend(self.ranges.iter().map(|range| range.lock_ready_of(tenant, *limit)));
+        }
+        for row in sorted(tx.connection.query_all(queries).await?) {
             let queue = &mut self.queues.entry(row.tenant.clone()).or_default().rows;
             if queue.len() < limits[&row.tenant] && queue.iter().all(|known| known.ordinal != row.ordinal) {
                 queue.push(row);
@@ -198,24 +197,6 @@ impl Selection<'_> {
 
     fn set_backlog(&self, tenant: &TenantName, rows: usize) {
         self.shares.tier(self.tier).share.set_backlog(tenant, rows);
-    }
-
-    /// Runs `sql` on every range, for each pair of a tenant and a row limit.
-    async fn fetch<T: FromColumns>(
-        &self,
-        tx: &mut Transaction<'_>,
-        sql: &'static str,
-        limits: &[(TenantName, usize)],
-    ) -> Result<Vec<T>, sqlx::Error> {
-        let mut seeks = Vec::new();
-        for (tenant, limit) in limits {
-            for range in &self.ranges {
-                let mut values = range.values();
-                values.push(tenant).push(i64::try_from(*limit).unwrap_or(i64::MAX));
-                seeks.push(values);
-            }
-        }
-        fetch_each(&mut tx.connection, sql, seeks).await
     }
 }
 

@@ -25,117 +25,64 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
-use crate::engine::codes::sql;
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{Query, columns, query, row_struct};
 use crate::flows::{self, RunChanges};
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::transaction::{Results, Scope, Transaction};
 
-pub(crate) static LOAD: Statement = Statement::lock(
-    "(id)",
-    sql!(
-        "SELECT work_item.ordinal, work_item.id, work_item.event_id, work_item.tenant, work_item.pack, \
-     work_item.work_type, work_item.generation, work_item.state, work_item.route_lane_id, work_item.source_lane_id, work_item.lane_ordinal, \
-     work_item.run_after, work_item.lease_token, work_item.epoch, work_item.attempt, work_item.failures, \
-     work_item.queue_class, work_item.coalesces, \
-     coalesce((SELECT lane.kind FROM lane WHERE lane.id = work_item.source_lane_id), 0) = {projection_lane} \
-     FROM requested {join} work_item {index:work_item_id} ON work_item.id = requested.id"
-    ),
-    Lock::Update,
-);
+pub(crate) const LOAD: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
+        lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces,
+        coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-pub(crate) static FINALIZE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    sql!(
-        "state = updated.state, sort_key = updated.sort_key, pending_steps = updated.pending_steps, source_lane_id = updated.source_lane_id, \
-         route_lane_id = updated.route_lane_id, run_after = updated.run_after, attempt = updated.attempt, \
-         failures = updated.failures, finished_at = updated.finished_at, ignored = updated.ignored, note = updated.note, \
-         failure_class = coalesce(updated.failure_class, work_item.failure_class), \
-         failure_message = coalesce(updated.failure_message, work_item.failure_message), \
-         output_digest = updated.output_digest, lease_token = NULL, blockers = 0, \
-         journal_bytes = coalesce(updated.journal_bytes, work_item.journal_bytes), \
-         epoch = CASE WHEN updated.old_state = {blocked} THEN updated.epoch + 1 ELSE updated.epoch END, \
-         projection_active_key = CASE WHEN updated.state = {done} OR updated.source_lane_id IS NULL THEN NULL ELSE projection_active_key END"
-    ),
-    "updated (ordinal, old_state, lease_token, epoch, state, sort_key, pending_steps, source_lane_id, run_after, attempt, failures, finished_at, \
-     ignored, note, failure_class, failure_message, route_lane_id, output_digest, journal_bytes)",
-    sql!(
-        "work_item.ordinal = updated.ordinal AND work_item.state = updated.old_state \
-         AND (updated.old_state = {blocked} OR work_item.lease_token = updated.lease_token) AND work_item.epoch = updated.epoch"
-    ),
-);
+/// A follower is still blocked and has no lease. Its epoch advances as if it had been claimed.
+pub(crate) const FINALIZE: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET state = :state, sort_key = :sort_key, pending_steps = :pending_steps, source_lane_id = :source_lane,
+        route_lane_id = :route_lane, run_after = :run_after, attempt = :attempt, failures = :failures,
+        finished_at = :finished_at, ignored = :ignored, note = :note, output_digest = :output_digest,
+        failure_class = coalesce(:failure_class, failure_class),
+        failure_message = coalesce(:failure_message, failure_message),
+        journal_bytes = coalesce(:journal_bytes, journal_bytes), lease_token = NULL, blockers = 0,
+        epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
+        projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
+    FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
+        AND (:old_state = {blocked} OR lease_token = :lease)";
 
-pub(crate) static RENEW: Statement = Statement::update(
-    "work_item {index:work_item_id}",
-    "sort_key = renewed.sort_key",
-    "renewed (id, lease_token, epoch, sort_key)",
-    sql!(
-        "work_item.id = renewed.id AND work_item.state = {processing} \
-         AND work_item.lease_token = renewed.lease_token AND work_item.epoch = renewed.epoch"
-    ),
-);
+pub(crate) const RENEW: &str = "
+    UPDATE work_item {index:work_item_id} SET sort_key = :until
+    FROM {batch} WHERE id = :id AND state = {processing} AND lease_token = :lease AND epoch = :epoch";
 
-pub(crate) static SELECT_OWNED: Statement = Statement::select(
-    "(id, lease_token, epoch)",
-    sql!(
-        "SELECT work_item.id, work_item.lease_token, work_item.epoch FROM requested \
-     {join} work_item ON work_item.id = requested.id AND work_item.state = {processing} \
-     AND work_item.lease_token = requested.lease_token AND work_item.epoch = requested.epoch"
-    ),
-);
+pub(crate) const SELECT_OWNED: &str = "
+    SELECT id, lease_token, epoch
+    FROM {batch} {join} work_item ON id = :id AND state = {processing} AND lease_token = :lease AND epoch = :epoch";
 
-static LEAVE_LANE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    "source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL",
-    "skipped (ordinal)",
-    sql!("work_item.ordinal = skipped.ordinal AND work_item.state = {dead}"),
-);
+const LEAVE_LANES: &str = "
+    UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL
+    FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
 
-/// The WorkItem columns needed for finalization.
-struct LockedItem {
-    ordinal: i64,
-    id: WorkItemId,
-    event_id: EventId,
-    tenant: TenantName,
-    scope: Scope,
-    state: WorkState,
-    lanes: LaneIds,
-    lane_ordinal: i64,
-    run_after: Timestamp,
-    lease: Option<LeaseToken>,
-    epoch: u32,
-    attempt: u32,
-    failures: u32,
-    queue_class: QueueClass,
-    coalesces: Option<String>,
-    /// Whether the item is in a projection lane, as a generation or a replay.
-    is_projected: bool,
-}
-
-impl FromColumns for LockedItem {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            ordinal: columns.next()?,
-            id: columns.next()?,
-            event_id: columns.next()?,
-            tenant: columns.next()?,
-            scope: columns.next()?,
-            state: columns.next()?,
-            lanes: columns.next()?,
-            lane_ordinal: columns.next()?,
-            run_after: columns.next()?,
-            lease: columns.next()?,
-            epoch: columns.next()?,
-            attempt: columns.next()?,
-            failures: columns.next()?,
-            queue_class: columns.next()?,
-            coalesces: columns.next()?,
-            is_projected: columns.next()?,
-        })
+row_struct! {
+    /// The WorkItem columns needed for finalization.
+    struct LockedItem {
+        ordinal: i64,
+        id: WorkItemId,
+        event_id: EventId,
+        tenant: TenantName,
+        scope: Scope,
+        state: WorkState,
+        lanes: LaneIds,
+        lane_ordinal: i64,
+        run_after: Timestamp,
+        lease: Option<LeaseToken>,
+        epoch: u32,
+        attempt: u32,
+        failures: u32,
+        queue_class: QueueClass,
+        coalesces: Option<String>,
+        /// Whether the item is in a projection lane, as a generation or a replay.
+        is_projected: bool,
     }
 }
 
@@ -281,11 +228,11 @@ async fn write(
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
     }
     flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect()).await?;
-    let records = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
-    FINALIZE.write_exact(&mut tx.connection, updates, ItemUpdate::bind).await?;
-    records::insert(tx, records).await?;
+    let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
+    tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
+    tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| records::insert(ordinal, reads)));
     let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
-    lanes.save(tx).await?;
+    lanes.save(tx);
     handoff::claim(tx, successors).await
 }
 
@@ -390,16 +337,31 @@ impl ItemUpdate {
         releases_lanes(self.state, self.leaves_lanes)
     }
 
-    fn bind(values: &mut Values, update: Self) {
-        values.push(update.row.ordinal).push(update.row.state).push(update.row.lease).push(update.row.epoch);
-        values.push(update.state).push(update.sort_key).push(update.pending_steps);
-        let lanes = if update.leaves_lanes { LaneIds::default() } else { update.row.lanes };
-        values.push(lanes.source).push(update.run_after);
-        values.push(update.attempt).push(update.failures).push(update.finished_at);
-        values.push(update.ignored).push(update.note);
-        let (class, message) = update.failure.map(|failure| (failure.class, failure.message)).unzip();
-        values.push(class).push(message).push(lanes.route);
-        values.push(update.output_digest).push(update.journal_bytes);
+    fn into_query(self) -> Query {
+        let lanes = if self.leaves_lanes { LaneIds::default() } else { self.row.lanes };
+        let (failure_class, failure_message) = self.failure.map(|failure| (failure.class, failure.message)).unzip();
+        query!(
+            FINALIZE,
+            ordinal = self.row.ordinal,
+            old_state = self.row.state,
+            lease = self.row.lease,
+            epoch = self.row.epoch,
+            state = self.state,
+            sort_key = self.sort_key,
+            pending_steps = self.pending_steps,
+            source_lane = lanes.source,
+            route_lane = lanes.route,
+            run_after = self.run_after,
+            attempt = self.attempt,
+            failures = self.failures,
+            finished_at = self.finished_at,
+            ignored = self.ignored,
+            note = self.note,
+            output_digest = self.output_digest,
+            journal_bytes = self.journal_bytes,
+            failure_class,
+            failure_message
+        )
     }
 }
 
@@ -412,14 +374,10 @@ pub(crate) async fn renew(
     for renewal in &renewals {
         tx.load_time().await?;
         let until = tx.time(renewal.now) + renewal.lease_duration;
-        leases.extend(renewal.rows.iter().map(|row| (*row, until)));
+        leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| query!(RENEW, id, lease, epoch, until)));
     }
     let expected = leases.len();
-    let renewed = RENEW
-        .execute(&mut tx.connection, leases, |values, ((id, lease, epoch), until)| {
-            values.push(id).push(lease).push(epoch).push(until);
-        })
-        .await?;
+    let renewed = tx.connection.modify(leases).await?;
     if usize::try_from(renewed) == Ok(expected) {
         let all_ids = |renewal: Renewal| Ok(renewal.rows.into_iter().map(|(id, _, _)| id).collect());
         return Ok(renewals.into_iter().map(all_ids).collect());
@@ -432,19 +390,10 @@ async fn filter_owned(
     tx: &mut Transaction<'_>,
     renewals: Vec<Renewal>,
 ) -> Result<Results<Vec<WorkItemId>>, sqlx::Error> {
-    let leases = renewals.iter().flat_map(|renewal| renewal.rows.iter().copied()).collect();
-    let renewed: HashSet<(WorkItemId, LeaseToken, u32)> = SELECT_OWNED
-        .fetch(
-            &mut tx.connection,
-            leases,
-            |values, (id, lease, epoch)| {
-                values.push(id).push(lease).push(epoch);
-            },
-            FromColumns::read,
-        )
-        .await?
-        .into_iter()
-        .collect();
+    let leases = renewals.iter().flat_map(|renewal| &renewal.rows);
+    let owned = tx.connection.query(leases.map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch))).await?;
+    let renewed: HashSet<(WorkItemId, LeaseToken, u32)> =
+        HashSet::from_iter(owned.all(columns!(id, lease_token, epoch))?);
     let owned_ids = |renewal: Renewal| {
         Ok(renewal.rows.into_iter().filter(|row| renewed.contains(row)).map(|(id, _, _)| id).collect())
     };
@@ -461,8 +410,7 @@ pub(super) async fn skip_dead(tx: &mut Transaction<'_>, id: WorkItemId) -> Resul
 
 /// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
 pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
-    let ordinals = dead_heads.iter().map(|(ordinal, _)| *ordinal).collect();
-    LEAVE_LANE.write_exact(&mut tx.connection, ordinals, Values::bind_one).await?;
+    tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
     promotion::leave(tx, dead_heads).await
 }
 
@@ -472,6 +420,6 @@ async fn load(
 ) -> Result<HashMap<WorkItemId, LockedItem>, sqlx::Error> {
     ids.sort_unstable();
     ids.dedup();
-    let rows = LOAD.fetch(&mut tx.connection, ids, Values::bind_one, LockedItem::read).await?;
+    let rows: Vec<LockedItem> = tx.connection.query_all(ids.into_iter().map(|id| query!(LOAD, id))).await?;
     Ok(rows.into_iter().map(|row| (row.id, row)).collect())
 }

@@ -3,26 +3,23 @@
 //!
 //! Invariants:
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
-//! - Only a contiguous run of items with the same route and generation is superseded. The first different item ends the
-//!   run and keeps its position.
-//! - Under strict webhook order, the run is contiguous in the route lane too, so it overtakes no other source.
+//! - Only consecutive items with the same route and generation are superseded. The first item that differs keeps its
+//!   position, and so do all behind it.
+//! - Under route ordering, the items are consecutive in the route lane too, so the successor overtakes no other source.
 
 use forebay_core::model::lane::count_superseded;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_core::model::work_item::ClaimedWorkItem;
 
-use super::candidate::{Candidate, candidate_columns};
+use super::candidate::Candidate;
 use super::claiming::{self, LeaseGrant};
 use super::finish::SuccessorLease;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::supersede::{self, SupersededItem};
 use crate::compat::ownership::Verdicts;
-use crate::engine::codes::sql;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::ReadBatch;
-use crate::engine::values::values;
+use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A request to claim the successor of a finished head.
@@ -48,22 +45,25 @@ pub(crate) struct PendingClaim {
 
 /// Selects the first 64 blocked items of a source lane, which bounds how many are superseded at once. No row locks are
 /// needed: only items in the same lanes as the head are touched, and those lanes are locked.
-pub(crate) const WAITING: &str = sql!(concat!(
-    "SELECT lane_ordinal, coalesces, route_lane_id, ",
-    candidate_columns!(),
-    " FROM work_item WHERE waiting_source = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
-));
+///
+/// The state and the sort key are those that the claim will find, once the lane has advanced.
+pub(crate) const WAITING: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
+        lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror,
+        route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
+    FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
 
 /// Like [`WAITING`], but selects only the ordinals of a route lane.
-const WAITING_IN_ROUTE_LANE: &str = sql!(
-    "SELECT ordinal FROM work_item WHERE waiting_route = ? AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64"
-);
+const WAITING_IN_ROUTE_LANE: &str = "
+    SELECT ordinal FROM work_item WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
+    ORDER BY lane_ordinal LIMIT 64";
 
-/// A blocked item in a source lane.
-struct WaitingItem {
-    candidate: Candidate,
-    coalesces: Option<String>,
-    route_lane: Option<i64>,
+row_struct! {
+    /// A blocked item in a source lane.
+    struct WaitingItem {
+        candidate: Candidate,
+        coalesces: Option<String>,
+    }
 }
 
 /// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
@@ -76,15 +76,15 @@ pub(crate) async fn supersede(
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
     let mut reads = ReadBatch::new(tx.connection.engine());
     let read_queues = |Handoff { lanes, .. }: &Handoff| {
-        let webhook = lanes.route.map(|lane_id| reads.push_sql(WAITING_IN_ROUTE_LANE, values![lane_id]));
-        (reads.push_sql(WAITING, values![lanes.source]), webhook)
+        let route = lanes.route.map(|lane_id| reads.add(query!(WAITING_IN_ROUTE_LANE, lane_id)));
+        (reads.add(query!(WAITING, lane_id = lanes.source)), route)
     };
     let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
     let results = reads.fetch(&mut tx.connection).await?;
-    for (handoff, (queue, webhook_queue)) in handoffs.into_iter().zip(queues) {
-        let mut waiting = results.decode(queue, WaitingItem::read)?;
-        if let Some(webhook_queue) = webhook_queue {
-            let next = results.decode(webhook_queue, i64::read)?;
+    for (handoff, (queue, route_queue)) in handoffs.into_iter().zip(queues) {
+        let mut waiting = results.read::<WaitingItem>(queue)?;
+        if let Some(route_queue) = route_queue {
+            let next = results.read::<i64>(route_queue)?;
             waiting
                 .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
         }
@@ -93,7 +93,7 @@ pub(crate) async fn supersede(
         let can_coalesce = |waiting: &WaitingItem| {
             waiting.coalesces.as_ref() == Some(&handoff.route)
                 && waiting.candidate.scope == handoff.scope
-                && waiting.route_lane == handoff.lanes.route
+                && waiting.candidate.lanes.route == handoff.lanes.route
                 && verdicts.grants(waiting.candidate.ordinal)
         };
         let count = count_superseded(waiting.iter().map(can_coalesce));
@@ -108,8 +108,8 @@ pub(crate) async fn supersede(
             superseded_by: candidate.id,
             at: handoff.now,
         });
-        supersede::apply(tx, superseded.collect()).await?;
-        // A worker only serves its own classes, so leave an item of another class to the scheduler.
+        supersede::apply(tx, superseded.collect());
+        // An executor only serves its own classes, so leave an item of another class to the scheduler.
         if candidate.class == handoff.queue_class {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
             let grant = LeaseGrant { lease, lease_duration, now: handoff.now };
@@ -132,13 +132,4 @@ pub(crate) async fn claim(
         claimed.extend(acquired.into_iter().map(|item| (finish_index, item)));
     }
     Ok(claimed)
-}
-
-impl FromColumns for WaitingItem {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (position, coalesces, route_lane, mut candidate): (i64, _, _, Candidate) = columns.next()?;
-        // The state in which the claim will find the row, once its lane has advanced.
-        (candidate.state, candidate.sort_key) = (WorkState::Ready, position);
-        Ok(Self { candidate, coalesces, route_lane })
-    }
 }

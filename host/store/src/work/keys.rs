@@ -20,44 +20,34 @@ use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
 
 use super::duplicates::{Difference, derived_key};
 use super::enqueue::{NewEvent, Webhook};
-use crate::engine::codes::sql;
-use crate::engine::dialect::{Conflict, Lock};
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement, sorted};
-use crate::engine::values::Values;
+use crate::engine::{Lock, Query, ReadBatch, ReadHandle, ReadResults, columns, query, row_struct, sorted};
 use crate::transaction::{Transaction, check_row_count};
 
-const BY_KEY: &str = sql!(
-    "SELECT event.tenant, event.route, event.dedup_key, event.ordinal, event.id, receipt.id, receipt.pack, \
-     receipt.generation, event.payload_digest, event.source_key, event.event_type, work_item.ordinal IS NOT NULL, \
-     receipt.in_route_lane \
-     FROM requested {join} event {index:event_webhook} \
-     ON event.tenant = requested.tenant AND event.route = requested.route \
-     AND event.dedup_key = requested.dedup_key {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt \
-     LEFT JOIN work_item {index:PRIMARY} ON work_item.ordinal = {original_item}"
-);
+const OWNERS: &str = "
+    SELECT event.tenant, route, dedup_key, event.ordinal, event.id, receipt.id AS receipt_id, receipt.pack,
+        receipt.generation, payload_digest, source_key, event_type, in_route_lane,
+        work_item.ordinal IS NOT NULL AS has_work_item
+    FROM {batch}
+    {join} event {index:event_webhook} ON event.tenant = :tenant AND route = :route AND dedup_key = :dedup_key
+    {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
+    FOR UPDATE OF event";
 
-static SELECT: Statement = Statement::select("(tenant, route, dedup_key)", BY_KEY);
+const INSERT: &str = "
+    INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies,
+        payload_digest, body_bytes)
+    VALUES {batch} ON CONFLICT (tenant, route, dedup_key) DO NOTHING";
 
-static LOCK: Statement = Statement::lock("(tenant, route, dedup_key)", BY_KEY, Lock::Update);
+const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
 
-static INSERT: Statement = Statement::insert(
-    "event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest, body_bytes)",
-    Conflict::Ignore("tenant, route, dedup_key"),
-);
-
-static SELECT_INSERTED: Statement = Statement::select(
-    "(ordinal, receipt)",
-    "SELECT event.ordinal FROM requested {join} event ON event.ordinal = requested.ordinal \
-     AND event.receipt = requested.receipt",
-);
-
-/// Deduplication key of an Event.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct EventKey {
-    tenant: TenantName,
-    route: RouteName,
-    dedup_key: String,
+row_struct! {
+    /// Deduplication key of an Event.
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub(super) struct EventKey {
+        tenant: TenantName,
+        route: RouteName,
+        dedup_key: String,
+    }
 }
 
 impl EventKey {
@@ -66,8 +56,8 @@ impl EventKey {
         Self { tenant: webhook.tenant.clone(), route: webhook.route.clone(), dedup_key }
     }
 
-    fn bind(values: &mut Values, key: Self) {
-        values.push(&key.tenant).push(&key.route).push(key.dedup_key);
+    fn owner(self, lock: Lock) -> Query {
+        query!(OWNERS, tenant = &self.tenant, route = &self.route, dedup_key = self.dedup_key).with_lock(lock)
     }
 }
 
@@ -89,27 +79,39 @@ impl<'a> Arrival<'a> {
         Self { webhook, event, receipt, key, anomalies: event.anomalies, inserted: None }
     }
 
-    fn bind(values: &mut Values, arrival: &Self) {
-        let event = arrival.event;
-        values.push(arrival.inserted).push(event.id).push(arrival.receipt);
-        EventKey::bind(values, arrival.key.clone());
-        values.push(event.source_key.as_deref()).push(event.event_type.as_deref()).push(arrival.anomalies.0);
-        values.push(event.payload_digest).push(event.body.len() as u64);
+    fn insert(&self) -> Query {
+        let Self { event, key, .. } = self;
+        query!(
+            INSERT,
+            ordinal = self.inserted,
+            id = event.id,
+            receipt = self.receipt,
+            tenant = &key.tenant,
+            route = &key.route,
+            dedup_key = key.dedup_key.as_str(),
+            source_key = event.source_key.as_deref(),
+            event_type = event.event_type.as_deref(),
+            anomalies = self.anomalies.0,
+            payload_digest = event.payload_digest,
+            body_bytes = event.body.len()
+        )
     }
 }
 
-/// The Event that owns a key.
-pub(super) struct Owner {
-    pub(super) ordinal: i64,
-    pub(super) id: EventId,
-    pub(super) receipt_id: ReceiptId,
-    pub(super) pack: PackName,
-    pub(super) generation: GenerationNumber,
-    payload_digest: [u8; 32],
-    pub(super) source_key: Option<String>,
-    event_type: Option<String>,
-    pub(super) has_work_item: bool,
-    pub(super) in_route_lane: bool,
+row_struct! {
+    /// The Event that owns a key.
+    pub(super) struct Owner {
+        pub(super) ordinal: i64,
+        pub(super) id: EventId,
+        pub(super) receipt_id: ReceiptId,
+        pub(super) pack: PackName,
+        pub(super) generation: GenerationNumber,
+        payload_digest: [u8; 32],
+        pub(super) source_key: Option<String>,
+        event_type: Option<String>,
+        pub(super) has_work_item: bool,
+        pub(super) in_route_lane: bool,
+    }
 }
 
 impl Owner {
@@ -128,7 +130,7 @@ impl Owner {
         }
     }
 
-    /// Returns `true` if the arrival is a redelivery of this Event (MAT-4). Source keys are only comparable if the same
+    /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
     /// generation derived both.
     fn matches(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> bool {
         self.pack == webhook.pack
@@ -153,11 +155,11 @@ pub(super) struct Owners(HashMap<EventKey, Owner>);
 impl Owners {
     /// Adds a query for the owners of `keys` to `reads`.
     pub(super) fn look_up(reads: &mut ReadBatch, keys: Vec<EventKey>) -> ReadHandle {
-        reads.push(&SELECT, keys, EventKey::bind)
+        reads.add(keys.into_iter().map(|key| key.owner(Lock::None)))
     }
 
     pub(super) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, sqlx::Error> {
-        Ok(Self(results.decode(lookup, decode)?.into_iter().collect()))
+        Ok(Self(results.read_with(lookup, columns!(key, owner))?.into_iter().collect()))
     }
 
     /// Finds or inserts the owner of every arrival. `reads` is sent ahead of the inserts, in the same round trip.
@@ -173,11 +175,12 @@ impl Owners {
             if arrival.inserted.is_none() && !self.get(arrival).matches(arrival) {
                 arrival.key.dedup_key = derived_key(arrival.event);
                 arrival.anomalies = arrival.anomalies.iter().chain([Anomaly::DedupKeyReused]).collect();
-                derived.push(arrival.key.clone());
+                derived.push(arrival.key.clone().owner(Lock::None));
             }
         }
         if !derived.is_empty() {
-            self.0.extend(SELECT.fetch(&mut tx.connection, derived, EventKey::bind, decode).await?);
+            let owners: Vec<(EventKey, Owner)> = tx.connection.query(derived).await?.all(columns!(key, owner))?;
+            self.0.extend(owners);
             self.insert_unowned(tx, arrivals, ReadBatch::new(tx.connection.engine())).await?;
         }
         // Another transaction may be creating the same missing WorkItem (MAT-6).
@@ -193,9 +196,9 @@ impl Owners {
     async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), sqlx::Error> {
         let (mut reads, expected) = (ReadBatch::new(tx.connection.engine()), keys.len());
         // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
-        reads.push(&LOCK, keys.clone(), EventKey::bind);
-        let current = reads.push(&LOCK, keys, EventKey::bind);
-        let owners = reads.fetch(&mut tx.connection).await?.decode(current, decode)?;
+        reads.add(keys.iter().map(|key| key.clone().owner(Lock::Update)));
+        let current = reads.add(keys.into_iter().map(|key| key.owner(Lock::Update)));
+        let owners = reads.fetch(&mut tx.connection).await?.read_with(current, columns!(key, owner))?;
         let replaced = owners.into_iter().filter_map(|(key, owner)| self.0.insert(key, owner)).count();
         check_row_count(replaced as u64, expected)
     }
@@ -221,17 +224,15 @@ impl Owners {
         }
         if !tx.connection.engine().is_server() {
             // With a single writer, the first read was authoritative.
-            INSERT.write(&mut tx.connection, new, |values, arrival| Arrival::bind(values, arrival)).await?;
+            tx.connection.buffer(new.iter().map(|arrival| arrival.insert()));
             return reads.fetch(&mut tx.connection).await;
         }
         // A consistent order keeps transactions that race for several keys from deadlocking.
         new.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        reads.push(&INSERT, new.iter().collect(), |values, arrival| Arrival::bind(values, arrival));
-        let inserted = reads.push(&SELECT_INSERTED, new.iter().collect(), |values, arrival| {
-            values.push(arrival.inserted).push(arrival.receipt);
-        });
+        reads.add(new.iter().map(|arrival| arrival.insert()));
+        let inserted = reads.add(new.iter().map(|new| query!(INSERTED, ordinal = new.inserted, receipt = new.receipt)));
         let results = reads.fetch(&mut tx.connection).await?;
-        let inserted: HashSet<i64> = results.decode(inserted, i64::read)?.into_iter().collect();
+        let inserted: HashSet<i64> = results.read(inserted)?.into_iter().collect();
         let mut lost = Vec::new();
         for arrival in new {
             if arrival.inserted.take_if(|ordinal| !inserted.contains(ordinal)).is_some() {
@@ -241,21 +242,4 @@ impl Owners {
         self.lock(tx, lost).await?;
         Ok(results)
     }
-}
-
-fn decode(columns: &mut Columns<'_>) -> Result<(EventKey, Owner), sqlx::Error> {
-    let key = EventKey { tenant: columns.next()?, route: columns.next()?, dedup_key: columns.next()? };
-    let owner = Owner {
-        ordinal: columns.next()?,
-        id: columns.next()?,
-        receipt_id: columns.next()?,
-        pack: columns.next()?,
-        generation: columns.next()?,
-        payload_digest: columns.next()?,
-        source_key: columns.next()?,
-        event_type: columns.next()?,
-        has_work_item: columns.next()?,
-        in_route_lane: columns.next()?,
-    };
-    Ok((key, owner))
 }

@@ -19,20 +19,22 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::contention::OnBusy;
-use crate::engine::dialect::{Conflict, Lock};
-use crate::engine::row::{Columns, FromColumns, corrupt};
-use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement};
-use crate::engine::values::Values;
+use crate::engine::row::{Columns, FromColumns};
+use crate::engine::{
+    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query, row_struct,
+};
 use crate::transaction::Transaction;
 
-/// Natural key of a lane.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct LaneKey {
-    pub(crate) kind: LaneKind,
-    pub(crate) tenant: TenantName,
-    pub(crate) pack: PackName,
-    /// The source key or route name.
-    pub(crate) key: String,
+row_struct! {
+    /// Natural key of a lane.
+    #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub(crate) struct LaneKey {
+        pub(crate) kind: LaneKind,
+        pub(crate) tenant: TenantName,
+        pub(crate) pack: PackName,
+        /// The source key or route name.
+        pub(crate) key: String,
+    }
 }
 
 /// A locked lane.
@@ -69,52 +71,31 @@ pub(crate) struct LanePosition {
     pub(crate) blockers: Blockers,
 }
 
-const KEY_COLUMNS: &str = "(tenant, pack, kind, `key`)";
-
-const BY_KEY: &str = "\
-    SELECT lane.kind, lane.tenant, lane.pack, lane.`key`, lane.id, lane.head, lane.last_ordinal \
-    FROM requested {join} lane {index:lane_key} ON lane.tenant = requested.tenant AND lane.pack = requested.pack \
-    AND lane.kind = requested.kind AND lane.`key` = requested.`key`";
-
-static SELECT_BY_KEY: Statement = Statement::select(KEY_COLUMNS, BY_KEY);
-/// Also finds lanes that are newer than the snapshot, but MariaDB locks the gap before each key.
-static LOCK_UNSEEN: Statement = Statement::lock(KEY_COLUMNS, BY_KEY, Lock::Update);
+/// With its lock, this also finds lanes that are newer than the snapshot, but MariaDB locks the gap before each key.
+const BY_KEY: &str = "
+    SELECT kind, tenant, pack, `key`, id, head, last_ordinal
+    FROM {batch} {join} lane {index:lane_key} ON tenant = :tenant AND pack = :pack AND kind = :kind AND `key` = :key
+    FOR UPDATE OF lane";
 
 /// The subquery resolves the key without locking its index entry or a gap.
-macro_rules! via_id {
-    ($columns:literal) => {
-        concat!(
-            "SELECT ",
-            $columns,
-            "lane.id, lane.head, lane.last_ordinal FROM requested {join} lane {index:PRIMARY} \
-             ON lane.id = (SELECT keyed.id FROM lane AS keyed WHERE keyed.tenant = requested.tenant \
-             AND keyed.pack = requested.pack AND keyed.kind = requested.kind AND keyed.`key` = requested.`key`)"
-        )
-    };
-}
+const BY_KEY_VIA_ID: &str = "
+    SELECT kind, tenant, pack, `key`, id, head, last_ordinal
+    FROM {batch} {join} lane {index:PRIMARY} ON lane.id = (
+        SELECT keyed.id FROM lane AS keyed
+        WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key)
+    FOR UPDATE OF lane";
 
-static LOCK_BY_KEY: Statement =
-    Statement::lock(KEY_COLUMNS, via_id!("lane.kind, lane.tenant, lane.pack, lane.`key`, "), Lock::Update);
-static TRY_LOCK_BY_KEY: Statement = Statement::lock(KEY_COLUMNS, via_id!(""), Lock::SkipLocked);
+const BY_ID: &str = "
+    SELECT id, head, last_ordinal FROM {batch} {join} lane {index:PRIMARY} ON id = :id FOR UPDATE OF lane";
 
-const BY_ID: &str =
-    "SELECT lane.id, lane.head, lane.last_ordinal FROM requested {join} lane {index:PRIMARY} ON lane.id = requested.id";
-
-static LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::Update);
-static TRY_LOCK_BY_ID: Statement = Statement::lock("(id)", BY_ID, Lock::SkipLocked);
-
-static CREATE: Statement = Statement::insert(
-    "lane (id, last_ordinal, tenant, pack, kind, `key`)",
-    Conflict::Ignore("tenant, pack, kind, `key`"),
-);
+const CREATE: &str = "
+    INSERT INTO lane (id, last_ordinal, tenant, pack, kind, `key`) VALUES {batch}
+    ON CONFLICT (tenant, pack, kind, `key`) DO NOTHING";
 
 /// No WorkItem has the ordinal 0.
-pub(crate) static SAVE: Statement = Statement::update(
-    "lane {index:PRIMARY}",
-    "head = saved.head, last_ordinal = saved.last_ordinal",
-    "saved (id, old_head, old_last, head, last_ordinal)",
-    "lane.id = saved.id AND coalesce(lane.head, 0) = saved.old_head AND lane.last_ordinal = saved.old_last",
-);
+pub(crate) const SAVE: &str = "
+    UPDATE lane {index:PRIMARY} SET head = :head, last_ordinal = :last
+    FROM {batch} WHERE id = :id AND coalesce(head, 0) = coalesce(:old_head, 0) AND last_ordinal = :old_last";
 
 impl Lanes {
     /// Adds a query for the ids of `keys` to `reads`. With [`OnBusy::Skip`], it also locks the lanes that are not busy.
@@ -126,8 +107,9 @@ impl Lanes {
         on_busy: OnBusy,
     ) -> LaneReads {
         keys.retain(|key| !self.ids.contains_key(key) && self.ids.insert(key.clone(), None).is_none());
-        let locks = (on_busy == OnBusy::Skip).then(|| reads.push(&TRY_LOCK_BY_KEY, keys.clone(), LaneKey::bind));
-        let by_key = reads.push(&SELECT_BY_KEY, keys, LaneKey::bind);
+        let locks =
+            (on_busy == OnBusy::Skip).then(|| reads.add(keys.iter().map(|key| key.select_via_id(Lock::SkipLocked))));
+        let by_key = reads.add(keys.iter().map(|key| key.select(Lock::None)));
         LaneReads { by_key, is_exclusive: !tx.connection.engine().is_server(), locks }
     }
 
@@ -142,25 +124,24 @@ impl Lanes {
             }
         }
         let locks = Some(lock_by_id(reads, unlocked.into_iter(), OnBusy::Wait));
-        let mut new = Vec::with_capacity(missing.len());
-        for key in &missing {
+        reads.add(missing.iter().map(|key| {
             let id = *self.allocated.entry(key.clone()).or_insert_with(|| tx.sequences.lane());
-            new.push((id, key.clone()));
-        }
-        reads.push(&CREATE, new, |values, (id, key)| LaneKey::bind(values.push(id).push(0_u32), key));
+            let LaneKey { kind, tenant, pack, key } = key;
+            query!(CREATE, id, last_ordinal = 0_i64, tenant, pack, kind = *kind, key = key.as_str())
+        }));
         // Another transaction may have created the lane first.
-        let by_key = reads.push(&LOCK_BY_KEY, Vec::from_iter(missing), LaneKey::bind);
+        let by_key = reads.add(missing.iter().map(|key| key.select_via_id(Lock::Update)));
         LaneReads { by_key, is_exclusive: true, locks }
     }
 
     /// Records the results of [`Self::look_up`] or [`Self::lock`].
     pub(super) fn receive(&mut self, results: &ReadResults, reads: LaneReads) -> Result<(), sqlx::Error> {
-        for (key, row) in results.decode(reads.by_key, <(LaneKey, LaneRow)>::read)? {
+        for (key, row) in results.read_with::<(LaneKey, LaneRow)>(reads.by_key, columns!(key, row))? {
             self.ids.insert(key, Some(row.id));
             self.locked.extend(reads.is_exclusive.then_some((row.id, row)));
         }
         if let Some(locks) = reads.locks {
-            self.locked.extend(results.decode(locks, LaneRow::read)?.into_iter().map(|row| (row.id, row)));
+            self.locked.extend(results.read::<LaneRow>(locks)?.into_iter().map(|row| (row.id, row)));
         }
         Ok(())
     }
@@ -185,8 +166,8 @@ impl Lanes {
         self.receive(&reads.fetch(&mut tx.connection).await?, locks)?;
         keys.retain(|key| self.id(key).is_none());
         let mut reads = ReadBatch::new(tx.connection.engine());
-        let unseen =
-            LaneReads { by_key: reads.push(&LOCK_UNSEEN, keys, LaneKey::bind), is_exclusive: true, locks: None };
+        let by_key = reads.add(keys.iter().map(|key| key.select(Lock::Update)));
+        let unseen = LaneReads { by_key, is_exclusive: true, locks: None };
         self.receive(&reads.fetch(&mut tx.connection).await?, unseen)
     }
 
@@ -212,52 +193,48 @@ impl Lanes {
     }
 
     /// Writes back the modified lanes.
-    pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
-        save_lanes(tx, self.locked.into_values().collect()).await
+    pub(crate) fn save(self, tx: &mut Transaction<'_>) {
+        save_lanes(tx, self.locked.into_values());
     }
 }
 
 /// Adds a query to `reads` that locks lanes in the global order and returns a [`LaneRow`] for each.
 pub(super) fn lock_by_id(reads: &mut ReadBatch, lanes: impl Iterator<Item = LaneIds>, on_busy: OnBusy) -> ReadHandle {
     let (route, source): (BTreeSet<_>, BTreeSet<_>) = lanes.map(|lanes| (lanes.route, lanes.source)).unzip();
-    let statement = match on_busy {
-        OnBusy::Wait => &LOCK_BY_ID,
-        OnBusy::Skip => &TRY_LOCK_BY_ID,
+    let lock = match on_busy {
+        OnBusy::Wait => Lock::Update,
+        OnBusy::Skip => Lock::SkipLocked,
     };
-    reads.push(statement, route.into_iter().chain(source).flatten().collect(), Values::bind_one)
+    reads.add(route.into_iter().chain(source).flatten().map(|id| query!(BY_ID, id).with_lock(lock)))
 }
 
 /// Writes those of `rows` that have changed.
-pub(super) async fn save_lanes(tx: &mut Transaction<'_>, mut rows: Vec<LaneRow>) -> Result<(), sqlx::Error> {
-    rows.retain(|row| row.lane != row.stored);
-    SAVE.write_exact(&mut tx.connection, rows, |values, LaneRow { id, lane, stored }| {
-        values.push(id).push(stored.head.unwrap_or(0)).push(stored.last).push(lane.head).push(lane.last);
-    })
-    .await
+pub(super) fn save_lanes(tx: &mut Transaction<'_>, rows: impl Iterator<Item = LaneRow>) {
+    tx.connection.buffer_exact(rows.filter(|row| row.lane != row.stored).map(|LaneRow { id, lane, stored }| {
+        query!(SAVE, id, head = lane.head, last = lane.last, old_head = stored.head, old_last = stored.last)
+    }));
 }
 
 impl LaneKey {
-    fn bind(values: &mut Values, key: Self) {
-        values.push(&key.tenant).push(&key.pack).push(key.kind).push(key.key);
+    fn select(&self, lock: Lock) -> Query {
+        let Self { kind, tenant, pack, key } = self;
+        query!(BY_KEY, tenant, pack, kind = *kind, key = key.as_str()).with_lock(lock)
+    }
+
+    fn select_via_id(&self, lock: Lock) -> Query {
+        let Self { kind, tenant, pack, key } = self;
+        query!(BY_KEY_VIA_ID, tenant, pack, kind = *kind, key = key.as_str()).with_lock(lock)
     }
 }
 
-impl FromColumns for LaneKey {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (kind, tenant, pack, key) = columns.next()?;
-        Ok(Self { kind, tenant, pack, key })
+impl FromRow for LaneRow {
+    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+        let lane = Lane { head: row.get("head")?, last: row.get("last_ordinal")? };
+        Ok(Self { id: row.get("id")?, lane, stored: lane })
     }
 }
 
-impl FromColumns for LaneRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (id, head, last) = columns.next()?;
-        let lane = Lane { head, last };
-        Ok(Self { id, lane, stored: lane })
-    }
-}
-
-crate::engine::from_row!(|row| LaneIds { route: row.get("route_lane_id")?, source: row.get("source_lane_id")? });
+from_row!(|row| LaneIds { route: row.get("route_lane_id")?, source: row.get("source_lane_id")? });
 
 impl FromColumns for LaneIds {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {

@@ -21,15 +21,13 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::duplicates::{Difference, Duplicates};
 use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook};
-use super::events::BODIES;
 use super::keys::{Arrival, EventKey, Owner, Owners};
-use super::lane::{LaneKey, Lanes};
+use super::lane::{LaneKey, LanePosition, Lanes};
 use super::projection::{self, Projection, ProjectionRole};
-use crate::body::EncodedBody;
+use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
 use crate::engine::codes::Coded as _;
-use crate::engine::dialect::Conflict;
-use crate::engine::statement::{ReadBatch, Statement};
+use crate::engine::{Query, ReadBatch, query};
 use crate::transaction::{Results, Scope, Transaction};
 
 /// Work type of an Event's original WorkItem, the one created by its webhook.
@@ -44,17 +42,15 @@ pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
     event * WORK_TYPES_PER_EVENT + work_type.code()
 }
 
-static INSERT_RECEIPTS: Statement = Statement::insert(
-    "receipt (ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane, traceparent)",
-    Conflict::Fail,
-);
+const INSERT_RECEIPT: &str = "
+    INSERT INTO receipt (ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane, traceparent)
+    VALUES {batch}";
 
-static INSERT_WORK_ITEMS: Statement = Statement::insert(
-    "work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, \
-     route_lane_id, blockers, lane_ordinal, run_after, created_at, epoch, attempt, failures, ignored, replay_of, \
-     replay_event, queue_class, coalesces, action, projection_key, projection_active_key, mirror)",
-    Conflict::Fail,
-);
+const INSERT_WORK_ITEM: &str = "
+    INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
+        route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
+        action, projection_key, projection_active_key, mirror)
+    VALUES {batch}";
 
 /// Links a `workflow_action_apply` WorkItem to its action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +69,7 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) tenant: TenantName,
     pub(crate) scope: Scope,
     pub(crate) source_key: Option<String>,
-    /// Route whose route lane the item joins.
+    /// The route whose lane the item joins.
     pub(crate) route_lane: Option<RouteName>,
     pub(crate) queue_class: QueueClass,
     /// If set, a later item with the same source and this route supersedes this one.
@@ -209,15 +205,21 @@ impl<'a> Plan<'a> {
     }
 
     async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), sqlx::Error> {
-        INSERT_RECEIPTS
-            .write(&mut tx.connection, self.receipts, |values, (ordinal, EncodedWebhook { webhook, headers, .. })| {
-                values.push(ordinal).push(webhook.receipt_id).push(&webhook.pack);
-                values.push(webhook.generation).push(webhook.received_at);
-                values.push(webhook.content_type.as_str()).push(headers.as_ref());
-                values.push(webhook.ordering == Ordering::Route).push(webhook.trace);
-            })
-            .await?;
-        BODIES.insert(&mut tx.connection, self.bodies).await?;
+        tx.connection.buffer(self.receipts.into_iter().map(|(ordinal, EncodedWebhook { webhook, headers, .. })| {
+            query!(
+                INSERT_RECEIPT,
+                ordinal,
+                id = webhook.receipt_id,
+                pack = &webhook.pack,
+                generation = webhook.generation,
+                received_at = webhook.received_at,
+                content_type = webhook.content_type.as_str(),
+                headers = headers.as_ref(),
+                in_route_lane = webhook.ordering == Ordering::Route,
+                traceparent = webhook.trace
+            )
+        }));
+        BodyTable::Events.insert(&mut tx.connection, self.bodies);
         self.offers.store(&mut tx.connection).await?;
         self.duplicates.store(&mut tx.connection).await?;
         store_work_items(tx, lanes, self.work_items).await
@@ -241,35 +243,10 @@ pub(crate) async fn store_work_items(
         if item.projection_key().is_some() && state == WorkState::Blocked {
             queued.extend(position.lanes.source.map(|lane_id| (lane_id, item.created_at)));
         }
-        rows.push((item, position));
+        rows.push(item.insert(position));
     }
-    lanes.save(tx).await?;
-    INSERT_WORK_ITEMS
-        .write(&mut tx.connection, rows, |values, (item, position)| {
-            let projection_key = item.projection_key().map(str::to_owned);
-            let active = projection_key.clone().filter(|_| position.blockers.state() == WorkState::Ready);
-            values.push(item.ordinal).push(item.id).push(item.event_id);
-            let Scope { pack, work_type, generation } = item.scope;
-            values.push(work_type).push(&item.tenant).push(&pack).push(generation).push(position.blockers.state());
-            values
-                .push(position.ordinal)
-                .push(position.lanes.source)
-                .push(position.lanes.route)
-                .push(position.blockers);
-            values.push(position.ordinal).push(item.created_at).push(item.created_at);
-            values.push(0_u32).push(0_u32).push(0_u32).push(false);
-            let (parent, event) = item.replay_of.unzip();
-            values
-                .push(parent)
-                .push(event.or(item.action.and_then(|action| action.event)))
-                .push(item.queue_class)
-                .push(item.coalesces.as_ref())
-                .push(item.action.map(|action| action.message))
-                .push(projection_key)
-                .push(active)
-                .push(item.is_mirror);
-        })
-        .await?;
+    lanes.save(tx);
+    tx.connection.buffer(rows);
     projection::supersede(tx, queued).await
 }
 
@@ -294,6 +271,37 @@ impl PlannedWorkItem {
         }
     }
 
+    fn insert(&self, position: LanePosition) -> Query {
+        let state = position.blockers.state();
+        let (replay_of, replay_event) = self.replay_of.unzip();
+        query!(
+            INSERT_WORK_ITEM,
+            ordinal = self.ordinal,
+            id = self.id,
+            event_id = self.event_id,
+            work_type = self.scope.work_type,
+            tenant = &self.tenant,
+            pack = &self.scope.pack,
+            generation = self.scope.generation,
+            state,
+            sort_key = position.ordinal,
+            source_lane_id = position.lanes.source,
+            route_lane_id = position.lanes.route,
+            blockers = position.blockers,
+            lane_ordinal = position.ordinal,
+            run_after = self.created_at,
+            created_at = self.created_at,
+            replay_of,
+            replay_event = replay_event.or(self.action.and_then(|action| action.event)),
+            queue_class = self.queue_class,
+            coalesces = self.coalesces.as_ref(),
+            action = self.action.map(|action| action.message),
+            projection_key = self.projection_key(),
+            projection_active_key = self.projection_key().filter(|_| state == WorkState::Ready),
+            mirror = self.is_mirror
+        )
+    }
+
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
         let projection = self.projection.as_ref().map(|projection| &projection.route);
@@ -309,7 +317,7 @@ impl PlannedWorkItem {
     }
 }
 
-/// Returns the projection lane if there is one, and otherwise the webhook and source lanes.
+/// Returns the projection lane if there is one, and otherwise the route and source lanes.
 fn lanes<'a>(
     tenant: &'a TenantName,
     pack: &'a PackName,
@@ -320,9 +328,9 @@ fn lanes<'a>(
     let projection_lane =
         projection.zip(source).map(|(route, source)| projection::lane_key(tenant, pack, route, source));
     let (route, source) = if projection_lane.is_some() { (None, None) } else { (route, source) };
-    let webhook = route.map(|route| (LaneKind::Route, route.as_str()));
+    let route = route.map(|route| (LaneKind::Route, route.as_str()));
     let source = source.map(|source| (LaneKind::Source, source));
-    let lanes = webhook.into_iter().chain(source).map(|(kind, key)| LaneKey {
+    let lanes = route.into_iter().chain(source).map(|(kind, key)| LaneKey {
         kind,
         tenant: tenant.clone(),
         pack: pack.clone(),
@@ -365,15 +373,15 @@ pub(crate) fn is_replay(ordinal: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::codes::sql;
+    use crate::engine::codes::constant;
 
     #[test]
     fn sql_fragments_match_ordinal_layout() {
         let original = format!("event.ordinal * {WORK_TYPES_PER_EVENT} + {}", item_ordinal(0, WORK_TYPE));
-        assert_eq!(sql!("{original_item}"), original);
+        assert_eq!(constant("original_item").unwrap(), original);
         let last = WORK_TYPES_PER_EVENT - 1;
         let items =
             format!("event.ordinal * {WORK_TYPES_PER_EVENT} AND event.ordinal * {WORK_TYPES_PER_EVENT} + {last}");
-        assert_eq!(sql!("{event_items}"), items);
+        assert_eq!(constant("event_items").unwrap(), items);
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Each projection has a dedicated lane. As with other lanes, its row serializes enqueue and finish, and the sweep
 //! repairs a successor that was not activated. A queued item never blocks other projections. This module handles
-//! supersession, and `lane` handles promotion.
+//! supersession, and `promotion` activates the successor.
 //!
 //! Invariants:
 //! - `projection_key` marks a row as a generation and never changes. `projection_active_key` is set when the row
@@ -28,10 +28,7 @@ use forebay_core::model::time::Timestamp;
 use super::lane::LaneKey;
 use super::supersede::{self, SupersededItem};
 use crate::compat::ownership;
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A WorkItem's membership in a projection.
@@ -58,30 +55,30 @@ pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, 
 }
 
 /// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some.
-pub(crate) static QUEUED: Statement = Statement::lock(
-    "(lane_id)",
-    "SELECT work_item.waiting_source, work_item.lane_ordinal, work_item.ordinal, work_item.id, work_item.pack, \
-     work_item.work_type, work_item.generation, work_item.mirror FROM requested {join} work_item {index:work_item_waiting_source} \
-     ON work_item.waiting_source = requested.lane_id AND work_item.projection_key IS NOT NULL",
-    Lock::Update,
-);
+pub(crate) const QUEUED: &str = "
+    SELECT waiting_source AS lane_id, lane_ordinal, ordinal, id, pack, work_type, generation, mirror AS is_mirror
+    FROM {batch} {join} work_item {index:work_item_waiting_source}
+        ON waiting_source = :lane_id AND projection_key IS NOT NULL
+    FOR UPDATE OF work_item";
 
-struct QueuedItem {
-    lane_id: i64,
-    position: i64,
-    ordinal: i64,
-    id: WorkItemId,
-    scope: Scope,
-    is_mirror: bool,
+row_struct! {
+    struct QueuedItem {
+        lane_id: i64,
+        lane_ordinal: i64,
+        ordinal: i64,
+        id: WorkItemId,
+        scope: Scope,
+        is_mirror: bool,
+    }
 }
 
 /// Supersedes all but the last queued item in each lane. `lanes` maps the id of each locked lane to the creation time
 /// of its last item.
 pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Timestamp>) -> Result<(), sqlx::Error> {
     let Some(&now) = lanes.values().max() else { return Ok(()) };
-    let mut queued =
-        QUEUED.fetch(&mut tx.connection, lanes.keys().copied().collect(), Values::bind_one, QueuedItem::read).await?;
-    queued.sort_unstable_by_key(|queued| (queued.lane_id, queued.position));
+    let mut queued: Vec<QueuedItem> =
+        tx.connection.query_all(lanes.keys().map(|&lane_id| query!(QUEUED, lane_id))).await?;
+    queued.sort_unstable_by_key(|queued| (queued.lane_id, queued.lane_ordinal));
     let last: BTreeMap<i64, WorkItemId> = queued.iter().map(|queued| (queued.lane_id, queued.id)).collect();
     queued.retain(|queued| last[&queued.lane_id] != queued.id);
     // A queued item has never been claimed. If a legacy worker has its Event, it stays in the lane.
@@ -94,18 +91,6 @@ pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Tim
         superseded_by: last[&queued.lane_id],
         at: lanes[&queued.lane_id],
     });
-    supersede::apply(tx, superseded.collect()).await
-}
-
-impl FromColumns for QueuedItem {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            lane_id: columns.next()?,
-            position: columns.next()?,
-            ordinal: columns.next()?,
-            id: columns.next()?,
-            scope: columns.next()?,
-            is_mirror: columns.next()?,
-        })
-    }
+    supersede::apply(tx, superseded.collect());
+    Ok(())
 }

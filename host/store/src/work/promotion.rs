@@ -11,48 +11,33 @@ use forebay_core::model::work_item::WorkState;
 
 use super::contention::OnBusy;
 use super::lane::{LaneRow, lock_by_id, save_lanes};
-use crate::engine::codes::sql;
-use crate::engine::row::{FromColumns, corrupt};
-use crate::engine::statement::{ReadBatch, ReadResults, Statement};
+use crate::engine::{ReadBatch, ReadResults, columns, corrupt, query};
 use crate::transaction::{Scope, Transaction};
 
 /// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored
 /// (CLM-4). MySQL only reads the index in order if the sort key includes the lane.
-macro_rules! successors {
-    ($lane:literal) => {
-        sql!(concat!(
-            "SELECT requested.lane_id, requested.after_ordinal, work_item.ordinal, work_item.blockers, work_item.pack, \
-             work_item.work_type, work_item.generation \
-             FROM requested {join} work_item {index:PRIMARY} ON work_item.ordinal = \
-             (SELECT waiting.ordinal FROM work_item AS waiting WHERE ",
-            $lane,
-            " = requested.lane_id AND waiting.lane_ordinal > requested.after_ordinal \
-             AND waiting.work_type IN ({any_work_type}) ORDER BY ",
-            $lane,
-            ", waiting.lane_ordinal LIMIT 1)"
-        ))
-    };
-}
+pub(crate) const ROUTE_SUCCESSORS: &str = "
+    SELECT :lane_id AS lane_id, :after AS after_ordinal, ordinal, blockers, pack, work_type, generation
+    FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = (
+        SELECT waiting.ordinal FROM work_item AS waiting
+        WHERE waiting.waiting_route = :lane_id AND waiting.lane_ordinal > :after
+            AND waiting.work_type IN ({any_work_type})
+        ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1)";
 
-pub(crate) static ROUTE_SUCCESSORS: Statement =
-    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_route"));
-
-pub(crate) static SOURCE_SUCCESSORS: Statement =
-    Statement::select("(lane_id, after_ordinal)", successors!("waiting.waiting_source"));
+pub(crate) const SOURCE_SUCCESSORS: &str = "
+    SELECT :lane_id AS lane_id, :after AS after_ordinal, ordinal, blockers, pack, work_type, generation
+    FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = (
+        SELECT waiting.ordinal FROM work_item AS waiting
+        WHERE waiting.waiting_source = :lane_id AND waiting.lane_ordinal > :after
+            AND waiting.work_type IN ({any_work_type})
+        ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)";
 
 /// Updates blocker counts and states. A projection item is activated when it becomes ready.
-pub(crate) static SET_BLOCKERS: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    sql!(
-        "blockers = waiting.blockers, state = waiting.state, sort_key = lane_ordinal, \
-         projection_active_key = CASE WHEN waiting.state = {ready} THEN projection_key END"
-    ),
-    "waiting (ordinal, generation, old_blockers, blockers, state)",
-    sql!(
-        "work_item.ordinal = waiting.ordinal AND work_item.state = {blocked} \
-         AND work_item.generation = waiting.generation AND work_item.blockers = waiting.old_blockers"
-    ),
-);
+pub(crate) const SET_BLOCKERS: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET blockers = :blockers, state = :state, sort_key = lane_ordinal,
+        projection_active_key = CASE WHEN :state = {ready} THEN projection_key END
+    FROM {batch} WHERE ordinal = :ordinal AND state = {blocked} AND generation = :generation AND blockers = :stored";
 
 /// An item that may leave its lanes in this transaction.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +83,7 @@ impl LockedLanes {
         let rows = lock_by_id(&mut reads, departures.iter().map(|departure| departure.lanes), on_busy);
         let mut locked = Self::default();
         let results = locked.read_successors(tx, reads, departures).await?;
-        locked.lanes = results.decode(rows, LaneRow::read)?.into_iter().map(|row| (row.id, row)).collect();
+        locked.lanes = results.read::<LaneRow>(rows)?.into_iter().map(|row| (row.id, row)).collect();
         if on_busy == OnBusy::Skip {
             let ids = departures.iter().flat_map(|departure| departure.lanes.ids());
             locked.busy = ids.filter(|id| !locked.lanes.contains_key(id)).collect();
@@ -124,19 +109,17 @@ impl LockedLanes {
         mut reads: ReadBatch,
         departures: &[Departure],
     ) -> Result<ReadResults, sqlx::Error> {
-        let mut push = |statement, lane: fn(LaneIds) -> Option<i64>| {
-            let keys = departures.iter().filter_map(|departure| Some((lane(departure.lanes)?, departure.after)));
-            reads.push(statement, keys.collect(), |values, (lane_id, after)| {
-                values.push(lane_id).push(after);
-            })
-        };
-        let handles = [push(&ROUTE_SUCCESSORS, |lanes| lanes.route), push(&SOURCE_SUCCESSORS, |lanes| lanes.source)];
+        let (mut route, mut source) = (Vec::new(), Vec::new());
+        for &Departure { lanes, after } in departures {
+            route.extend(lanes.route.map(|lane_id| query!(ROUTE_SUCCESSORS, lane_id, after)));
+            source.extend(lanes.source.map(|lane_id| query!(SOURCE_SUCCESSORS, lane_id, after)));
+        }
+        let successors = reads.add(route.into_iter().chain(source));
         let results = reads.fetch(&mut tx.connection).await?;
-        for handle in handles {
-            for (key, item, blockers, scope) in results.decode(handle, FromColumns::read)? {
-                self.successors.insert(key, item);
-                self.waiting.entry(item).or_insert(Waiting { scope, stored: blockers, blockers });
-            }
+        let decode = columns!(lane_id, after_ordinal, ordinal, blockers, scope);
+        for (lane_id, after, item, blockers, scope) in results.read_with(successors, decode)? {
+            self.successors.insert((lane_id, after), item);
+            self.waiting.entry(item).or_insert(Waiting { scope, stored: blockers, blockers });
         }
         Ok(results)
     }
@@ -176,34 +159,26 @@ impl LockedLanes {
     }
 
     /// Writes the new heads and blocker counts. The departed items' rows must be written first.
-    pub(crate) async fn save(mut self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    pub(crate) fn save(mut self, tx: &mut Transaction<'_>) {
         self.waiting.retain(|_, waiting| waiting.blockers != waiting.stored);
-        self.write(tx).await
+        self.write(tx);
     }
 
     /// Overwrites one lane's head and one item's blocker count.
-    pub(crate) async fn repair(
-        mut self,
-        tx: &mut Transaction<'_>,
-        (lane_id, head): (i64, i64),
-        item: (i64, Waiting),
-    ) -> Result<(), sqlx::Error> {
+    pub(crate) fn repair(mut self, tx: &mut Transaction<'_>, (lane_id, head): (i64, i64), item: (i64, Waiting)) {
         self.lanes.entry(lane_id).and_modify(|row| row.lane.head = Some(head));
-        Self { waiting: BTreeMap::from([item]), ..self }.write(tx).await
+        Self { waiting: BTreeMap::from([item]), ..self }.write(tx);
     }
 
-    async fn write(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    fn write(self, tx: &mut Transaction<'_>) {
         for waiting in self.waiting.values().filter(|waiting| waiting.blockers == Blockers::NONE) {
             tx.count_work_items(&waiting.scope, Some(WorkState::Blocked), WorkState::Ready, 1);
             tx.work_changed = true;
         }
-        SET_BLOCKERS
-            .write_exact(&mut tx.connection, self.waiting.into_iter().collect(), |values, (item, waiting)| {
-                values.push(item).push(waiting.scope.generation).push(waiting.stored);
-                values.push(waiting.blockers).push(waiting.blockers.state());
-            })
-            .await?;
-        save_lanes(tx, self.lanes.into_values().collect()).await
+        tx.connection.buffer_exact(self.waiting.into_iter().map(|(ordinal, Waiting { scope, stored, blockers })| {
+            query!(SET_BLOCKERS, ordinal, generation = scope.generation, stored, blockers, state = blockers.state())
+        }));
+        save_lanes(tx, self.lanes.into_values());
     }
 }
 
@@ -214,5 +189,6 @@ pub(crate) async fn leave(tx: &mut Transaction<'_>, removed: Vec<(i64, LaneIds)>
     for (item, lanes) in removed {
         locked.advance(Departure::of_head(locked.headed_by(item, lanes)))?;
     }
-    locked.save(tx).await
+    locked.save(tx);
+    Ok(())
 }

@@ -5,39 +5,41 @@ use bytes::Bytes;
 use forebay_core::model::names::ReaderName;
 use forebay_core::model::reading::{Reading, RecordedReads};
 
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns, corrupt};
-use crate::engine::statement::Statement;
-use crate::transaction::Transaction;
+use crate::engine::row::{Columns, FromColumns};
+use crate::engine::{FromRow, Query, Row, corrupt, query};
 
 /// Format version, stored in the first byte.
 const VERSION: u8 = 1;
 /// Sentinel length for a key that has no record.
 const NO_RECORD: u32 = u32::MAX;
 
-static INSERT: Statement = Statement::insert("work_item_read (ordinal, total, bytes, records)", Conflict::Fail);
+const INSERT: &str = "INSERT INTO work_item_read (ordinal, total, bytes, records) VALUES {batch}";
 
-/// Inserts recorded reads, keyed by WorkItem ordinal.
-pub(crate) async fn insert(tx: &mut Transaction<'_>, records: Vec<(i64, RecordedReads)>) -> Result<(), sqlx::Error> {
-    if records.is_empty() {
-        return Ok(());
-    }
-    INSERT
-        .write(&mut tx.connection, records, |values, (ordinal, reads)| {
-            values.push(ordinal);
-            match reads {
-                // An empty blob is unambiguous, because an encoded list always has a version byte.
-                RecordedReads::TooLarge { count, bytes } => values.push(count).push(bytes).push(Vec::<u8>::new()),
-                RecordedReads::Retained(entries) => {
-                    let encoded = encode(&entries);
-                    values.push(entries.len() as u64).push(encoded.len() as u64).push(encoded)
-                }
-            };
-        })
-        .await
+/// Returns the query that stores the reads of the WorkItem `ordinal`.
+pub(super) fn insert(ordinal: i64, reads: RecordedReads) -> Query {
+    let (total, bytes, records) = match reads {
+        // An empty blob is unambiguous, because an encoded list always has a version byte.
+        RecordedReads::TooLarge { count, bytes } => (u64::from(count), bytes, Vec::new()),
+        RecordedReads::Retained(entries) => {
+            let records = encode(&entries);
+            (entries.len() as u64, records.len() as u64, records)
+        }
+    };
+    query!(INSERT, ordinal, total, bytes, records)
 }
 
 /// All three columns are NULL if the run read nothing.
+impl FromRow for RecordedReads {
+    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+        let Some(blob) = row.get::<Option<Bytes>>("records")? else { return Ok(Self::NONE) };
+        if blob.is_empty() {
+            return Ok(Self::TooLarge { count: row.get("total")?, bytes: row.get("bytes")? });
+        }
+        let entries = decode(&blob).ok_or_else(|| corrupt("read log", format_args!("{} bytes", blob.len())))?;
+        Ok(Self::Retained(entries))
+    }
+}
+
 impl FromColumns for RecordedReads {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let stored: (Option<i64>, Option<i64>, Option<Bytes>) = columns.next()?;

@@ -21,13 +21,9 @@ use super::finalize;
 use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, item_ordinal, store_work_items};
 use super::projection::{Projection, ProjectionRole};
-use crate::engine::codes::sql;
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::flows::journal::{self, Inheritance};
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
 /// Result of [`Store::replay`].
@@ -70,72 +66,61 @@ pub(crate) fn ordinal(number: i64, work_type: WorkType) -> i64 {
 
 /// Selects each WorkItem's Event, and whether the Event's original WorkItem is a projection generation, in which case
 /// replays join the projection lane. Both are immutable, so no lock is needed.
-static SELECT_EVENTS: Statement = Statement::select(
-    "(id)",
-    sql!(
-        "SELECT work_item.event_id, first.projection_key IS NOT NULL FROM requested {join} work_item ON work_item.id = requested.id \
-     {join} event ON event.id = work_item.event_id LEFT JOIN work_item AS first ON first.ordinal = {original_item}"
-    ),
-);
+const SELECT_EVENTS: &str = "
+    SELECT event.id, original.projection_key IS NOT NULL AS is_projected
+    FROM {batch}
+    {join} work_item ON work_item.id = :id
+    {join} event ON event.id = work_item.event_id
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
-static LOCK_EVENTS: Statement = Statement::lock(
-    "(id)",
-    "SELECT event.id, event.ordinal, event.source_key, event.replayed_at, event.route, receipt.in_route_lane FROM requested \
-     {join} event ON event.id = requested.id {join} receipt ON receipt.ordinal = event.receipt",
-    Lock::Share,
-);
+const LOCK_EVENTS: &str = "
+    SELECT event.id, event.ordinal, source_key, route, in_route_lane, replayed_at, :is_projected AS is_projected
+    FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
+    FOR SHARE OF event";
 
-static LOCK_PARENTS: Statement = Statement::lock(
-    "(id)",
-    "SELECT work_item.id, work_item.ordinal, work_item.event_id, work_item.tenant, work_item.pack, \
-     work_item.work_type, work_item.generation, work_item.state, work_item.route_lane_id, work_item.source_lane_id, work_item.queue_class, \
-     work_item.action, work_item.journal_bytes FROM requested {join} work_item ON work_item.id = requested.id",
-    Lock::Update,
-);
+const LOCK_PARENTS: &str = "
+    SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
+        queue_class, action, journal_bytes
+    FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
-static CHILDREN: Statement = Statement::lock(
-    "(id)",
-    "SELECT work_item.replay_of, work_item.id FROM requested {join} work_item ON work_item.replay_of = requested.id",
-    Lock::Share,
-);
+const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
 
 /// Selects the requested generation, or else the active one. Generations are never deleted, so no lock is needed.
-const SELECT_GENERATION: &str = "SELECT generation.number FROM pack JOIN generation ON generation.pack = pack.name \
-    WHERE pack.name = ? AND generation.number = coalesce(?, pack.active_generation)";
+const SELECT_GENERATION: &str = "
+    SELECT generation.number FROM pack JOIN generation ON generation.pack = pack.name
+    WHERE pack.name = :pack AND generation.number = coalesce(:requested, pack.active_generation)";
 
-static RESERVE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    "replayed_at = reserved.replayed_at",
-    "reserved (ordinal, replayed_at)",
-    sql!(
-        "work_item.ordinal = reserved.ordinal AND work_item.state IN ({done}, {dead}) \
-         AND work_item.replayed_at IS NULL"
-    ),
-);
+const RESERVE: &str = "
+    UPDATE work_item {index:PRIMARY} SET replayed_at = :now
+    FROM {batch} WHERE ordinal = :ordinal AND state IN ({done}, {dead}) AND replayed_at IS NULL";
 
-/// The columns of an Event that a replay needs.
-struct EventRow {
-    ordinal: i64,
-    source_key: Option<String>,
-    route: RouteName,
-    route_lane: Option<RouteName>,
-    replayed_at: Option<Timestamp>,
-    /// Whether the original WorkItem is a generation of a projection.
-    is_projected: bool,
+row_struct! {
+    /// The columns of an Event that a replay needs.
+    struct EventRow {
+        ordinal: i64,
+        source_key: Option<String>,
+        route: RouteName,
+        in_route_lane: bool,
+        replayed_at: Option<Timestamp>,
+        /// Whether the original WorkItem is a generation of a projection.
+        is_projected: bool,
+    }
 }
 
-/// A WorkItem to replay.
-struct Parent {
-    ordinal: i64,
-    event_id: EventId,
-    tenant: TenantName,
-    scope: Scope,
-    state: WorkState,
-    lanes: LaneIds,
-    queue_class: QueueClass,
-    /// Ordinal of the action message that the item applies.
-    action: Option<i64>,
-    journal_bytes: u64,
+row_struct! {
+    /// A WorkItem to replay.
+    struct Parent {
+        ordinal: i64,
+        event_id: EventId,
+        tenant: TenantName,
+        scope: Scope,
+        state: WorkState,
+        lanes: LaneIds,
+        queue_class: QueueClass,
+        /// Ordinal of the action message that the item applies.
+        action: Option<i64>,
+        journal_bytes: u64,
+    }
 }
 
 /// Rows locked for a batch of replay requests.
@@ -185,13 +170,19 @@ impl LockedRows {
     async fn load(tx: &mut Transaction<'_>, mut parents: Vec<WorkItemId>) -> Result<Self, sqlx::Error> {
         parents.sort_unstable();
         parents.dedup();
-        let events = load_events(tx, parents.clone()).await?;
-        let locked = LOCK_PARENTS.fetch(&mut tx.connection, parents.clone(), Values::bind_one, decode_parent).await?;
-        let children = CHILDREN.fetch(&mut tx.connection, parents, Values::bind_one, FromColumns::read).await?;
+        let connection = &mut tx.connection;
+        let events = connection.query(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
+        let events: BTreeMap<EventId, bool> = BTreeMap::from_iter(events.all(columns!(id, is_projected))?);
+        let events = events.into_iter().map(|(id, is_projected)| query!(LOCK_EVENTS, id, is_projected));
+        let mut reads = ReadBatch::new(connection.engine());
+        let events = reads.add(events);
+        let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
+        let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
+        let results = reads.fetch(connection).await?;
         Ok(Self {
-            events,
-            parents: locked.into_iter().collect(),
-            children: children.into_iter().collect(),
+            events: HashMap::from_iter(results.read_with(events, columns!(id, event))?),
+            parents: HashMap::from_iter(results.read_with(locked, columns!(id, parent))?),
+            children: HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?),
             generations: HashMap::new(),
         })
     }
@@ -200,7 +191,9 @@ impl LockedRows {
         let key = |request: &Replay| Some((self.parents.get(&request.parent)?.scope.pack.clone(), request.generation));
         let keys: HashSet<_> = batch.iter().filter_map(key).collect();
         for (pack, requested) in keys {
-            if let Some(number) = tx.connection.read_optional(SELECT_GENERATION, values![&pack, requested]).await? {
+            if let Some(number) =
+                tx.connection.query_optional(query!(SELECT_GENERATION, pack = &pack, requested)).await?
+            {
                 self.generations.insert((pack, requested), number);
             }
         }
@@ -252,7 +245,7 @@ impl Plan {
             tenant: parent.tenant.clone(),
             scope: Scope { generation, ..parent.scope.clone() },
             source_key: event.source_key.clone(),
-            route_lane: event.route_lane.clone().filter(|_| parent.action.is_none()),
+            route_lane: (event.in_route_lane && parent.action.is_none()).then(|| event.route.clone()),
             queue_class: parent.queue_class,
             // An operator requested the replay, so it must not be superseded.
             coalesces: None,
@@ -271,50 +264,9 @@ impl Plan {
 
     /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
     async fn store(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
-        let expected = self.reserved.len();
-        let reserved = RESERVE
-            .execute(&mut tx.connection, self.reserved, |values, (ordinal, now)| {
-                values.push(ordinal).push(now);
-            })
-            .await?;
-        check_row_count(reserved, expected)?;
+        tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
         store_work_items(tx, Lanes::default(), self.children).await?;
         journal::inherit(tx, self.inherited).await?;
         finalize::leave_lanes(tx, self.dead_heads).await
     }
-}
-
-async fn load_events(
-    tx: &mut Transaction<'_>,
-    parents: Vec<WorkItemId>,
-) -> Result<HashMap<EventId, EventRow>, sqlx::Error> {
-    let projected = SELECT_EVENTS.fetch(&mut tx.connection, parents, Values::bind_one, FromColumns::read).await?;
-    let projected: BTreeMap<EventId, bool> = projected.into_iter().collect();
-    let ids = projected.keys().copied().collect();
-    let events = LOCK_EVENTS
-        .fetch(&mut tx.connection, ids, Values::bind_one, |columns| {
-            let (id, ordinal, source_key, replayed_at) = columns.next()?;
-            let (route, in_route_lane): (RouteName, bool) = columns.next()?;
-            let route_lane = in_route_lane.then(|| route.clone());
-            let is_projected = projected[&id];
-            Ok((id, EventRow { ordinal, source_key, route, route_lane, replayed_at, is_projected }))
-        })
-        .await?;
-    Ok(events.into_iter().collect())
-}
-
-fn decode_parent(columns: &mut Columns<'_>) -> Result<(WorkItemId, Parent), sqlx::Error> {
-    let id = columns.next()?;
-    let parent = Parent {
-        ordinal: columns.next()?,
-        event_id: columns.next()?,
-        tenant: columns.next()?,
-        scope: columns.next()?,
-        state: columns.next()?,
-        lanes: columns.next()?,
-        queue_class: columns.next()?,
-        action: columns.next()?,
-        journal_bytes: columns.next()?,
-    };
-    Ok((id, parent))
 }

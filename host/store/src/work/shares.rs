@@ -11,7 +11,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 /// Tracks which tenant is next for one group of interchangeable executors (CLM-10). Clones share state.
 ///
-/// This only affects the order of claims. If it is lost, or outdated by a rollback or another host, later claims
+/// The state only affects the order of claims. If it is lost, or outdated by a rollback or another host, later claims
 /// correct it from the claim index.
 #[derive(Debug, Clone)]
 pub struct TenantShares(Arc<Mutex<State>>);
@@ -22,7 +22,7 @@ struct State {
     tiers: [TierState; 2],
     /// The tier that last served each tenant, which is charged for its executor time.
     served_by: HashMap<TenantName, Tier>,
-    outrun: bool,
+    is_contended: bool,
 }
 
 /// A claim takes rows of its preferred classes before any others (QCL-2), so each tier is scheduled separately.
@@ -43,7 +43,7 @@ impl TenantShares {
     /// Creates the state for a claimer that has not claimed yet.
     pub fn new(tenants: &TenantDirectory) -> Self {
         let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(tenants.clone()), cursor: None });
-        Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), outrun: false })))
+        Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), is_contended: false })))
     }
 
     /// Charges `tenant` for the time that one of its rows occupied an executor.
@@ -54,14 +54,14 @@ impl TenantShares {
         }
     }
 
-    /// Returns `true` if the last claim left rows because other hosts held their locks or the budget. If that claim was
-    /// short, the queue is not necessarily empty.
-    pub fn was_outrun(&self) -> bool {
-        self.0.lock().outrun
+    /// Returns `true` if the last claim left rows because other hosts held their locks or the budget. The queue may
+    /// then have rows even though the claim returned fewer than it asked for.
+    pub fn was_contended(&self) -> bool {
+        self.0.lock().is_contended
     }
 
-    pub(super) fn set_outrun(&self, outrun: bool) {
-        self.0.lock().outrun = outrun;
+    pub(super) fn set_contended(&self, is_contended: bool) {
+        self.0.lock().is_contended = is_contended;
     }
 
     pub(super) fn tier(&self, tier: Tier) -> MappedMutexGuard<'_, TierState> {
@@ -72,7 +72,7 @@ impl TenantShares {
     pub(super) fn select(&self, tier: Tier, rows: usize) -> Vec<TenantName> {
         let mut state = self.0.lock();
         let selected: Vec<_> = std::iter::from_fn(|| state.tiers[tier as usize].share.select()).take(rows).collect();
-        state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|run| (run[0].clone(), tier)));
+        state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|same| (same[0].clone(), tier)));
         let State { tiers, served_by, .. } = &mut *state;
         if served_by.len() > 2 * tiers.iter().map(|tier| tier.share.tracked().len()).sum::<usize>() {
             // Most of these tenants were deleted.

@@ -7,20 +7,13 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::codes::sql;
-use crate::engine::statement::Statement;
+use crate::engine::query;
 use crate::transaction::{Scope, Transaction};
 
-pub(crate) static SUPERSEDE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    sql!("state = {done}, blockers = 0, ignored = 1, finished_at = superseded.finished_at, note = superseded.note"),
-    "superseded (ordinal, finished_at, note)",
-    sql!(
-        "work_item.ordinal = superseded.ordinal AND work_item.state = {blocked} \
-         AND (work_item.coalesces IS NOT NULL OR work_item.projection_key IS NOT NULL \
-         AND work_item.projection_active_key IS NULL)"
-    ),
-);
+pub(crate) const SUPERSEDE: &str = "
+    UPDATE work_item {index:PRIMARY} SET state = {done}, blockers = 0, ignored = 1, finished_at = :at, note = :note
+    FROM {batch} WHERE ordinal = :ordinal AND state = {blocked}
+        AND (coalesces IS NOT NULL OR projection_key IS NOT NULL AND projection_active_key IS NULL)";
 
 /// A blocked item in a locked lane, and the item that replaces it.
 pub(crate) struct SupersededItem {
@@ -31,13 +24,11 @@ pub(crate) struct SupersededItem {
 }
 
 /// Marks the items as superseded.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) -> Result<(), sqlx::Error> {
+pub(crate) fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) {
     for item in &items {
         tx.count_work_items(&item.scope, Some(WorkState::Blocked), WorkState::Done, 1);
     }
-    SUPERSEDE
-        .write_exact(&mut tx.connection, items, |values, item| {
-            values.push(item.ordinal).push(item.at).push(format!("superseded by {}", item.superseded_by));
-        })
-        .await
+    tx.connection.buffer_exact(items.into_iter().map(|SupersededItem { ordinal, superseded_by, at, .. }| {
+        query!(SUPERSEDE, ordinal, at, note = format!("superseded by {superseded_by}"))
+    }));
 }

@@ -10,11 +10,7 @@ use forebay_core::model::lane::{LaneKind, LaneSnapshot};
 use super::contention::OnBusy;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes, Waiting};
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::row::Columns;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Row, query};
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -104,38 +100,35 @@ struct Observation {
     scope: Scope,
 }
 
-const NEXT_IN_ROUTE_LANE: &str =
-    "SELECT (SELECT {min}(waiting_route) FROM work_item WHERE waiting_route > ? {min_end})";
-const NEXT_SOURCE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_item WHERE waiting_source > ? {min_end})";
+const NEXT_ROUTE_LANE: &str = "SELECT (SELECT {min}(waiting_route) FROM work_item WHERE waiting_route > :after)";
+const NEXT_SOURCE_LANE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_item WHERE waiting_source > :after)";
 
 /// Selects each lane's first blocked item, the head if it still blocks the lane, and the head of the item's other lane.
-macro_rules! lane_state {
-    ($waiting:literal, $lane:literal, $other:literal) => {
-        sql!(concat!(
-            ", front (lane_id, ordinal) AS (SELECT requested.lane_id, (SELECT waiting.ordinal FROM work_item AS waiting \
-             WHERE waiting.",
-            $waiting,
-            " = requested.lane_id AND waiting.work_type IN ({any_work_type}) ORDER BY waiting.",
-            $waiting,
-            ", waiting.lane_ordinal LIMIT 1) FROM requested) \
-             SELECT front.lane_id, first.ordinal, first.blockers, head.ordinal, first.",
-            $other,
-            ", other.head, first.pack, first.work_type, first.generation FROM front \
-             {join} work_item AS first ON first.ordinal = front.ordinal {join} lane ON lane.id = front.lane_id \
-             LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.",
-            $lane,
-            " = lane.id AND head.state <> {done} AND head.lane_ordinal <= first.lane_ordinal \
-             LEFT JOIN lane AS other ON other.id = first.",
-            $other
-        ))
-    };
-}
+const ROUTE_LANES: &str = "
+    SELECT lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation, first.route_lane_id,
+        first.source_lane_id, head.ordinal AS head, other.head AS other_head
+    FROM {batch}
+    {join} work_item AS first {index:PRIMARY} ON first.ordinal = (
+        SELECT waiting.ordinal FROM work_item AS waiting
+        WHERE waiting.waiting_route = :id AND waiting.work_type IN ({any_work_type})
+        ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1)
+    {join} lane ON lane.id = :id
+    LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.route_lane_id = lane.id AND head.state <> {done}
+        AND head.lane_ordinal <= first.lane_ordinal
+    LEFT JOIN lane AS other ON other.id = first.source_lane_id";
 
-static ROUTE_LANES: Statement =
-    Statement::select("(lane_id)", lane_state!("waiting_route", "route_lane_id", "source_lane_id"));
-
-static SOURCE_LANES: Statement =
-    Statement::select("(lane_id)", lane_state!("waiting_source", "source_lane_id", "route_lane_id"));
+const SOURCE_LANES: &str = "
+    SELECT lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation, first.route_lane_id,
+        first.source_lane_id, head.ordinal AS head, other.head AS other_head
+    FROM {batch}
+    {join} work_item AS first {index:PRIMARY} ON first.ordinal = (
+        SELECT waiting.ordinal FROM work_item AS waiting
+        WHERE waiting.waiting_source = :id AND waiting.work_type IN ({any_work_type})
+        ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)
+    {join} lane ON lane.id = :id
+    LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.source_lane_id = lane.id AND head.state <> {done}
+        AND head.lane_ordinal <= first.lane_ordinal
+    LEFT JOIN lane AS other ON other.id = first.route_lane_id";
 
 /// Returns the ids of the next lanes of `kind` that have blocked items.
 async fn next_blocked_lanes(
@@ -143,14 +136,14 @@ async fn next_blocked_lanes(
     kind: LaneKind,
     after: i64,
 ) -> Result<Vec<i64>, sqlx::Error> {
-    let sql = match kind {
-        LaneKind::Route => NEXT_IN_ROUTE_LANE,
-        LaneKind::Source | LaneKind::Projection => NEXT_SOURCE,
-    };
     let mut lanes: Vec<i64> = Vec::new();
     while lanes.len() < SWEEP_LANES_MAX {
         let after = lanes.last().copied().unwrap_or(after);
-        let Some(lane_id) = connection.read_one(sql, values![after]).await? else { break };
+        let next = match kind {
+            LaneKind::Route => query!(NEXT_ROUTE_LANE, after),
+            LaneKind::Source | LaneKind::Projection => query!(NEXT_SOURCE_LANE, after),
+        };
+        let Some(lane_id) = connection.query_one(next).await? else { break };
         lanes.push(lane_id);
     }
     Ok(lanes)
@@ -161,24 +154,20 @@ async fn observe(
     kind: LaneKind,
     lanes: Vec<i64>,
 ) -> Result<Vec<Observation>, sqlx::Error> {
-    let statement = match kind {
-        LaneKind::Route => &ROUTE_LANES,
-        LaneKind::Source | LaneKind::Projection => &SOURCE_LANES,
-    };
-    statement.fetch(connection, lanes, Values::bind_one, |columns| decode_observation(kind, columns)).await
+    let queries = lanes.into_iter().map(|id| match kind {
+        LaneKind::Route => query!(ROUTE_LANES, id),
+        LaneKind::Source | LaneKind::Projection => query!(SOURCE_LANES, id),
+    });
+    connection.query(queries).await?.all(|row| decode_observation(kind, row))
 }
 
-fn decode_observation(kind: LaneKind, columns: &mut Columns<'_>) -> Result<Observation, sqlx::Error> {
-    let (lane_id, first, blockers) = columns.next()?;
-    let (head, other, other_head): (Option<i64>, Option<i64>, Option<i64>) = columns.next()?;
-    let lanes = match kind {
-        LaneKind::Route => LaneIds { route: Some(lane_id), source: other },
-        LaneKind::Source | LaneKind::Projection => LaneIds { route: other, source: Some(lane_id) },
-    };
+fn decode_observation(kind: LaneKind, row: &Row) -> Result<Observation, sqlx::Error> {
+    let (first, lanes): (i64, LaneIds) = (row.get("ordinal")?, row.read()?);
+    let other_head = (lanes.ids().count() == 2).then_some(row.get("other_head")?);
     Ok(Observation {
-        suspect: Suspect { kind, lane_id, first, lanes },
-        state: LaneSnapshot { head, first, blockers, other_head: other.is_some().then_some(other_head) },
-        scope: columns.next()?,
+        suspect: Suspect { kind, lane_id: row.get("id")?, first, lanes },
+        state: LaneSnapshot { head: row.get("head")?, first, blockers: row.get("blockers")?, other_head },
+        scope: row.read()?,
     })
 }
 
@@ -201,6 +190,6 @@ async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, sqlx
     };
     let Some((head, blockers)) = state.required_repair() else { return Ok(false) };
     let first = Waiting { scope, stored: state.blockers, blockers };
-    locked.repair(tx, (suspect.lane_id, head), (suspect.first, first)).await?;
+    locked.repair(tx, (suspect.lane_id, head), (suspect.first, first));
     Ok(true)
 }

@@ -1,6 +1,10 @@
 //! Claim eligibility, ordering and leases.
 
 use super::*;
+use crate::engine::sequences::Sequences;
+use crate::transaction::{Transaction, TxContext};
+use crate::work::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
+use crate::work::claiming;
 
 // CLM-1
 #[apply(all_engines)]
@@ -258,15 +262,35 @@ async fn claimable_work_notifies_subscribers() {
 }
 
 // CLM-2: claim decisions use only the WorkItem row.
-#[test]
-fn claim_statements_do_not_read_events() {
-    let claiming = include_str!("../../work/claiming.rs");
-    for table in ["event", "receipt"] {
-        for read in [format!("FROM {table}"), format!("JOIN {table}"), format!("{table}.")] {
-            assert!(!claiming.contains(&read), "{read}");
-        }
+#[apply(all_engines)]
+#[tokio::test]
+async fn claim_statements_do_not_read_events() {
+    let fixture = start().await;
+    // An expired lease, a due retry and the backlogs of two tenants make a claim take every path.
+    fixture.enqueue_for("acme", QueueClass::Default, 2).await;
+    let claimed = fixture.claim(2).await;
+    fixture.finish(&claimed[0], Disposition::Retry { failure: failure(), run_after: START, leaves_lane: false }).await;
+    fixture.enqueue_for("acme", QueueClass::Default, 8).await;
+    let backlog = fixture.enqueue_for("globex", QueueClass::Default, 8).await;
+    let next = ClaimRequest { budget: Some(100), now: START + LEASE + LEASE, ..fixture.claim_request(4) };
+    let by_id = ClaimRequest { only: Some(backlog[7]), ..fixture.claim_request(1) };
+
+    let mut raw = RawConnection::open_read_committed(&fixture).await;
+    let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
+    let mut tx = Transaction::new(raw.connection(), Sequences::default(), context, 0);
+    tx.connection.begin();
+    claiming::apply(&mut tx, vec![next, by_id]).await.unwrap();
+    tx.connection.flush().await.unwrap();
+    tx.connection.rollback().await.unwrap();
+
+    let sent = &tx.connection.sent;
+    for expected in [BOUNDS, READY, EXPIRED, TENANTS_AFTER, READY_OF_TENANT, BY_ID, claiming::ACQUIRE] {
+        assert!(sent.iter().any(|text| text == expected), "the claims did not execute {expected}");
     }
-    assert!(claiming.contains("FROM work_item"), "the claim statements have moved to another file");
+    for text in sent {
+        let mut words = text.split(|character: char| !character.is_alphanumeric() && character != '_');
+        assert!(!words.any(|word| ["event", "event_body", "receipt"].contains(&word)), "a claim reads Events: {text}");
+    }
 }
 
 // CLM-3: two hosts can assign the same lane ordinal in different lanes.

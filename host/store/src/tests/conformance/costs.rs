@@ -91,7 +91,7 @@ async fn operation_cost_does_not_depend_on_statistics() {
     for table in ["work_item", "lane"] {
         raw.execute(&format!("DELETE FROM {table}")).await;
         let analyze = raw.connection().engine().unless_mysql("VACUUM ANALYZE", "ANALYZE TABLE");
-        raw.connection().execute_raw(&format!("{analyze} {table}")).await.unwrap();
+        raw.connection().execute_raw(format!("{analyze} {table}").leak()).await.unwrap();
     }
     let actual = costs_with_backlog(fixture, BacklogShape::ManyLanes, 5 * SMALL_BACKLOG).await;
     for ((_, limit), (_, cost)) in expected.named().into_iter().zip(actual.named()) {

@@ -1,4 +1,4 @@
-//! Runs: a head and its followers finish in one commit.
+//! Streaks: a head and its followers finish in one commit.
 
 use super::*;
 
@@ -12,7 +12,7 @@ async fn followers(fixture: &Fixture, head: &ClaimedWorkItem) -> Vec<WorkItemId>
     fixture.store.followers(&[head], 10).await.unwrap()[0].iter().map(|follower| follower.item.id).collect()
 }
 
-async fn finish_run(
+async fn finish_streak(
     fixture: &Fixture,
     head: &ClaimedWorkItem,
     followers: Vec<(WorkItemId, Disposition)>,
@@ -27,7 +27,7 @@ fn all_done(ids: &[WorkItemId]) -> Vec<(WorkItemId, Disposition)> {
 // CLM-11, CLM-8
 #[apply(all_engines)]
 #[tokio::test]
-async fn failing_follower_ends_the_run_and_blocks_the_lane() {
+async fn failing_follower_ends_the_streak_and_blocks_the_lane() {
     let fixture = start().await;
     let [_, second, failing, last] = fill_lane(&fixture).await;
     let head = fixture.claim(10).await.remove(0);
@@ -37,7 +37,7 @@ async fn failing_follower_ends_the_run_and_blocks_the_lane() {
     let [kept, discarded] = [(); 2].map(|()| fixture.message("sink", START));
     let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false };
     let results = vec![(second, done(vec![kept.clone()])), (failing, retry), (last, done(vec![discarded.clone()]))];
-    assert_eq!(finish_run(&fixture, &head, results).await, FinishOutcome::Truncated(2));
+    assert_eq!(finish_streak(&fixture, &head, results).await, FinishOutcome::Truncated(2));
     for (id, expected) in
         [(second, (WorkState::Done, 1, 0)), (failing, (WorkState::Delayed, 1, 1)), (last, (WorkState::Blocked, 0, 0))]
     {
@@ -62,9 +62,9 @@ async fn followers_are_fenced_by_the_heads_lease_and_by_lane_order() {
     fixture.advance(LEASE * 2);
     let head = fixture.claim(1).await.remove(0);
     assert_eq!(head.backlog, None, "a reclaimed head runs alone");
-    assert_eq!(finish_run(&fixture, &expired, all_done(&[second])).await, FinishOutcome::LeaseLost);
+    assert_eq!(finish_streak(&fixture, &expired, all_done(&[second])).await, FinishOutcome::LeaseLost);
     assert_eq!(fixture.state(second).await, WorkState::Blocked);
-    finish_run(&fixture, &head, all_done(&[second, fourth, third])).await;
+    finish_streak(&fixture, &head, all_done(&[second, fourth, third])).await;
     assert_eq!(fixture.drain().await, [third, fourth]);
     fixture.assert_counters_match().await;
 }
@@ -79,7 +79,7 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
     let target = DrainTarget::Generation(fixture.install(2).await.number);
     fixture.store.drain_generation(&pack(), head.generation, target, START).await.unwrap();
     assert_eq!(followers(&fixture, &head).await, []);
-    assert_eq!(finish_run(&fixture, &head, all_done(&[second])).await, FinishOutcome::Truncated(0));
+    assert_eq!(finish_streak(&fixture, &head, all_done(&[second])).await, FinishOutcome::Truncated(0));
     assert_eq!(fixture.state(second).await, WorkState::Ready);
     fixture.assert_counters_match().await;
 }
@@ -87,7 +87,7 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
 // CLM-11
 #[apply(all_engines)]
 #[tokio::test]
-async fn run_in_a_route_lane_respects_source_lanes() {
+async fn streak_in_a_route_lane_respects_source_lanes() {
     let fixture = start().await;
     let (_, outsider) = fixture.deliver("outsider", Some("busy")).await;
     let mut strict = Vec::new();
@@ -98,7 +98,7 @@ async fn run_in_a_route_lane_respects_source_lanes() {
     assert_eq!(ids(&heads), [outsider, strict[0]]);
     assert_eq!(followers(&fixture, &heads[0]).await, []);
     assert_eq!(followers(&fixture, &heads[1]).await, strict[1..4]);
-    finish_run(&fixture, &heads[1], all_done(&strict[1..])).await;
+    finish_streak(&fixture, &heads[1], all_done(&strict[1..])).await;
     assert_eq!(fixture.claim(10).await, []);
     fixture.finish(&heads[0], done(vec![])).await;
     assert_eq!(fixture.drain().await, strict[4..]);
@@ -108,7 +108,7 @@ async fn run_in_a_route_lane_respects_source_lanes() {
 // CLM-11, QCL-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn run_ends_at_another_queue_class() {
+async fn streak_ends_at_another_queue_class() {
     let fixture = start().await;
     let [_, second] = fill_lane(&fixture).await;
     fixture
