@@ -383,30 +383,59 @@ mod tests {
     fn plain_statement() {
         let text = "SELECT (SELECT {min}(a) FROM t WHERE a > :a), ':a {now}' FROM t {index:i} WHERE `key` = :a \
                     LIMIT :n FOR UPDATE SKIP LOCKED";
-        expect![[""]].assert_eq(&rendered(text, &["n", "a"]));
+        expect![[r#"
+            SELECT (SELECT min(a) FROM t WHERE a > $a0), ':a {now}' FROM t WHERE `key` = $a0 LIMIT coalesce($n0, 0)
+            SELECT (SELECT min(a) FROM t WHERE a > $a0), ':a {now}' FROM t FORCE INDEX (i) WHERE `key` = $a0 LIMIT $n0 FOR UPDATE SKIP LOCKED
+            SELECT (SELECT (a) FROM t WHERE a > $a0 ORDER BY 1 LIMIT 1), ':a {now}' FROM t WHERE "key" = $a0 LIMIT $n0 FOR UPDATE SKIP LOCKED
+        "#]].assert_eq(&rendered(text, &["n", "a"]));
     }
 
     #[test]
     fn batched_select() {
-        expect![[""]].assert_eq(&rendered("SELECT b FROM {batch} {join} t ON a = :a FOR SHARE OF t", &["a"]));
-        expect![[""]].assert_eq(&rendered("SELECT b FROM t LIMIT :n {union_all}", &["n"]));
+        expect![[r#"
+            WITH batch (column1) AS (VALUES ($a0), ($a1)) SELECT b FROM batch CROSS JOIN t ON a = batch.column1
+            WITH batch (column1) AS (SELECT $a0 AS column1 UNION ALL SELECT $a1) SELECT b FROM batch STRAIGHT_JOIN t ON a = batch.column1 LOCK IN SHARE MODE
+            SELECT found.* FROM (VALUES ($a0), ($a1)) AS input, LATERAL (WITH batch AS (SELECT input.*) SELECT b FROM batch JOIN t ON a = batch.column1 FOR SHARE OF t OFFSET 0) AS found
+        "#]].assert_eq(&rendered("SELECT b FROM {batch} {join} t ON a = :a FOR SHARE OF t", &["a"]));
+        expect![[r#"
+            SELECT * FROM (SELECT b FROM t LIMIT coalesce($n0, 0)) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT coalesce($n1, 0)) AS part
+            SELECT * FROM (SELECT b FROM t LIMIT $n0) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT $n1) AS part
+            SELECT * FROM (SELECT b FROM t LIMIT $n0) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT $n1) AS part
+        "#]].assert_eq(&rendered("SELECT b FROM t LIMIT :n {union_all}", &["n"]));
     }
 
     #[test]
     fn batched_insert() {
         let upsert = "INSERT INTO t (a, b) VALUES {batch} ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)";
-        expect![[""]].assert_eq(&rendered(upsert, &["b", "a"]));
-        expect![[""]].assert_eq(&rendered("INSERT INTO t (a) VALUES {batch} ON CONFLICT (a, b) DO NOTHING", &["a"]));
+        expect![[r#"
+            INSERT INTO t (a, b) SELECT * FROM (VALUES ($a0, $b0), ($a1, $b1)) WHERE column1 IS NOT NULL ON CONFLICT (a) DO UPDATE SET b = max(t.b, excluded.b)
+            INSERT INTO t (a, b) VALUES ($a0, $b0), ($a1, $b1) ON DUPLICATE KEY UPDATE b = greatest(t.b, VALUES(b))
+            INSERT INTO t (a, b) VALUES ($a0, $b0), ($a1, $b1) ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)
+        "#]].assert_eq(&rendered(upsert, &["b", "a"]));
+        expect![[r#"
+            INSERT INTO t (a) SELECT * FROM (VALUES ($a0), ($a1)) WHERE column1 IS NOT NULL ON CONFLICT (a, b) DO NOTHING
+            INSERT INTO t (a) VALUES ($a0), ($a1) ON DUPLICATE KEY UPDATE a = a
+            INSERT INTO t (a) VALUES ($a0), ($a1) ON CONFLICT (a, b) DO NOTHING
+        "#]].assert_eq(&rendered("INSERT INTO t (a) VALUES {batch} ON CONFLICT (a, b) DO NOTHING", &["a"]));
     }
 
     #[test]
     fn batched_update() {
         let text = "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b";
-        expect![[""]].assert_eq(&rendered(text, &["a", "b"]));
+        expect![[r#"
+            UPDATE t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = batch.column1 AND b < batch.column2
+            UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
+            UPDATE t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
+        "#]].assert_eq(&rendered(text, &["a", "b"]));
     }
 
     #[test]
     fn batched_delete() {
-        expect![[""]].assert_eq(&rendered("DELETE FROM t WHERE a IN {batch}", &["a"]));
+        expect![[r#"
+            DELETE FROM t WHERE a IN (VALUES ($a0), ($a1))
+            DELETE t FROM (SELECT $a0 AS column1 UNION ALL SELECT $a1) AS batch STRAIGHT_JOIN t ON t.a = batch.column1
+            DELETE FROM t WHERE a IN ($a0, $a1)
+        "#]]
+        .assert_eq(&rendered("DELETE FROM t WHERE a IN {batch}", &["a"]));
     }
 }

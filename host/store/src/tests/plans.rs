@@ -86,9 +86,7 @@ async fn handoff_projection_and_drain_use_indexes() {
         (
             "handoff: waiters",
             handoff::WAITING,
-            expect![[r#"
-            SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)
-            SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
+            expect!["SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)"],
         ),
         (
             "projection: queued",
