@@ -49,6 +49,13 @@ CREATE TABLE sequence (
 
 INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
 
+CREATE TABLE mark (
+    name  VARCHAR(63) NOT NULL PRIMARY KEY,
+    value BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+
 CREATE TABLE receipt (
     ordinal       BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     id            BINARY(16) NOT NULL,
@@ -251,11 +258,6 @@ CREATE TABLE claim_budget (
     claims BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE coverage_mark (
-    id      BIGINT NOT NULL PRIMARY KEY,
-    ordinal BIGINT NOT NULL
-) ENGINE = InnoDB COLLATE = utf8mb4_bin;
-
 CREATE TABLE message (
     ordinal             BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
     id                  BINARY(16) NOT NULL,
@@ -452,14 +454,6 @@ CREATE TABLE resource (
     KEY resource_by_tenant (tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE resource_head (
-    id             BIGINT NOT NULL PRIMARY KEY,
-    version        BIGINT NOT NULL,
-    purged_version BIGINT NOT NULL
-) ENGINE = InnoDB COLLATE = utf8mb4_bin;
-
-INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
-
 CREATE TABLE resource_purge (
     version     BIGINT NOT NULL PRIMARY KEY,
     resource_id BIGINT NOT NULL
@@ -482,13 +476,6 @@ CREATE TABLE incident (
     PRIMARY KEY (tenant, kind, subject)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE incident_report (
-    id          BIGINT NOT NULL PRIMARY KEY,
-    reported_at BIGINT NOT NULL
-) ENGINE = InnoDB COLLATE = utf8mb4_bin;
-
-INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
-
 CREATE TABLE destination_gate (
     destination VARCHAR(127) NOT NULL,
     tenant      VARCHAR(63) NOT NULL,
@@ -497,13 +484,6 @@ CREATE TABLE destination_gate (
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
-
-CREATE TABLE gate_head (
-    id      BIGINT NOT NULL PRIMARY KEY,
-    version BIGINT NOT NULL
-) ENGINE = InnoDB COLLATE = utf8mb4_bin;
-
-INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 CREATE TABLE cutover (
     pack     VARCHAR(63) NOT NULL PRIMARY KEY,

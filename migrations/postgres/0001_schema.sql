@@ -46,6 +46,13 @@ CREATE TABLE sequence (
 
 INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
 
+CREATE TABLE mark (
+    name  TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    value BIGINT NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+
 CREATE TABLE receipt (
     ordinal       BIGINT PRIMARY KEY,
     id            BYTEA NOT NULL,
@@ -258,11 +265,6 @@ CREATE TABLE claim_budget (
     claims BIGINT NOT NULL
 );
 
-CREATE TABLE coverage_mark (
-    id      BIGINT PRIMARY KEY,
-    ordinal BIGINT NOT NULL
-);
-
 CREATE TABLE message (
     ordinal             BIGINT PRIMARY KEY,
     id                  BYTEA NOT NULL,
@@ -461,14 +463,6 @@ CREATE TABLE resource (
 CREATE INDEX resource_by_version ON resource (version);
 CREATE INDEX resource_by_tenant ON resource (tenant);
 
-CREATE TABLE resource_head (
-    id             BIGINT NOT NULL PRIMARY KEY,
-    version        BIGINT NOT NULL,
-    purged_version BIGINT NOT NULL
-);
-
-INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
-
 CREATE TABLE resource_purge (
     version     BIGINT NOT NULL PRIMARY KEY,
     resource_id BIGINT NOT NULL
@@ -491,13 +485,6 @@ CREATE TABLE incident (
     PRIMARY KEY (tenant, kind, subject)
 );
 
-CREATE TABLE incident_report (
-    id          BIGINT NOT NULL PRIMARY KEY,
-    reported_at BIGINT NOT NULL
-);
-
-INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
-
 CREATE TABLE destination_gate (
     destination TEXT COLLATE "C" NOT NULL,
     tenant      TEXT COLLATE "C" NOT NULL,
@@ -506,13 +493,6 @@ CREATE TABLE destination_gate (
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, tenant)
 );
-
-CREATE TABLE gate_head (
-    id      BIGINT NOT NULL PRIMARY KEY,
-    version BIGINT NOT NULL
-);
-
-INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 CREATE TABLE cutover (
     pack     TEXT COLLATE "C" NOT NULL PRIMARY KEY,

@@ -55,6 +55,18 @@ CREATE TABLE sequence (
 
 INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 0), ('message', 0), ('replay', 0);
 
+-- Numbers that all hosts share. Each row is locked on its own.
+-- - coverage: every Event below this ordinal is known to have a WorkItem. The check resumes here after a restart.
+-- - gates: counts the changes to gates, so that hosts need not poll all of them.
+-- - incident_report: the time at which any host last reported incidents.
+-- - resources: the version of the latest change to a resource.
+CREATE TABLE mark (
+    name  TEXT NOT NULL PRIMARY KEY,
+    value INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+
 -- Request metadata shared by all Events of one delivery.
 CREATE TABLE receipt (
     ordinal       INTEGER PRIMARY KEY,
@@ -322,12 +334,6 @@ CREATE TABLE claim_budget (
     claims INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- Watermark below which every Event was verified to have a WorkItem. The check resumes here after a restart.
-CREATE TABLE coverage_mark (
-    id      INTEGER PRIMARY KEY CHECK (id = 1),
-    ordinal INTEGER NOT NULL
-) STRICT;
-
 -- An outbound message, or an action: a message to the pack's own flow, handed off as a WorkItem when it is due.
 CREATE TABLE message (
     ordinal             INTEGER PRIMARY KEY,
@@ -575,15 +581,6 @@ CREATE TABLE resource (
 CREATE INDEX resource_by_version ON resource (version);
 CREATE INDEX resource_by_tenant ON resource (tenant);
 
--- The versions of the latest change and the latest deletion. Every change locks this row, which serializes changes.
-CREATE TABLE resource_head (
-    id             INTEGER NOT NULL PRIMARY KEY,
-    version        INTEGER NOT NULL,
-    purged_version INTEGER NOT NULL
-) STRICT, WITHOUT ROWID;
-
-INSERT INTO resource_head (id, version, purged_version) VALUES (1, 0, 0);
-
 -- Recent deletions of resources. They are logged by ID, so that no name of an erased tenant remains.
 CREATE TABLE resource_purge (
     version     INTEGER NOT NULL PRIMARY KEY,
@@ -615,14 +612,6 @@ CREATE TABLE incident (
     PRIMARY KEY (tenant, kind, subject)
 ) STRICT, WITHOUT ROWID;
 
--- The time at which any host last reported incidents.
-CREATE TABLE incident_report (
-    id          INTEGER NOT NULL PRIMARY KEY,
-    reported_at INTEGER NOT NULL
-) STRICT, WITHOUT ROWID;
-
-INSERT INTO incident_report (id, reported_at) VALUES (1, 0);
-
 -- Gates that are paused (1) or closed (2). An empty tenant applies the gate to the whole destination.
 CREATE TABLE destination_gate (
     destination TEXT NOT NULL,
@@ -632,14 +621,6 @@ CREATE TABLE destination_gate (
     changed_at  INTEGER NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;
-
--- Counts the changes to gates, so that hosts need not poll all of them.
-CREATE TABLE gate_head (
-    id      INTEGER NOT NULL PRIMARY KEY,
-    version INTEGER NOT NULL
-) STRICT, WITHOUT ROWID;
-
-INSERT INTO gate_head (id, version) VALUES (1, 0);
 
 -- The next three tables belong to host/store/src/compat. They are empty unless a pack has had legacy workers.
 

@@ -6,11 +6,8 @@ use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::connection::database_now;
-use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{from_row, query};
 use crate::query::scan::{Conditions, Index, KeyKind, Scan};
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
@@ -53,14 +50,13 @@ pub struct AuditFilter {
 }
 
 const COLUMNS: &str = "id, created_at, actor, address, operation, path, tenant, details, status";
-const EXPIRED: &str = "SELECT id FROM audit_entry WHERE id < ? ORDER BY id {limit}";
+const EXPIRED: &str = "SELECT id FROM audit_entry WHERE id < :before ORDER BY id LIMIT :limit";
 
-static SAVE: Statement = Statement::insert(
-    "audit_entry (id, created_at, actor, address, operation, path, tenant, details, status)",
-    Conflict::Set("id", "path, details, status"),
-);
+const SAVE: &str = "
+    INSERT INTO audit_entry (id, created_at, actor, address, operation, path, tenant, details, status) VALUES {batch}
+    ON CONFLICT (id) DO UPDATE SET path = excluded.path, details = excluded.details, status = excluded.status";
 
-static DELETE: Statement = Statement::delete("audit_entry", "id");
+const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 
 static BY_TIME: Index = Index {
     listed: "audit_entry",
@@ -73,7 +69,20 @@ static BY_TIME: Index = Index {
 impl Store {
     /// Inserts an entry, or updates its path, details and status.
     pub async fn save_audit(&self, entry: AuditEntry) -> Result<(), StoreError> {
-        self.write_rows("save_audit", 1, move |tx| Box::pin(SAVE.write(&mut tx.connection, vec![entry], bind))).await
+        let AuditEntry { id, at, actor, address, operation, path, tenant, details, status } = entry;
+        let save = query!(
+            SAVE,
+            id,
+            created_at = at,
+            actor,
+            address,
+            operation,
+            path,
+            tenant = tenant.as_ref(),
+            details,
+            status
+        );
+        self.write_queries("save_audit", vec![save]).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
@@ -98,28 +107,16 @@ impl Store {
 
     /// Deletes up to [`PURGE_PAGE_MAX`] entries that are older than `period`, and returns their number.
     pub async fn purge_audit(&self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
-        let ids: Vec<AuditId> = {
-            let mut reader = self.reader().await?;
-            let mut connection = reader.connection();
-            let now = database_now(&mut connection, self.lease_clock).await?.map_or(now, |database| database.min(now));
-            connection.read_all(EXPIRED, values![first_id_at(now - period), PURGE_PAGE_MAX]).await?
-        };
-        let count = ids.len();
-        if count > 0 {
-            self.write("purge_audit", move |tx| Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one)))
-                .await?;
-        }
-        Ok(count)
+        let before = first_id_at(self.retention_time(now).await? - period);
+        let ids: Vec<AuditId> = self.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
+        let deletes = ids.iter().map(|&id| query!(DELETE, id)).collect();
+        self.write_queries("purge_audit", deletes).await?;
+        Ok(ids.len())
     }
 }
 
 fn first_id_at(time: Timestamp) -> AuditId {
     AuditId::new(time, [0; 10])
-}
-
-fn bind(values: &mut Values, entry: AuditEntry) {
-    values.push(entry.id).push(entry.at).push(entry.actor).push(entry.address).push(entry.operation);
-    values.push(entry.path).push(entry.tenant.as_ref()).push(entry.details).push(entry.status);
 }
 
 impl FromColumns for AuditEntry {
@@ -129,3 +126,15 @@ impl FromColumns for AuditEntry {
         Ok(Self { id, at, actor, address, operation, path, tenant, details, status: columns.next()? })
     }
 }
+
+from_row!(|row| AuditEntry {
+    id,
+    at: row.get("created_at")?,
+    actor,
+    address,
+    operation,
+    path,
+    tenant,
+    details,
+    status
+});

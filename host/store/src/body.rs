@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use crate::engine::compression::{compress, decompress};
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::values::Values;
 use crate::engine::{Connection, Query, columns, corrupt, from_row, query};
 
 /// Uncompressed size of every part but the last.
@@ -56,12 +55,6 @@ impl EncodedBody {
 }
 
 impl Part {
-    /// Binds `codec` and `bytes`, which are NULL if there is no part.
-    pub(crate) fn bind(values: &mut Values, part: Option<Self>) {
-        let (codec, bytes) = part.map(|part| (part.codec, part.bytes)).unzip();
-        values.push(codec).push(bytes);
-    }
-
     /// Returns the uncompressed bytes.
     pub(crate) fn decode(self) -> Result<Bytes, sqlx::Error> {
         match self.codec {

@@ -8,10 +8,7 @@ use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
-use crate::transaction::Transaction;
+use crate::engine::{columns, query};
 use crate::{Store, StoreError};
 
 /// Counts by series name. A name has at most 63 bytes.
@@ -68,12 +65,14 @@ impl HistoryRange {
     }
 }
 
-static ADD: Statement = Statement::insert(
-    "traffic_history (step_seconds, started_at, series, total)",
-    Conflict::Add("step_seconds, started_at, series", "total"),
-);
-const PRUNE: &str = "DELETE FROM traffic_history WHERE step_seconds = ? AND started_at < ?";
-const SELECT: &str = "SELECT started_at, series, total FROM traffic_history WHERE step_seconds = ? AND started_at >= ?";
+const ADD: &str = "
+    INSERT INTO traffic_history (step_seconds, started_at, series, total) VALUES {batch}
+    ON CONFLICT (step_seconds, started_at, series) DO UPDATE SET total = traffic_history.total + excluded.total";
+
+const PRUNE: &str = "DELETE FROM traffic_history WHERE step_seconds = :step_seconds AND started_at < :oldest";
+
+const SELECT: &str = "
+    SELECT started_at, series, total FROM traffic_history WHERE step_seconds = :step_seconds AND started_at >= :oldest";
 
 impl Store {
     /// Adds `counts` to the intervals that contain `at`, and deletes the intervals that have left their range.
@@ -82,7 +81,16 @@ impl Store {
     ///
     /// Retrying after [`StoreError::Unknown`] may add the counts twice.
     pub async fn add_history(&self, at: Timestamp, counts: SeriesCounts) -> Result<(), StoreError> {
-        self.write("add_history", move |tx| Box::pin(add(tx, at, counts))).await
+        // Write in primary key order, so that hosts do not deadlock.
+        let mut queries = Vec::new();
+        for range in HistoryRange::ALL {
+            let step_seconds = range.step().as_secs();
+            queries.push(query!(PRUNE, step_seconds, oldest = range.oldest(at)));
+            for (series, &total) in &counts {
+                queries.push(query!(ADD, step_seconds, started_at = range.align(at), series = series.as_str(), total));
+            }
+        }
+        self.write_queries("add_history", queries).await
     }
 
     /// Returns every interval of `range` by start time, including empty ones. The last one contains `now`.
@@ -91,9 +99,10 @@ impl Store {
         range: HistoryRange,
         now: Timestamp,
     ) -> Result<BTreeMap<Timestamp, SeriesCounts>, StoreError> {
-        let (oldest, step) = (range.oldest(now), range.step());
-        let rows: Vec<(Timestamp, String, u64)> =
-            self.reader().await?.connection().read_all(SELECT, values![step.as_secs(), oldest]).await?;
+        let oldest = range.oldest(now);
+        let step = range.step();
+        let rows = self.query(query!(SELECT, step_seconds = step.as_secs(), oldest)).await?;
+        let rows: Vec<(Timestamp, String, u64)> = rows.all(columns!(started_at, series, total))?;
         let mut intervals: BTreeMap<_, _> =
             (0..range.intervals()).map(|index| (oldest + step * index, SeriesCounts::new())).collect();
         for (started_at, series, total) in rows {
@@ -103,17 +112,4 @@ impl Store {
         }
         Ok(intervals)
     }
-}
-
-/// Writes in primary key order, so that hosts do not deadlock.
-async fn add(tx: &mut Transaction<'_>, at: Timestamp, counts: SeriesCounts) -> Result<(), sqlx::Error> {
-    for range in HistoryRange::ALL {
-        let step = range.step().as_secs();
-        tx.connection.write(PRUNE, values![step, range.oldest(at)]).await?;
-        ADD.write(&mut tx.connection, Vec::from_iter(counts.clone()), |values, (series, total)| {
-            values.push(step).push(range.align(at)).push(series).push(total);
-        })
-        .await?;
-    }
-    Ok(())
 }

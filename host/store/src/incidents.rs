@@ -13,7 +13,7 @@ use std::time::Duration;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::values::values;
+use crate::engine::{columns, query};
 use crate::messages::send::{self, SendOutcome, SendRequest};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
@@ -31,10 +31,12 @@ pub struct PendingIncidents {
     last_report: Timestamp,
 }
 
-const PENDING: &str =
-    "SELECT kind, tenant, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since {limit}";
-const LAST_REPORT: &str = "SELECT reported_at FROM incident_report WHERE id = 1";
-const SET_LAST_REPORT: &str = "UPDATE incident_report SET reported_at = ? WHERE id = 1 AND reported_at = ?";
+const PENDING: &str = "
+    SELECT kind, tenant, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since LIMIT :limit";
+
+const LAST_REPORT: &str = "SELECT value FROM mark WHERE name = 'incident_report'";
+
+const SET_LAST_REPORT: &str = "UPDATE mark SET value = :now WHERE name = 'incident_report' AND value = :last";
 
 impl Store {
     /// Records conditions that hold at `now`, except those that any host has raised within `repeat`, and those of
@@ -55,9 +57,9 @@ impl Store {
     pub async fn pending_incidents(&self) -> Result<PendingIncidents, StoreError> {
         self.read_with_timeout("pending_incidents", async |connection| {
             // Read first, so that a report between the two queries makes the result stale.
-            let last_report = connection.read_one(LAST_REPORT, values![]).await?;
-            let rows: Vec<(IncidentKey, Occurrences)> = connection.read_all(PENDING, values![REPORT_ROWS_MAX]).await?;
-            Ok(PendingIncidents { incidents: rows.into_iter().collect(), last_report })
+            let last_report = connection.query_one(query!(LAST_REPORT)).await?;
+            let rows = connection.query(query!(PENDING, limit = REPORT_ROWS_MAX)).await?;
+            Ok(PendingIncidents { incidents: rows.all(columns!(key, occurrences))?.into_iter().collect(), last_report })
         })
         .await
     }
@@ -89,7 +91,8 @@ async fn raise(
     retain_existing(&mut tx.connection, &mut existing, |tenant| tenant).await?;
     let existing: HashSet<&str> = existing.iter().map(TenantName::as_str).collect();
     keys.retain(|key| key.tenant.is_empty() || existing.contains(key.tenant.as_str()));
-    incidents::raise(&mut tx.connection, keys, now, now + repeat).await
+    incidents::raise(&mut tx.connection, keys, now, now + repeat);
+    Ok(())
 }
 
 async fn report(
@@ -99,7 +102,7 @@ async fn report(
     interval: Duration,
 ) -> Result<bool, sqlx::Error> {
     let now = tx.time(messages.now);
-    let last: Timestamp = tx.connection.read_one(LAST_REPORT, values![]).await?;
+    let last: Timestamp = tx.connection.query_one(query!(LAST_REPORT)).await?;
     // A report from the future means that the clock was set back, which must not silence later ones.
     if last != pending.last_report || now.since(last).max(last.since(now)) < interval {
         return Ok(false);
@@ -107,7 +110,7 @@ async fn report(
     if !matches!(send::apply(tx, vec![messages]).await?.pop(), Some(Ok(SendOutcome::Accepted(_)))) {
         return Ok(false);
     }
-    tx.connection.write_expecting(SET_LAST_REPORT, values![now, last], 1).await?;
+    tx.connection.buffer_exact(query!(SET_LAST_REPORT, now, last));
     tx.incidents.subtract_reported(pending.incidents, now);
     Ok(true)
 }

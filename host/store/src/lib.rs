@@ -62,6 +62,7 @@ pub use flows::state::StateSummary;
 pub use flows::summary::StepSummary;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
+use futures_util::future::BoxFuture;
 pub use history::{HistoryRange, SeriesCounts};
 pub use incidents::PendingIncidents;
 pub use maintenance::backup::{CopyProgress, RESTORE_DIRECTORY, backup, restore};
@@ -124,11 +125,11 @@ pub use work::shares::TenantShares;
 pub use work::sweep::{Sweep, SweepCursor};
 pub use writer::commit::describe_metrics;
 
-use self::engine::connection::Connection;
 use self::engine::readers::{Reader, ReaderPool};
+use self::engine::row::Rows;
 use self::engine::schema::{self, DataDir};
 use self::engine::server::{Isolation, Server};
-use self::engine::values::values;
+use self::engine::{Connection, FromRow, Query, query};
 use self::writer::connection::WriterConnection;
 use self::writer::{Writer, WriterDeps};
 
@@ -271,9 +272,7 @@ impl Store {
 
     /// Checks that the database is reachable through both the reader pool and the writer.
     pub async fn probe(&self) -> Result<(), StoreError> {
-        let mut reader = self.reader().await?;
-        reader.connection().fetch_optional("SELECT 1 FROM shard LIMIT 1", values![]).await?;
-        drop(reader);
+        self.query(query!("SELECT 1 FROM shard LIMIT 1")).await?;
         self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await
     }
 
@@ -289,6 +288,31 @@ impl Store {
 
     async fn reader(&self) -> Result<Reader, StoreError> {
         Ok(self.readers.acquire().await?)
+    }
+
+    /// Runs `queries` on a connection of the read pool, unless there are none.
+    fn query(&self, queries: impl IntoIterator<Item = Query>) -> BoxFuture<'_, Result<Rows, StoreError>> {
+        let queries = Vec::from_iter(queries);
+        Box::pin(async move {
+            if queries.is_empty() {
+                return Ok(Rows::default());
+            }
+            Ok(self.reader().await?.connection().query(queries).await?)
+        })
+    }
+
+    /// Like [`Store::query`], but decodes all rows as `T`.
+    fn query_all<T: FromRow>(
+        &self,
+        queries: impl IntoIterator<Item = Query>,
+    ) -> BoxFuture<'_, Result<Vec<T>, StoreError>> {
+        let rows = self.query(queries);
+        Box::pin(async move { Ok(rows.await?.all(T::from_row)?) })
+    }
+
+    /// Like [`Store::query`], but decodes the first row as `T`, if there is one.
+    async fn query_optional<T: FromRow>(&self, query: Query) -> Result<Option<T>, StoreError> {
+        Ok(self.query(query).await?.optional(T::from_row)?)
     }
 
     /// Runs a latency-sensitive read on a reserved connection, which is closed if it times out. An unresponsive server

@@ -7,10 +7,7 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::rate_limit::{Bucket, RateLimit};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::{Conflict, Lock};
-use crate::engine::row::Columns;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{columns, from_row, query};
 use crate::transaction::{Results, Transaction};
 use crate::{PURGE_PAGE_MAX, Store, StoreError};
 
@@ -39,35 +36,33 @@ impl RateReservation {
 }
 
 /// Creates missing buckets. Adding zero locks the existing ones in the same pass, and thus in a consistent order.
-static ENSURE: Statement = Statement::insert("rate_bucket (id, debt, updated_at)", Conflict::Add("id", "debt"));
+const ENSURE: &str = "
+    INSERT INTO rate_bucket (id, debt, updated_at) VALUES {batch}
+    ON CONFLICT (id) DO UPDATE SET debt = rate_bucket.debt + excluded.debt";
 
-static LOCK: Statement = Statement::lock(
-    "(id)",
-    "SELECT rate_bucket.id, debt, updated_at FROM requested {join} rate_bucket ON rate_bucket.id = requested.id",
-    Lock::Update,
-);
+const LOCK: &str = "SELECT id, debt, updated_at FROM {batch} {join} rate_bucket ON id = :id FOR UPDATE OF rate_bucket";
 
-static SAVE: Statement =
-    Statement::insert("rate_bucket (id, debt, updated_at)", Conflict::Set("id", "debt, updated_at"));
+const SAVE: &str = "
+    INSERT INTO rate_bucket (id, debt, updated_at) VALUES {batch}
+    ON CONFLICT (id) DO UPDATE SET debt = excluded.debt, updated_at = excluded.updated_at";
+
+const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < :before ORDER BY id LIMIT :limit";
+
+const DELETE: &str = "DELETE FROM rate_bucket WHERE id IN {batch}";
+
+from_row!(Bucket { debt, updated_at });
 
 /// Time after which an unused bucket is deleted: seven times the longest period of a limit.
 const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
-const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < ? ORDER BY id {limit}";
-static DELETE: Statement = Statement::delete("rate_bucket", "id");
 
 impl Store {
     /// Deletes up to [`PURGE_PAGE_MAX`] buckets that have not been used for a week, and returns their number.
     pub async fn purge_rate_buckets(&self, now: Timestamp) -> Result<usize, StoreError> {
         let ids: Vec<String> =
-            self.reader().await?.connection().read_all(UNUSED, values![now - UNUSED_MAX, PURGE_PAGE_MAX]).await?;
-        let count = ids.len();
-        if count > 0 {
-            self.write("purge_rate_buckets", move |tx| {
-                Box::pin(DELETE.write(&mut tx.connection, ids, Values::bind_one))
-            })
-            .await?;
-        }
-        Ok(count)
+            self.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit = PURGE_PAGE_MAX)).await?;
+        let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();
+        self.write_queries("purge_rate_buckets", deletes).await?;
+        Ok(ids.len())
     }
 }
 
@@ -77,23 +72,16 @@ pub(crate) async fn apply(
     batches: Vec<Vec<RateReservation>>,
 ) -> Result<Results<Vec<Duration>>, sqlx::Error> {
     let ids: BTreeSet<String> = batches.iter().flatten().map(RateReservation::bucket_id).collect();
-    let empty: Vec<_> = ids.iter().map(|id| (id.clone(), Bucket::default())).collect();
-    ENSURE.write(&mut tx.connection, empty, bind).await?;
-    let rows = LOCK.fetch(&mut tx.connection, Vec::from_iter(ids), Values::bind_one, decode).await?;
-    let mut buckets = BTreeMap::from_iter(rows);
+    let Bucket { debt, updated_at } = Bucket::default();
+    tx.connection.buffer(ids.iter().map(|id| query!(ENSURE, id = id.as_str(), debt, updated_at)));
+    let rows = tx.connection.query(ids.into_iter().map(|id| query!(LOCK, id))).await?;
+    let mut buckets: BTreeMap<String, Bucket> = rows.all(columns!(id, bucket))?.into_iter().collect();
     let mut reserve = |reservation: RateReservation| {
         let bucket = buckets.entry(reservation.bucket_id()).or_default();
         bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now))
     };
     let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();
-    SAVE.write(&mut tx.connection, Vec::from_iter(buckets), bind).await?;
+    tx.connection
+        .buffer(buckets.into_iter().map(|(id, Bucket { debt, updated_at })| query!(SAVE, id, debt, updated_at)));
     Ok(waits)
-}
-
-fn bind(values: &mut Values, (id, bucket): (String, Bucket)) {
-    values.push(id).push(bucket.debt).push(bucket.updated_at);
-}
-
-fn decode(columns: &mut Columns<'_>) -> Result<(String, Bucket), sqlx::Error> {
-    Ok((columns.next()?, Bucket { debt: columns.next()?, updated_at: columns.next()? }))
 }

@@ -13,11 +13,9 @@ use std::borrow::Cow;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::{Conflict, Lock};
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
-use crate::transaction::{Transaction, check_row_count};
+use crate::engine::row::Column;
+use crate::engine::{columns, from_row, query, row_struct};
+use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Resource kind of tenants. Each tenant has at most one.
@@ -44,10 +42,9 @@ impl ResourceKey {
         Self { kind: kind.into(), tenant: tenant.cloned(), name: name.to_owned() }
     }
 
-    /// Appends the key's columns to `values`.
-    fn bind(&self, mut values: Values) -> Values {
-        values.push(&*self.kind).push(self.tenant.as_ref().map_or("", TenantName::as_str)).push(self.name.as_str());
-        values
+    /// Returns the stored tenant, which is empty for a shared resource.
+    fn tenant(&self) -> &str {
+        self.tenant.as_ref().map_or("", TenantName::as_str)
     }
 }
 
@@ -124,36 +121,49 @@ pub struct ResourceDelta {
     pub is_snapshot: bool,
 }
 
-const HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1";
-const LOCK_HEAD: &str = "SELECT version, purged_version FROM resource_head WHERE id = 1 {for_update}";
-const SET_HEAD: &str = "UPDATE resource_head SET version = ?, purged_version = ? WHERE id = 1 AND version = ?";
-const CHANGED: &str = "SELECT kind, tenant, name, id, document, version, removed, changed_at FROM resource \
-    WHERE version > ? ORDER BY version {limit}";
-const LOCK: &str = "SELECT version, removed, id FROM resource WHERE kind = ? AND tenant = ? AND name = ? {for_update}";
-const COUNT_OTHERS: &str = "SELECT COUNT(*) FROM resource WHERE kind = ? AND tenant = ? AND name <> ?";
-const INSERT: &str = "INSERT INTO resource (document, id, version, removed, created_at, changed_at, kind, tenant, name) \
-    VALUES (?, ?, ?, 0, ?, ?, ?, ?, ?)";
-const UPDATE: &str = "UPDATE resource SET document = ?, version = ?, removed = 0, changed_at = ? \
-    WHERE kind = ? AND tenant = ? AND name = ?";
-const REMOVE: &str =
-    "UPDATE resource SET version = ?, removed = 1, changed_at = ? WHERE kind = ? AND tenant = ? AND name = ?";
-const PURGE: &str = "DELETE FROM resource WHERE kind = ? AND tenant = ? AND name = ?";
-const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = ? AND name = ? {for_update}";
-const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = ? AND name = ?";
-static LOCK_OWNED: Statement = Statement::lock(
-    "(tenant)",
-    "SELECT resource.id FROM requested {join} resource ON resource.tenant = requested.tenant",
-    Lock::Update,
-);
-static PURGE_OWNED: Statement = Statement::delete("resource", "tenant");
+const HEAD: &str = "
+    SELECT value AS version, coalesce((SELECT {max}(version) FROM resource_purge), 0) AS last_purge
+    FROM mark WHERE name = 'resources'";
 
-const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > ?";
-static LOG_PURGES: Statement = Statement::insert("resource_purge (version, resource_id)", Conflict::Fail);
-const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= ?";
+/// Every change takes this lock first, which serializes the changes.
+const LOCK_HEAD: &str = "SELECT value FROM mark WHERE name = 'resources' FOR UPDATE";
 
-const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = ? {for_update}";
-const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (?, ?)";
-const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = ? WHERE name = ?";
+const SET_HEAD: &str = "UPDATE mark SET value = :version WHERE name = 'resources' AND value = :head";
+
+const CHANGED: &str = "
+    SELECT kind, tenant, name, id, document, version, removed, changed_at FROM resource WHERE version > :after
+    ORDER BY version LIMIT :limit";
+
+const LOCK: &str = "
+    SELECT id, version, removed FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name FOR UPDATE";
+
+const COUNT_OTHERS: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name <> :name";
+
+const INSERT: &str = "
+    INSERT INTO resource (kind, tenant, name, document, id, version, removed, created_at, changed_at)
+    VALUES (:kind, :tenant, :name, :document, :version, :version, 0, :now, :now)";
+
+const UPDATE: &str = "
+    UPDATE resource SET document = :document, version = :version, removed = 0, changed_at = :now
+    WHERE kind = :kind AND tenant = :tenant AND name = :name";
+
+const REMOVE: &str = "
+    UPDATE resource SET version = :version, removed = 1, changed_at = :now
+    WHERE kind = :kind AND tenant = :tenant AND name = :name";
+
+const PURGE: &str = "DELETE FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name";
+const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = :kind AND name = :name FOR UPDATE";
+const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = :kind AND name = :name";
+const LOCK_OWNED: &str = "SELECT id FROM {batch} {join} resource ON tenant = :tenant FOR UPDATE OF resource";
+const PURGE_OWNED: &str = "DELETE FROM resource WHERE tenant IN {batch}";
+
+const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > :after";
+const LOG_PURGES: &str = "INSERT INTO resource_purge (version, resource_id) VALUES {batch}";
+const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= :version";
+
+const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = :tenant FOR UPDATE";
+const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (:tenant, :now)";
+const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = :now WHERE name = :tenant";
 
 impl Store {
     /// Changes a resource.
@@ -164,21 +174,22 @@ impl Store {
     /// Returns the changes after version `after`. With 0, returns all resources.
     pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
         // The head is read first, so that the later snapshots contain every change up to it.
-        let (version, purged): (u64, u64) = self
-            .read_with_timeout("resources_since", async |connection| Ok(connection.read_one(HEAD, values![]).await?))
+        let head = self
+            .read_with_timeout("resources_since", async |connection| Ok(connection.query(query!(HEAD)).await?))
             .await?;
+        let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
         if after == version {
             return Ok(ResourceDelta { version, ..ResourceDelta::default() });
         }
         // A version from the future means that the database was restored from a backup.
         if (1..version).contains(&after) {
-            let (changed, mut purges) = (self.changed_resources(after).await?, Vec::<(u64, u64)>::new());
-            if purged > after {
-                purges = self
-                    .read_durable("resources_since", async |connection| {
-                        Ok(connection.read_all(PURGES, values![after]).await?)
-                    })
-                    .await?;
+            let changed = self.changed_resources(after).await?;
+            let mut purges: Vec<(u64, u64)> = Vec::new();
+            if last_purge > after {
+                let rows = self.read_durable("resources_since", async |connection| {
+                    Ok(connection.query(query!(PURGES, after)).await?)
+                });
+                purges = rows.await?.all(columns!(version, resource_id))?;
             }
             // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
             if purges.iter().all(|(version, _)| *version <= after + PURGE_LOG_VERSIONS) {
@@ -190,12 +201,13 @@ impl Store {
     }
 
     async fn changed_resources(&self, after: u64) -> Result<Vec<Resource>, StoreError> {
-        let (mut changed, mut cursor) = (Vec::new(), Some(after));
-        while let Some(from) = cursor {
+        let mut changed = Vec::new();
+        let mut cursor = Some(after);
+        while let Some(after) = cursor {
             // Resources cause external side effects, so they must be durable before they are used.
             let page: Vec<Resource> = self
                 .read_durable("resources_since", async |connection| {
-                    Ok(connection.read_all(CHANGED, values![from, PAGE_ROWS]).await?)
+                    Ok(connection.query_all(query!(CHANGED, after, limit = PAGE_ROWS)).await?)
                 })
                 .await?;
             cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
@@ -205,96 +217,105 @@ impl Store {
     }
 }
 
-impl FromColumns for ResourceKey {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (kind, tenant): (String, String) = (columns.next()?, columns.next()?);
-        let tenant = (!tenant.is_empty()).then(|| tenant.parse::<TenantName>()).transpose();
-        let tenant = tenant.map_err(|error| sqlx::Error::Decode(error.into()))?;
-        Ok(Self { kind: kind.into(), tenant, name: columns.next()? })
+/// A `tenant` column in which the empty string stands for no tenant.
+pub(crate) struct OptionalTenant(pub(crate) Option<TenantName>);
+
+impl Column for OptionalTenant {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
+        Ok(Self(if stored.is_empty() { None } else { Some(TenantName::from_stored(stored)?) }))
     }
 }
 
-impl FromColumns for Resource {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            key: ResourceKey::read(columns)?,
-            id: columns.next()?,
-            document: columns.next()?,
-            version: columns.next()?,
-            removed: columns.next::<i64>()? != 0,
-            changed_at: columns.next()?,
-        })
+from_row!(|row| ResourceKey {
+    kind: row.get::<String>("kind")?.into(),
+    tenant: row.get::<OptionalTenant>("tenant")?.0,
+    name
+});
+from_row!(Resource { key, id, document, version, removed, changed_at });
+
+row_struct! {
+    struct LockedResource {
+        id: u64,
+        version: u64,
+        removed: bool,
     }
 }
 
 async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
     let ResourceChange { key, op, expected, count_max, now } = change;
-    let (head, purged): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
-    let row: Option<(u64, i64, u64)> = tx.connection.read_all(LOCK, key.bind(values![])).await?.pop();
-    let current = row.filter(|(_, removed, _)| *removed == 0).map_or(0, |(version, ..)| version);
+    let (kind, tenant, name) = (&*key.kind, key.tenant(), key.name.as_str());
+    let head: u64 = tx.connection.query_one(query!(LOCK_HEAD)).await?;
+    let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
+    let current = row.as_ref().filter(|row| !row.removed).map_or(0, |row| row.version);
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
-    if let Some(tenant) = key.tenant.as_ref().filter(|_| row.is_none() || key.kind == TENANT_KIND) {
-        let deleted_at: Option<Option<Timestamp>> = tx.connection.read_optional(LOCK_TENANT, values![tenant]).await?;
+    if let Some(tenant) = key.tenant.as_ref().filter(|_| row.is_none() || kind == TENANT_KIND) {
+        let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
         match (deleted_at, &op) {
-            (None, ResourceOp::Set(_)) if key.kind == TENANT_KIND => {
-                tx.connection.write(CREATE_TENANT, values![tenant, now]).await?
+            (None, ResourceOp::Set(_)) if kind == TENANT_KIND => {
+                tx.connection.buffer(query!(CREATE_TENANT, tenant, now))
             }
             (Some(None), ResourceOp::Remove) if row.is_some() => {
-                tx.connection.write(DELETE_TENANT, values![now, tenant]).await?;
+                tx.connection.buffer(query!(DELETE_TENANT, tenant, now));
                 tx.authority.forget(tenant);
             }
             (Some(None), _) => {}
             (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
         }
     }
-    let (version, mut ids) = (head + 1, Vec::new());
-    let (sql, values) = match (op, row) {
-        (ResourceOp::Remove | ResourceOp::Purge | ResourceOp::PurgeWith(_), None) => {
-            return Ok(ResourceOutcome::NotFound);
-        }
+    let version = head + 1;
+    let write = match (op, row) {
         (ResourceOp::Set(document), None) => {
-            let others: u64 = tx.connection.read_one(COUNT_OTHERS, key.bind(values![])).await?;
+            let others: u64 = tx.connection.query_one(query!(COUNT_OTHERS, kind, tenant, name)).await?;
             if count_max.is_some_and(|max| others >= max as u64) {
                 return Ok(ResourceOutcome::TooMany);
             }
-            (INSERT, values![document, version, version, now, now])
+            query!(INSERT, kind, tenant, name, document, version, now)
         }
-        (ResourceOp::Set(document), Some(_)) => (UPDATE, values![document, version, now]),
-        (ResourceOp::Remove, Some(_)) => (REMOVE, values![version, now]),
-        (op @ (ResourceOp::Purge | ResourceOp::PurgeWith(_)), Some((.., id))) => {
+        (_, None) => return Ok(ResourceOutcome::NotFound),
+        (ResourceOp::Set(document), Some(_)) => query!(UPDATE, kind, tenant, name, document, version, now),
+        (ResourceOp::Remove, Some(_)) => query!(REMOVE, kind, tenant, name, version, now),
+        (op @ (ResourceOp::Purge | ResourceOp::PurgeWith(_)), Some(row)) => {
+            let mut ids = Vec::new();
             if let ResourceOp::PurgeWith(kind) = op {
-                ids = tx.connection.read_all(LOCK_NAMED, values![kind, key.name.as_str()]).await?;
-                tx.connection.write(PURGE_NAMED, values![kind, key.name.as_str()]).await?;
+                ids = tx.connection.query_all(query!(LOCK_NAMED, kind, name)).await?;
+                tx.connection.buffer(query!(PURGE_NAMED, kind, name));
             }
-            ids.push(id);
-            (PURGE, values![])
+            ids.push(row.id);
+            tx.connection.buffer(query!(PURGE, kind, tenant, name));
+            return Ok(ResourceOutcome::Applied(log_purges(tx, head, ids)));
         }
     };
-    tx.connection.write(sql, key.bind(values)).await?;
-    if !ids.is_empty() {
-        return log_purges(tx, head, ids).await.map(ResourceOutcome::Applied);
-    }
-    check_row_count(tx.connection.execute(SET_HEAD, values![version, purged, head]).await?, 1)?;
-    tx.resources_changed = true;
+    tx.connection.buffer(write);
+    advance_head(tx, head, version);
     Ok(ResourceOutcome::Applied(version))
 }
 
 /// Deletes all resources of `tenants`.
 pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), sqlx::Error> {
-    let (head, _): (u64, u64) = tx.connection.read_one(LOCK_HEAD, values![]).await?;
-    let ids = LOCK_OWNED.fetch(&mut tx.connection, Vec::from_iter(tenants), Values::bind_one, u64::read).await?;
-    PURGE_OWNED.write(&mut tx.connection, Vec::from_iter(tenants), Values::bind_one).await?;
-    log_purges(tx, head, ids).await.map(drop)
+    let head = tx.connection.query_one(query!(LOCK_HEAD)).await?;
+    let ids = tx.connection.query_all(tenants.iter().map(|tenant| query!(LOCK_OWNED, tenant))).await?;
+    tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_OWNED, tenant)));
+    log_purges(tx, head, ids);
+    Ok(())
 }
 
 /// Gives each deletion a version after `head`, which must be locked. Returns the last one.
-async fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> Result<u64, sqlx::Error> {
-    let (last, rows) = (head + ids.len() as u64, (head + 1..).zip(ids).collect());
-    LOG_PURGES.write(&mut tx.connection, rows, |values, (version, id)| _ = values.push(version).push(id)).await?;
-    tx.connection.write(TRIM_PURGES, values![last.saturating_sub(PURGE_LOG_VERSIONS)]).await?;
-    tx.connection.write_expecting(SET_HEAD, values![last, last, head], 1).await?;
+fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
+    let last = head + ids.len() as u64;
+    tx.connection.buffer((head + 1..).zip(ids).map(|(version, resource_id)| query!(LOG_PURGES, version, resource_id)));
+    // Only a logged purge may trim the log. It tells readers that older entries are missing.
+    if last > head {
+        tx.connection.buffer(query!(TRIM_PURGES, version = last.saturating_sub(PURGE_LOG_VERSIONS)));
+    }
+    advance_head(tx, head, last);
+    last
+}
+
+fn advance_head(tx: &mut Transaction<'_>, head: u64, version: u64) {
+    tx.connection.buffer_exact(query!(SET_HEAD, head, version));
     tx.resources_changed = true;
-    Ok(last)
 }

@@ -7,8 +7,8 @@ use forebay_core::model::hash::fnv1a;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 
+use crate::engine::Value;
 use crate::engine::row::Column;
-use crate::engine::values::Value;
 use crate::error::StoreError;
 
 /// Zero-based Delay Shard number.

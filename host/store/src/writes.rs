@@ -11,6 +11,7 @@ use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
+use crate::engine::Query;
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardRequest;
@@ -54,6 +55,18 @@ impl Store {
     ) -> Result<A, StoreError> {
         let operation = Operation::new(name, WriteClass::Maintenance, rows, apply);
         self.writer.submit(Request::Operation, operation).await.map(downcast)
+    }
+
+    /// Like [`Store::write`], for statements whose results are not needed. Does nothing if there are none.
+    pub(crate) async fn write_queries(&self, name: &'static str, queries: Vec<Query>) -> Result<(), StoreError> {
+        if queries.is_empty() {
+            return Ok(());
+        }
+        self.write_rows(name, queries.len(), move |tx| {
+            tx.connection.buffer(queries);
+            Box::pin(async { Ok(()) })
+        })
+        .await
     }
 
     /// Like [`Store::write`], for a small write that must not wait for maintenance. It cannot allocate ordinals.

@@ -154,7 +154,7 @@ mod tests {
     async fn failed_scan_waits_for_next_tick() {
         let fixture = Fixture::new().await;
         fixture.deliver("d-1", None).await;
-        RawConnection::open(&fixture).await.execute("DROP TABLE coverage_mark").await;
+        RawConnection::open(&fixture).await.execute("DROP TABLE mark").await;
         let preconditions = Preconditions::default();
         preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
         assert_eq!((preconditions.verdict(&pack()), preconditions.has_pending_scan()), (Verdict::Undecided, false));

@@ -103,6 +103,13 @@ const FRAGMENTS: &[(&str, &str)] = &[
     ("any_class", "0, 1, 2"),
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),
+    // The columns from which a `MessageEntry` is decoded.
+    (
+        "message_entry",
+        "message.id, message.seq, message.event_id, message.work_item_id, message.tenant, message.destination, \
+         message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
+         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq) AS lane_seq, message.step",
+    ),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `materialize`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),

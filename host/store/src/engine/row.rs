@@ -108,6 +108,7 @@ where
 }
 
 /// The rows that a query returned.
+#[derive(Default)]
 pub(crate) struct Rows(pub(super) Vec<Row>);
 
 impl Rows {

@@ -9,83 +9,69 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::flow::RecordedInput;
-use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Journal, JournalUpdate, Step, StepOutcome};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepError, StepRequest, StepResponse};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement};
-use crate::engine::values::{Values, values};
+use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
-/// The columns of `step` that a replay copies unchanged, except for `number`.
-macro_rules! step_columns {
-    () => {
-        "round_start, message_id, idempotency_key, destination, method, path, content_type, request_headers, \
-         request_body, report_uncertain, finished_at, error_kind, error, status, response_headers, response_body"
-    };
-}
+const STEPS: &str = "
+    SELECT work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination, method,
+        path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error, status,
+        response_headers, response_body
+    FROM {batch} {join} step ON work_item_id = :id";
 
-static STEPS: Statement = Statement::select(
-    "(id)",
-    concat!(
-        "SELECT work_item_id, number, retries, inherited, ",
-        step_columns!(),
-        " FROM requested {join} step ON step.work_item_id = requested.id"
-    ),
-);
+pub(super) const OUTCOMES: &str = "
+    SELECT message_id, finished_at, error_kind, error, status, response_headers, response_body
+    FROM {batch} {join} step ON work_item_id = :id AND number = :number";
 
-pub(super) static OUTCOMES: Statement = Statement::select(
-    "(id, number)",
-    "SELECT message_id, finished_at, error_kind, error, status, response_headers, response_body \
-     FROM requested {join} step ON step.work_item_id = requested.id AND step.number = requested.number",
-);
+const INPUTS: &str = "
+    SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
+        work_item_read.bytes, work_item_read.records
+    FROM {batch} {join} work_item ON work_item.id = :id
+    LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id
+    LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal";
 
-static INPUTS: Statement = Statement::select(
-    "(id)",
-    "SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total, \
-     work_item_read.bytes, work_item_read.records FROM requested {join} work_item ON work_item.id = requested.id \
-     LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id \
-     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal",
-);
+const SET_STEP: &str = "
+    INSERT INTO step (work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination,
+        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
+        status, response_headers, response_body)
+    VALUES {batch}
+    ON CONFLICT (work_item_id, number) DO UPDATE
+    SET retries = excluded.retries, inherited = excluded.inherited, round_start = excluded.round_start,
+        message_id = excluded.message_id, idempotency_key = excluded.idempotency_key,
+        destination = excluded.destination, method = excluded.method, path = excluded.path,
+        content_type = excluded.content_type, request_headers = excluded.request_headers,
+        request_body = excluded.request_body, report_uncertain = excluded.report_uncertain,
+        finished_at = excluded.finished_at, error_kind = excluded.error_kind, error = excluded.error,
+        status = excluded.status, response_headers = excluded.response_headers, response_body = excluded.response_body";
 
-static SET_STEPS: Statement = Statement::insert(
-    concat!("step (work_item_id, number, retries, inherited, ", step_columns!(), ")"),
-    Conflict::Set("work_item_id, number", concat!("retries, inherited, ", step_columns!())),
-);
+const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
-static INSERT_INPUTS: Statement =
-    Statement::insert("flow_input (work_item_id, started_at, document, settings)", Conflict::Fail);
+const SET_SIZE: &str = "UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes FROM {batch} WHERE id = :id";
 
-static SET_SIZES: Statement = Statement::update(
-    "work_item {index:work_item_id}",
-    "journal_bytes = sized.bytes",
-    "sized (id, bytes)",
-    "work_item.id = sized.id",
-);
+const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
-const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = ? AND number >= ?";
+const INHERIT: &str = "
+    INSERT INTO step (work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination,
+        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
+        status, response_headers, response_body)
+    SELECT :child, number, 0, 1, round_start, message_id, idempotency_key, destination,
+        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
+        status, response_headers, response_body
+    FROM step AS parent WHERE parent.work_item_id = :parent";
 
-const INHERIT: &str = concat!(
-    "INSERT INTO step (work_item_id, number, retries, inherited, ",
-    step_columns!(),
-    ") SELECT ?, number, 0, 1, ",
-    step_columns!(),
-    " FROM step AS parent WHERE parent.work_item_id = ?"
-);
+const OUTSTANDING: &str = "
+    SELECT step.message_id FROM {batch} {join} work_item ON work_item.ordinal = :ordinal
+    {join} step ON step.work_item_id = work_item.id AND step.finished_at IS NULL";
 
-static OUTSTANDING: Statement = Statement::select(
-    "(ordinal)",
-    "SELECT step.message_id FROM requested {join} work_item ON work_item.ordinal = requested.ordinal \
-     {join} step ON step.work_item_id = work_item.id AND step.finished_at IS NULL",
-);
+const DELETE_STEPS: &str = "DELETE FROM step WHERE work_item_id IN {batch}";
 
-static DELETE_STEPS: Statement = Statement::delete("step", "work_item_id");
-static DELETE_INPUTS: Statement = Statement::delete("flow_input", "work_item_id");
+const DELETE_INPUT: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch}";
 
 impl Store {
     /// Returns the journal of a WorkItem, which is empty if the item recorded nothing or does not exist.
@@ -106,13 +92,13 @@ pub(super) struct JournalReads {
 
 impl JournalReads {
     pub(super) fn push(reads: &mut ReadBatch, ids: Vec<WorkItemId>) -> Self {
-        let inputs = reads.push(&INPUTS, ids.clone(), Values::bind_one);
-        Self { inputs, steps: reads.push(&STEPS, ids, Values::bind_one) }
+        let inputs = reads.add(ids.iter().map(|&id| query!(INPUTS, id)));
+        Self { inputs, steps: reads.add(ids.iter().map(|&id| query!(STEPS, id))) }
     }
 
     pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, Journal>, sqlx::Error> {
-        let mut journals: HashMap<_, _> = results.decode(self.inputs, decode_input)?.into_iter().collect();
-        let mut steps: Vec<(WorkItemId, Step)> = results.decode(self.steps, FromColumns::read)?;
+        let mut journals: HashMap<_, _> = results.read_with(self.inputs, decode_input)?.into_iter().collect();
+        let mut steps: Vec<(WorkItemId, Step)> = results.read_with(self.steps, columns!(work_item_id, step))?;
         steps.sort_unstable_by_key(|(_, step)| step.number);
         for (id, step) in steps {
             journals.entry(id).or_default().steps.push(step);
@@ -122,20 +108,18 @@ impl JournalReads {
 }
 
 /// Records inputs and applies journal updates. The caller must lock the WorkItems and set their `journal_bytes`.
-pub(super) async fn write(
+pub(super) fn write(
     tx: &mut Transaction<'_>,
     inputs: Vec<(WorkItemId, RecordedInput)>,
     updates: Vec<(WorkItemId, JournalUpdate)>,
-) -> Result<(), sqlx::Error> {
+) {
     let mut steps = Vec::new();
     for (id, update) in updates {
-        if let Some(length) = update.truncate {
-            tx.connection.write(TRUNCATE, values![id, length]).await?;
-        }
-        steps.extend(update.steps.into_iter().map(|step| (id, step)));
+        tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
+        steps.extend(update.steps.into_iter().map(|step| set_step(id, step)));
     }
-    INSERT_INPUTS.write(&mut tx.connection, inputs, bind_input).await?;
-    SET_STEPS.write(&mut tx.connection, steps, bind_step).await
+    tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
+    tx.connection.buffer(steps);
 }
 
 /// A replay that starts with the steps of its locked parent.
@@ -146,97 +130,138 @@ pub(crate) struct Inheritance {
 }
 
 /// Copies the steps of parents to their children, which must already be inserted.
-pub(crate) async fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) -> Result<(), sqlx::Error> {
-    for replay in &replays {
-        tx.connection.write(INHERIT, values![replay.child, replay.parent]).await?;
-    }
-    SET_SIZES
-        .write(&mut tx.connection, replays, |values, replay| _ = values.push(replay.child).push(replay.bytes))
-        .await
+pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
+    tx.connection.buffer(replays.iter().map(|replay| query!(INHERIT, parent = replay.parent, child = replay.child)));
+    tx.connection.buffer(replays.iter().map(|replay| query!(SET_SIZE, id = replay.child, bytes = replay.bytes)));
 }
 
 /// Cancels the outstanding steps of WorkItems, given by ordinal, that will not resume.
 pub(crate) async fn abandon(tx: &mut Transaction<'_>, items: Vec<i64>, now: Timestamp) -> Result<(), sqlx::Error> {
-    let messages = OUTSTANDING.fetch(&mut tx.connection, items, Values::bind_one, MessageId::read).await?;
+    let messages = tx.connection.query_all(items.into_iter().map(|ordinal| query!(OUTSTANDING, ordinal))).await?;
     super::cancel_messages(tx, messages, now).await
 }
 
 /// Deletes the journals of locked WorkItems.
-pub(crate) async fn delete(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<(), sqlx::Error> {
-    DELETE_STEPS.write(&mut tx.connection, ids.clone(), Values::bind_one).await?;
-    DELETE_INPUTS.write(&mut tx.connection, ids, Values::bind_one).await
+pub(crate) fn delete(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) {
+    tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_STEPS, work_item_id)));
+    tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_INPUT, work_item_id)));
 }
 
 /// Settings use the encoding of a header list.
-fn bind_input(values: &mut Values, (id, input): (WorkItemId, RecordedInput)) {
+fn insert_input(work_item_id: WorkItemId, input: RecordedInput) -> Query {
     let pair = |(name, value): (&String, &String)| Header { name: name.clone(), value: value.clone().into() };
     let settings: Option<Vec<Header>> = input.settings.map(|settings| settings.iter().map(pair).collect());
-    values.push(id).push(input.started_at).push(input.state).push(settings.as_deref());
+    query!(
+        INSERT_INPUT,
+        work_item_id,
+        started_at = input.started_at,
+        document = input.state,
+        settings = settings.as_deref()
+    )
 }
 
-fn decode_input(columns: &mut Columns<'_>) -> Result<(WorkItemId, Journal), sqlx::Error> {
-    let (id, started_at, state, settings): (_, Option<Timestamp>, Option<Bytes>, Option<Vec<Header>>) =
-        columns.next()?;
+fn decode_input(row: &Row) -> Result<(WorkItemId, Journal), sqlx::Error> {
+    let state = row.get("document")?;
     let pair = |header: Header| (header.name, String::from_utf8_lossy(&header.value).into_owned());
+    let settings: Option<Vec<Header>> = row.get("settings")?;
     let settings = settings.map(|settings| Arc::new(settings.into_iter().map(pair).collect()));
+    let started_at: Option<Timestamp> = row.get("started_at")?;
     let input = started_at.map(|started_at| RecordedInput { started_at, state, settings });
-    let readings = match columns.next()? {
+    let readings = match row.read()? {
         RecordedReads::Retained(readings) => readings,
         RecordedReads::TooLarge { .. } => Vec::new(),
     };
-    Ok((id, Journal { input, readings, steps: Vec::new() }))
+    Ok((row.get("id")?, Journal { input, readings, steps: Vec::new() }))
 }
 
-fn bind_step(values: &mut Values, (id, step): (WorkItemId, Step)) {
+fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
     let request = step.request;
-    values.push(id).push(step.number).push(step.retries).push(step.inherited);
-    values.push(step.round).push(step.message).push(step.idempotency_key);
-    values.push(&request.destination).push(request.method.as_str()).push(request.path).push(request.content_type);
-    values.push(request.headers.as_slice()).push(request.body).push(request.report_uncertain);
-    bind_outcome(values, step.finished);
+    let (outcome, finished_at) = step.finished.unzip();
+    let outcome = outcome.map(OutcomeColumns::from).unwrap_or_default();
+    query!(
+        SET_STEP,
+        work_item_id,
+        number = step.number,
+        retries = step.retries,
+        inherited = step.inherited,
+        round_start = step.round,
+        message_id = step.message,
+        idempotency_key = step.idempotency_key,
+        destination = &request.destination,
+        method = request.method.as_str(),
+        path = request.path,
+        content_type = request.content_type,
+        request_headers = request.headers.as_slice(),
+        request_body = request.body,
+        report_uncertain = request.report_uncertain,
+        finished_at,
+        error_kind = outcome.error_kind,
+        error = outcome.error,
+        status = outcome.status,
+        response_headers = outcome.response_headers.as_deref(),
+        response_body = outcome.response_body,
+    )
 }
 
-/// Binds the columns from `finished_at` to `response_body`.
-pub(super) fn bind_outcome(values: &mut Values, finished: Option<(StepOutcome, Timestamp)>) {
-    let (outcome, finished_at) = finished.unzip();
-    let (response, error) = match outcome.transpose() {
-        Ok(response) => (response, None),
-        Err(error) => (None, Some((<&str>::from(error.kind), error.message))),
-    };
-    let (kind, message) = error.unzip();
-    let (status, headers) = response.as_ref().map(|response| (response.status, response.headers.as_slice())).unzip();
-    values.push(finished_at).push(kind).push(message).push(status).push(headers);
-    values.push(response.map(|response| response.body));
+/// The stored form of a [`StepOutcome`]. All columns are NULL while the step is outstanding.
+#[derive(Default)]
+pub(super) struct OutcomeColumns {
+    pub(super) error_kind: Option<&'static str>,
+    pub(super) error: Option<String>,
+    pub(super) status: Option<u16>,
+    pub(super) response_headers: Option<Vec<Header>>,
+    pub(super) response_body: Option<Bytes>,
 }
 
-/// Reads the columns from `finished_at` to `response_body`.
-pub(super) fn decode_outcome(columns: &mut Columns<'_>) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
-    Ok(match (columns.next::<Option<Timestamp>>()?, decode_error(columns)?) {
-        (Some(finished_at), None) => {
-            let (status, headers, body) = columns.next()?;
-            Some((Ok(StepResponse { status, headers, body }), finished_at))
+impl From<StepOutcome> for OutcomeColumns {
+    fn from(outcome: StepOutcome) -> Self {
+        match outcome {
+            Ok(StepResponse { status, headers, body }) => Self {
+                status: Some(status),
+                response_headers: Some(headers),
+                response_body: Some(body),
+                ..Self::default()
+            },
+            Err(error) => Self { error_kind: Some(error.kind.into()), error: Some(error.message), ..Self::default() },
         }
-        (finished_at, error) => {
-            columns.skip(3);
-            error.map(Err).zip(finished_at)
-        }
-    })
-}
-
-/// Reads `error_kind` and `error`.
-pub(super) fn decode_error(columns: &mut Columns<'_>) -> Result<Option<StepError>, sqlx::Error> {
-    let (kind, message): (Option<_>, Option<String>) = columns.next()?;
-    Ok(kind.map(|kind| StepError { kind, message: message.unwrap_or_default() }))
-}
-
-impl FromColumns for Step {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (number, retries, inherited) = columns.next()?;
-        let (round, message, idempotency_key) = columns.next()?;
-        let (destination, method, path, content_type) = columns.next()?;
-        let (headers, body, report_uncertain) = columns.next()?;
-        let request = StepRequest { destination, method, path, content_type, headers, body, report_uncertain };
-        let finished = decode_outcome(columns)?;
-        Ok(Self { number, round, message, idempotency_key, retries, inherited, request, finished })
     }
 }
+
+/// Decodes a step's outcome and its time, unless the step is outstanding.
+pub(super) fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
+    let Some(finished_at) = row.get("finished_at")? else { return Ok(None) };
+    let outcome = match decode_error(row)? {
+        Some(error) => Err(error),
+        None => Ok(row.read()?),
+    };
+    Ok(Some((outcome, finished_at)))
+}
+
+/// Decodes `error_kind` and `error`.
+pub(super) fn decode_error(row: &Row) -> Result<Option<StepError>, sqlx::Error> {
+    let Some(kind) = row.get("error_kind")? else { return Ok(None) };
+    Ok(Some(StepError { kind, message: row.get::<Option<String>>("error")?.unwrap_or_default() }))
+}
+
+from_row!(|row| StepResponse { status, headers: row.get("response_headers")?, body: row.get("response_body")? });
+
+from_row!(|row| StepRequest {
+    destination,
+    method,
+    path,
+    content_type,
+    headers: row.get("request_headers")?,
+    body: row.get("request_body")?,
+    report_uncertain,
+});
+
+from_row!(|row| Step {
+    number,
+    round: row.get("round_start")?,
+    message: row.get("message_id")?,
+    idempotency_key,
+    retries,
+    inherited,
+    request,
+    finished: decode_outcome(row)?,
+});

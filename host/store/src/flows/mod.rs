@@ -20,10 +20,7 @@ use forebay_core::model::time::Timestamp;
 
 use self::journal::JournalReads;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
-use crate::engine::dialect::Lock;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::Values;
+use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -63,20 +60,24 @@ impl Store {
         let mut connection = reader.connection();
         let mut reads = ReadBatch::new(connection.engine());
         let journals = JournalReads::push(&mut reads, query.journals);
-        let outcomes =
-            reads.push(&journal::OUTCOMES, query.outcomes, |values, (id, number)| _ = values.push(id).push(number));
-        let states = reads.push(&state::SELECT, query.sources, state::bind_source);
-        let timers = reads.push(&timers::CURRENT, query.timers, Values::bind_one);
+        let outcomes = reads.add(query.outcomes.into_iter().map(|(id, number)| query!(journal::OUTCOMES, id, number)));
+        let states = reads.add(
+            query
+                .sources
+                .into_iter()
+                .map(|source| query!(state::SELECT, tenant = &source.tenant, pack = &source.pack, key = source.key)),
+        );
+        let timers = reads.add(query.timers.into_iter().map(|message_id| query!(timers::CURRENT, message_id)));
         let results = reads.fetch(&mut connection).await?;
-        let mut states: Vec<(SourceId, SourceState)> = results.decode(states, FromColumns::read)?;
+        let mut states: Vec<(SourceId, SourceState)> = results.read_with(states, columns!(source, state))?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
-        let outcomes = results
-            .decode(outcomes, |columns| Ok(Some(MessageId::read(columns)?).zip(journal::decode_outcome(columns)?)))?;
+        let outcomes =
+            results.read_with(outcomes, |row| Ok(Some(row.get("message_id")?).zip(journal::decode_outcome(row)?)))?;
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
             outcomes: outcomes.into_iter().flatten().collect(),
             states: states.into_iter().collect(),
-            current_timers: results.decode(timers, MessageId::read)?.into_iter().collect(),
+            current_timers: results.read(timers)?.into_iter().collect(),
         })
     }
 }
@@ -91,8 +92,10 @@ pub(crate) struct RunChanges {
 /// Writes the changes of several runs. If two affect the same state or timer, the later one wins.
 pub(crate) async fn write(tx: &mut Transaction<'_>, runs: Vec<RunChanges>) -> Result<(), sqlx::Error> {
     let Some(now) = runs.last().map(|run| run.now) else { return Ok(()) };
-    let (mut inputs, mut journals) = (Vec::new(), Vec::new());
-    let (mut states, mut timers) = (BTreeMap::new(), BTreeMap::new());
+    let mut inputs = Vec::new();
+    let mut journals = Vec::new();
+    let mut states = BTreeMap::new();
+    let mut timers = BTreeMap::new();
     for RunChanges { work_item, changes, .. } in runs {
         inputs.extend(changes.input.map(|input| (work_item, input)));
         journals.extend(changes.journal.map(|update| (work_item, update)));
@@ -100,22 +103,21 @@ pub(crate) async fn write(tx: &mut Transaction<'_>, runs: Vec<RunChanges>) -> Re
         timers.extend(changes.timers);
     }
     timers::write(tx, timers, now).await?;
-    journal::write(tx, inputs, journals).await?;
-    state::write(tx, states).await
+    journal::write(tx, inputs, journals);
+    state::write(tx, states);
+    Ok(())
 }
 
-static TRY_LOCK_MESSAGES: Statement = Statement::lock(
-    "(id)",
-    "SELECT message.id FROM requested {join} message {index:message_id} ON message.id = requested.id",
-    Lock::SkipLocked,
-);
+const TRY_LOCK_MESSAGE: &str = "
+    SELECT id FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message SKIP LOCKED";
 
 /// Makes the transaction cancel these messages, unless it is too late.
 ///
 /// A message that another transaction has locked is left alone. That transaction may be handing it off or recording its
 /// outcome, and may be about to wait for a lane or WorkItem that this one holds.
 async fn cancel_messages(tx: &mut Transaction<'_>, ids: Vec<MessageId>, now: Timestamp) -> Result<(), sqlx::Error> {
-    let locked = TRY_LOCK_MESSAGES.fetch(&mut tx.connection, ids, Values::bind_one, MessageId::read).await?;
+    let locked: Vec<MessageId> =
+        tx.connection.query_all(ids.into_iter().map(|id| query!(TRY_LOCK_MESSAGE, id))).await?;
     tx.obsolete_messages.extend(locked.into_iter().map(|id| (id, now)));
     Ok(())
 }

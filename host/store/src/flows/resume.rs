@@ -14,12 +14,8 @@ use forebay_core::model::journal::{StepOutcome, outcome_bytes};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use super::journal::bind_outcome;
-use crate::engine::codes::sql;
-use crate::engine::dialect::Lock;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use super::journal::OutcomeColumns;
+use crate::engine::{columns, query};
 use crate::transaction::{Scope, Transaction};
 
 /// A step whose message has just become terminal.
@@ -31,67 +27,60 @@ pub(crate) struct FinishedStep {
     pub(crate) at: Timestamp,
 }
 
-static LOCK_ITEMS: Statement = Statement::lock(
-    "(id)",
-    "SELECT work_item.id, work_item.pack, work_item.work_type, work_item.generation, work_item.state, work_item.pending_steps \
-     FROM requested {join} work_item {index:work_item_id} ON work_item.id = requested.id",
-    Lock::Update,
-);
+const LOCK_ITEM: &str = "
+    SELECT id, pack, work_type, generation, state, pending_steps
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-static RECORD: Statement = Statement::update(
-    "step {index:PRIMARY}",
-    "finished_at = ended.finished_at, error_kind = ended.error_kind, error = ended.error, status = ended.status, \
-     response_headers = ended.response_headers, response_body = ended.response_body",
-    "ended (work_item_id, number, message_id, finished_at, error_kind, error, status, response_headers, response_body)",
-    "step.work_item_id = ended.work_item_id AND step.number = ended.number AND step.message_id = ended.message_id",
-);
+const RECORD: &str = "
+    UPDATE step {index:PRIMARY}
+    SET finished_at = :finished_at, error_kind = :error_kind, error = :error, status = :status,
+        response_headers = :response_headers, response_body = :response_body
+    FROM {batch} WHERE work_item_id = :work_item AND number = :number AND message_id = :message";
 
-/// A resumption continues the same attempt, so this offsets the increment of the next claim.
-static COUNT_DOWN: Statement = Statement::update(
-    "work_item {index:work_item_id}",
-    sql!(
-        "state = CASE WHEN counted.remaining = 0 THEN {ready} ELSE {waiting} END, \
-         pending_steps = counted.remaining, \
-         attempt = work_item.attempt - CASE WHEN counted.remaining = 0 THEN 1 ELSE 0 END, \
-         journal_bytes = work_item.journal_bytes + counted.bytes"
-    ),
-    "counted (id, outstanding, remaining, bytes)",
-    sql!("work_item.id = counted.id AND work_item.state = {waiting} AND work_item.pending_steps = counted.outstanding"),
-);
+/// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
+const COUNT_DOWN: &str = "
+    UPDATE work_item {index:work_item_id}
+    SET state = CASE WHEN :remaining = 0 THEN {ready} ELSE {waiting} END,
+        pending_steps = :remaining,
+        attempt = attempt - CASE WHEN :remaining = 0 THEN 1 ELSE 0 END,
+        journal_bytes = journal_bytes + :bytes
+    FROM {batch} WHERE id = :id AND state = {waiting} AND pending_steps = :pending";
 
 /// Adds the outcomes to their journals, and makes each WorkItem ready whose round is complete.
 pub(crate) async fn finish_steps(tx: &mut Transaction<'_>, steps: Vec<FinishedStep>) -> Result<(), sqlx::Error> {
-    if steps.is_empty() {
-        return Ok(());
-    }
     let mut totals: BTreeMap<WorkItemId, (i64, u64)> = BTreeMap::new();
     for step in &steps {
         let (count, bytes) = totals.entry(step.work_item).or_default();
         *count += 1;
         *bytes += outcome_bytes(&step.outcome);
     }
-    let ids = totals.keys().copied().collect();
-    let items: Vec<(WorkItemId, Scope, WorkState, i64)> =
-        LOCK_ITEMS.fetch(&mut tx.connection, ids, Values::bind_one, FromColumns::read).await?;
+    let rows = tx.connection.query(totals.keys().map(|&id| query!(LOCK_ITEM, id))).await?;
+    let items: Vec<(WorkItemId, Scope, WorkState, i64)> = rows.all(columns!(id, scope, state, pending_steps))?;
     let mut counted = Vec::new();
     // An item that was dead-lettered while it waited only gets the outcome, for its replay.
-    for (id, scope, _, outstanding) in items.into_iter().filter(|(_, _, state, _)| *state == WorkState::Waiting) {
+    for (id, scope, _, pending) in items.into_iter().filter(|(_, _, state, _)| *state == WorkState::Waiting) {
         let (finished, bytes) = totals[&id];
-        if finished == outstanding {
+        if finished == pending {
             tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
             tx.work_changed = true;
         }
-        counted.push((id, outstanding, outstanding - finished, bytes));
+        counted.push(query!(COUNT_DOWN, id, pending, remaining = pending - finished, bytes));
     }
-    RECORD
-        .write(&mut tx.connection, steps, |values, step| {
-            values.push(step.work_item).push(step.number).push(step.message);
-            bind_outcome(values, Some((step.outcome, step.at)));
-        })
-        .await?;
-    COUNT_DOWN
-        .write_exact(&mut tx.connection, counted, |values, (id, outstanding, remaining, bytes)| {
-            values.push(id).push(outstanding).push(remaining).push(bytes);
-        })
-        .await
+    tx.connection.buffer(steps.into_iter().map(|FinishedStep { work_item, number, message, outcome, at }| {
+        let OutcomeColumns { error_kind, error, status, response_headers, response_body } = outcome.into();
+        query!(
+            RECORD,
+            work_item,
+            number,
+            message,
+            finished_at = at,
+            error_kind,
+            error,
+            status,
+            response_headers = response_headers.as_deref(),
+            response_body,
+        )
+    }));
+    tx.connection.buffer_exact(counted);
+    Ok(())
 }

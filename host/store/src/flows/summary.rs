@@ -8,10 +8,7 @@ use forebay_core::model::time::Timestamp;
 
 use super::journal::decode_error;
 use crate::WorkItemDetail;
-use crate::engine::connection::Connection;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{Connection, columns, from_row, query};
 
 /// A step of a WorkItem.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,19 +41,18 @@ pub struct StepSummary {
     pub attempt_error: Option<String>,
 }
 
-static SELECT: Statement = Statement::select(
-    "(id)",
-    "SELECT step.work_item_id, step.number, step.message_id, step.destination, step.method, step.path, step.inherited, \
-     step.retries, step.finished_at, step.status, step.error_kind, step.error, message.state, message.eligible_at, \
-     message.error FROM requested {join} step ON step.work_item_id = requested.id \
-     LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL",
-);
+const SELECT: &str = "
+    SELECT step.work_item_id, step.number, step.message_id, step.destination, step.method, step.path, step.inherited,
+        step.retries, step.finished_at, step.status, step.error_kind, step.error, message.state AS message_state,
+        message.eligible_at, message.error AS attempt_error
+    FROM {batch} {join} step ON step.work_item_id = :id
+    LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL";
 
 /// Fills in the steps of `items`.
 pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [WorkItemDetail]) -> Result<(), sqlx::Error> {
-    let ids = items.iter().filter(|item| item.journal_bytes > 0).map(|item| item.id).collect();
-    let mut steps: Vec<(WorkItemId, StepSummary)> =
-        SELECT.fetch(connection, ids, Values::bind_one, FromColumns::read).await?;
+    let select = items.iter().filter(|item| item.journal_bytes > 0).map(|item| query!(SELECT, id = item.id));
+    let rows = connection.query(Vec::from_iter(select)).await?;
+    let mut steps: Vec<(WorkItemId, StepSummary)> = rows.all(columns!(work_item_id, step))?;
     steps.sort_unstable_by_key(|(id, step)| (*id, step.number));
     for item in items {
         let start = steps.partition_point(|(id, _)| *id < item.id);
@@ -65,22 +61,18 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [WorkIte
     Ok(())
 }
 
-impl FromColumns for StepSummary {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            number: columns.next()?,
-            message: columns.next()?,
-            destination: columns.next()?,
-            method: columns.next()?,
-            path: columns.next()?,
-            inherited: columns.next()?,
-            retries: columns.next()?,
-            finished_at: columns.next()?,
-            status: columns.next()?,
-            error: decode_error(columns)?,
-            message_state: columns.next()?,
-            eligible_at: columns.next()?,
-            attempt_error: columns.next()?,
-        })
-    }
-}
+from_row!(|row| StepSummary {
+    number,
+    message: row.get("message_id")?,
+    destination,
+    method,
+    path,
+    inherited,
+    retries,
+    finished_at,
+    status,
+    error: decode_error(row)?,
+    message_state,
+    eligible_at,
+    attempt_error,
+});

@@ -9,24 +9,20 @@ use forebay_core::model::flow::TimerKey;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::query;
 use crate::transaction::Transaction;
 
-pub(super) static CURRENT: Statement = Statement::select(
-    "(message_id)",
-    "SELECT timer.message_id FROM requested {join} timer ON timer.message_id = requested.message_id",
-);
+pub(super) const CURRENT: &str = "SELECT message_id FROM {batch} {join} timer ON message_id = :message_id";
 
-static SELECT: Statement =
-    Statement::select("(id)", "SELECT timer.message_id FROM requested {join} timer ON timer.id = requested.id");
-static SET: Statement = Statement::insert("timer (id, message_id)", Conflict::Set("id", "message_id"));
-static DELETE: Statement = Statement::delete("timer", "id");
+const SELECT: &str = "SELECT message_id FROM {batch} {join} timer ON id = :id";
+
+const SET: &str = "
+    INSERT INTO timer (id, message_id) VALUES {batch} ON CONFLICT (id) DO UPDATE SET message_id = excluded.message_id";
+
+const DELETE: &str = "DELETE FROM timer WHERE id IN {batch}";
 
 /// A timer that has fired keeps its row, for replays, until retention deletes its action.
-pub(crate) static DELETE_BY_MESSAGE: Statement = Statement::delete("timer", "message_id");
+pub(crate) const DELETE_BY_MESSAGE: &str = "DELETE FROM timer WHERE message_id IN {batch}";
 
 /// Sets and cancels timers, and cancels the actions that they stood for.
 pub(super) async fn write(
@@ -34,10 +30,10 @@ pub(super) async fn write(
     timers: BTreeMap<TimerKey, Option<MessageId>>,
     now: Timestamp,
 ) -> Result<(), sqlx::Error> {
-    let keys = timers.keys().map(|key| key.0).collect();
-    let replaced = SELECT.fetch(&mut tx.connection, keys, Values::bind_one, MessageId::read).await?;
+    let replaced = tx.connection.query_all(timers.keys().map(|key| query!(SELECT, id = key.0))).await?;
     super::cancel_messages(tx, replaced, now).await?;
     let (set, cancelled): (Vec<_>, Vec<_>) = timers.into_iter().partition(|(_, message)| message.is_some());
-    SET.write(&mut tx.connection, set, |values, (key, message)| _ = values.push(key.0).push(message)).await?;
-    DELETE.write(&mut tx.connection, cancelled, |values, (key, _)| values.bind_one(key.0)).await
+    tx.connection.buffer(set.into_iter().map(|(key, message_id)| query!(SET, id = key.0, message_id)));
+    tx.connection.buffer(cancelled.into_iter().map(|(key, _)| query!(DELETE, id = key.0)));
+    Ok(())
 }

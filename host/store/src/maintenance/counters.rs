@@ -13,6 +13,7 @@ use super::transaction::in_transaction;
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Conflict;
+use crate::engine::query;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
 use crate::engine::statement::Statement;
@@ -166,21 +167,15 @@ impl FromColumns for Counter {
 
 impl Counter {
     async fn add(&self, connection: &mut Connection<'_>, delta: i64) -> Result<(), sqlx::Error> {
-        match self {
-            Counter::WorkItems(scope, state) => {
-                let bind = |values: &mut Values, (scope, state): (&Scope, WorkState)| {
-                    scope.bind(values);
-                    values.push(state).push(STRIPE).push(delta);
-                };
-                COUNT_WORK_ITEMS.write(connection, vec![(scope, *state)], bind).await
+        let (stripe, count) = (STRIPE, delta);
+        connection.buffer(match *self {
+            Counter::WorkItems(Scope { ref pack, work_type, generation }, state) => {
+                query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, stripe, count)
             }
-            Counter::Messages(state) => {
-                COUNT_MESSAGES.write(connection, vec![values![*state, STRIPE, delta]], Values::append).await
-            }
-            Counter::Sent(name) => {
-                COUNT_SENT.write(connection, vec![values![name.as_str(), STRIPE, delta]], Values::append).await
-            }
-        }
+            Counter::Messages(state) => query!(COUNT_MESSAGES, state, stripe, count),
+            Counter::Sent(ref name) => query!(COUNT_SENT, tenant = name.as_str(), stripe, count),
+        });
+        Ok(())
     }
 }
 

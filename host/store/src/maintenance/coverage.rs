@@ -228,7 +228,7 @@ async fn repair_batch(
     };
     let items = current.into_iter().map(to_work_item).collect();
     store_work_items(tx, Lanes::default(), items).await?;
-    tx.write_counters().await?;
+    tx.write_counters();
     Ok(CoverageRepair { repaired: repaired as u64, skipped: (total - repaired) as u64 })
 }
 

@@ -11,12 +11,11 @@ use forebay_core::model::names::PackName;
 
 use super::coverage::{self, UncoveredEvent};
 use super::doctor::check_schema;
-use crate::engine::dialect::{Conflict, Engine};
+use crate::engine::dialect::Engine;
 use crate::engine::errors::{is_forbidden, is_missing_object};
 use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
-use crate::engine::statement::Statement;
+use crate::engine::query;
 use crate::engine::values::values;
-use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
@@ -33,9 +32,6 @@ const TRACKED_PER_PACK_MAX: usize = 20;
 
 /// Minimum progress, in ordinals, before the watermark is persisted.
 const MARK_ORDINALS: i64 = 10_000;
-
-/// Id of the only row in `coverage_mark`.
-const MARK_ID: u32 = 1;
 
 const SCHEMA_REMEDY: &str = "run `forebay migrate`, or restore a matching backup";
 
@@ -152,9 +148,9 @@ const WRITES: [&str; 5] = [
     "INSERT INTO work_item_counter SELECT * FROM work_item_counter WHERE pack IS NULL",
 ];
 
-const SELECT_WATERMARK: &str = "SELECT ordinal FROM coverage_mark WHERE id = ?";
+const SELECT_WATERMARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
 
-static UPSERT_WATERMARK: Statement = Statement::insert("coverage_mark (id, ordinal)", Conflict::Set("id", "ordinal"));
+const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'coverage'";
 
 impl Store {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
@@ -188,7 +184,7 @@ impl Store {
     pub async fn scan_coverage(&self, scan: &CoverageScan) -> Result<CoverageScan, StoreError> {
         let (scan, watermark) = self.advance_coverage_scan(scan).await?;
         if let Some(watermark) = watermark {
-            self.write("mark_covered", move |tx| Box::pin(save_watermark(tx, watermark))).await?;
+            self.write_queries("mark_covered", vec![query!(SAVE_WATERMARK, watermark)]).await?;
         }
         Ok(scan)
     }
@@ -208,8 +204,8 @@ impl Store {
         let mut from = match scan.scanned_to {
             Some(scanned_to) => scanned_to,
             None => {
-                scan.watermark = connection.read_optional(SELECT_WATERMARK, values![MARK_ID]).await?.unwrap_or(first);
-                scan.watermark.max(first)
+                scan.watermark = first.max(connection.query_one(query!(SELECT_WATERMARK)).await?);
+                scan.watermark
             }
         };
         if from <= last {
@@ -229,13 +225,6 @@ impl Store {
         scan.watermark = watermark.unwrap_or(scan.watermark);
         Ok((scan, watermark))
     }
-}
-
-/// Persists the watermark below which every Event has a WorkItem.
-async fn save_watermark(tx: &mut Transaction<'_>, ordinal: i64) -> Result<(), sqlx::Error> {
-    UPSERT_WATERMARK
-        .write(&mut tx.connection, vec![ordinal], |values, ordinal| _ = values.push(MARK_ID).push(ordinal))
-        .await
 }
 
 /// Converts a schema or privilege error into a [`Finding`]. Other errors are propagated.

@@ -140,7 +140,7 @@ async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
     };
     let mut set = ShardSet::default();
     let results = sequencer::apply(tx, &mut set, vec![Sequence { shard, rows_max: PAGE_ROWS }]).await?;
-    set.save(tx).await?;
+    set.save(tx);
     Ok(results.iter().all(Result::is_ok))
 }
 
@@ -177,7 +177,7 @@ async fn move_page(
         values.push(ordinal).push(shard).push(seq).push(position);
     })
     .await?;
-    set.save(tx).await?;
+    set.save(tx);
     Ok(last.map(|last| (last, count)))
 }
 

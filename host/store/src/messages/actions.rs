@@ -8,22 +8,19 @@
 //! - An action runs on the generation that emitted it, unless an operator has drained that generation.
 //! - Its WorkItem joins the lane of its Event's source, where no later event can supersede it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
 use sha2::{Digest, Sha256};
 
 use super::bodies;
-use crate::body::Part;
-use crate::engine::codes::sql;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{columns, from_row, query, row_struct};
 use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
@@ -31,54 +28,46 @@ use crate::work::projection::{Projection, ProjectionRole};
 use crate::work::replay;
 use crate::{Store, StoreError};
 
-/// An action message that has just been handed off.
-pub(crate) struct ActionHandoff {
-    /// The ordinal of the message.
-    pub(crate) message: i64,
-    /// The time of the handoff.
-    pub(crate) at: Timestamp,
-}
-
-/// The action columns needed to create its WorkItem.
-struct ActionRow {
-    ordinal: i64,
-    id: MessageId,
-    generation: u32,
-    event_id: EventId,
-    tenant: TenantName,
-    scope: Scope,
-    event: Option<i64>,
-    queue_class: QueueClass,
-    source_key: Option<String>,
-    /// The route, if the source has a projection lane instead of a source lane.
-    projected_route: Option<RouteName>,
-    due_at: Timestamp,
+row_struct! {
+    /// The action columns needed to create its WorkItem.
+    struct ActionRow {
+        ordinal: i64,
+        id: MessageId,
+        generation: u32,
+        event_id: EventId,
+        tenant: TenantName,
+        pack: PackName,
+        pack_generation: GenerationNumber,
+        event_ordinal: Option<i64>,
+        queue_class: QueueClass,
+        source_key: Option<String>,
+        /// The route, if the source has a projection lane instead of a source lane.
+        projected_route: Option<RouteName>,
+        due_at: Timestamp,
+    }
 }
 
 /// The WorkItem inherits the queue class of the emitting WorkItem.
-static LOAD: Statement = Statement::select(
-    "(ordinal)",
-    sql!(
-        "SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant, message.action_pack, \
-     message.action_generation, event.ordinal, message.queue_class, event.source_key, \
-     CASE WHEN origin.projection_key IS NOT NULL THEN event.route END, message.due_at FROM requested \
-     {join} message ON message.ordinal = requested.ordinal LEFT JOIN event ON event.id = message.event_id \
-     LEFT JOIN work_item AS origin ON origin.ordinal = {original_item}"
-    ),
-);
+const LOAD: &str = "
+    SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
+        message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
+        event.ordinal AS event_ordinal, event.source_key,
+        CASE WHEN origin.projection_key IS NOT NULL THEN event.route END AS projected_route
+    FROM {batch} {join} message ON message.ordinal = :ordinal
+    LEFT JOIN event ON event.id = message.event_id
+    LEFT JOIN work_item AS origin ON origin.ordinal = {original_item}";
 
-static INPUTS: Statement = Statement::select(
-    "(id)",
-    "SELECT work_item.id, message.id, message.action, payload.codec, payload.body, message.due_at FROM requested \
-     {join} work_item ON work_item.id = requested.id {join} message ON message.ordinal = work_item.action \
-     {join} message_payload AS payload ON payload.ordinal = message.ordinal",
-);
+const INPUTS: &str = "
+    SELECT work_item.id AS work_item_id, message.id, message.action AS name, message.due_at, payload.codec, payload.body
+    FROM {batch} {join} work_item ON work_item.id = :id
+    {join} message ON message.ordinal = work_item.action
+    {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
-static SIZES: Statement = Statement::select(
-    "(id)",
-    "SELECT work_item.id, message.bytes FROM requested {join} work_item ON work_item.id = requested.id \
-     {join} message ON message.ordinal = work_item.action",
-);
+const SIZES: &str = "
+    SELECT work_item.id, message.bytes
+    FROM {batch} {join} work_item ON work_item.id = :id {join} message ON message.ordinal = work_item.action";
+
+from_row!(|row| DueAction { id, name, body: bodies::first_part(row)?, due_at });
 
 impl Store {
     /// Loads the action that each WorkItem applies. Missing actions are omitted.
@@ -87,8 +76,8 @@ impl Store {
             return Ok(HashMap::new());
         }
         let mut reader = self.reader().await?;
-        let mut actions =
-            INPUTS.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, decode_due_action).await?;
+        let rows = reader.connection().query(ids.iter().map(|&id| query!(INPUTS, id))).await?;
+        let mut actions: Vec<(WorkItemId, DueAction)> = rows.all(columns!(work_item_id, action))?;
         for (_, action) in &mut actions {
             bodies::complete(&mut reader.connection(), action.id, &mut action.body).await?;
         }
@@ -97,27 +86,23 @@ impl Store {
 
     /// Returns the size in bytes of each WorkItem's action without reading its body. Missing actions are omitted.
     pub async fn action_sizes(&self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, u64>, StoreError> {
-        if ids.is_empty() {
-            return Ok(HashMap::new());
-        }
-        let mut reader = self.reader().await?;
-        let sizes = SIZES.fetch(&mut reader.connection(), ids.to_vec(), Values::bind_one, FromColumns::read).await?;
-        Ok(sizes.into_iter().collect())
+        let rows = self.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+        Ok(rows.all(columns!(id, bytes))?.into_iter().collect())
     }
 }
 
-/// Creates the WorkItems for actions that have just been handed off. They join their lanes in due order.
-pub(crate) async fn hand_off(tx: &mut Transaction<'_>, messages: Vec<ActionHandoff>) -> Result<(), sqlx::Error> {
-    if messages.is_empty() {
+/// Creates the WorkItems for actions that have just been handed off, given the time of each handoff by ordinal. They
+/// join their lanes in due order.
+pub(crate) async fn hand_off(
+    tx: &mut Transaction<'_>,
+    handoff_times: BTreeMap<i64, Timestamp>,
+) -> Result<(), sqlx::Error> {
+    if handoff_times.is_empty() {
         return Ok(());
     }
-    let handoff_times: HashMap<i64, Timestamp> =
-        messages.into_iter().map(|handoff| (handoff.message, handoff.at)).collect();
-    let mut ordinals: Vec<i64> = handoff_times.keys().copied().collect();
-    ordinals.sort_unstable();
-    let expected = ordinals.len();
-    let mut actions = LOAD.fetch(&mut tx.connection, ordinals, Values::bind_one, ActionRow::read).await?;
-    check_row_count(actions.len() as u64, expected)?;
+    let mut actions: Vec<ActionRow> =
+        tx.connection.query_all(handoff_times.keys().map(|&ordinal| query!(LOAD, ordinal))).await?;
+    check_row_count(actions.len() as u64, handoff_times.len())?;
     actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
     let to_work_item = |action: ActionRow| {
         let at = handoff_times[&action.ordinal];
@@ -134,7 +119,11 @@ impl ActionRow {
             id: self.work_item_id(at),
             event_id: self.event_id,
             tenant: self.tenant,
-            scope: self.scope,
+            scope: Scope {
+                pack: self.pack,
+                work_type: WorkType::WorkflowActionApply,
+                generation: self.pack_generation,
+            },
             source_key: self.source_key,
             route_lane: None,
             queue_class: self.queue_class,
@@ -143,7 +132,7 @@ impl ActionRow {
             created_at: at,
             replay_of: None,
             is_mirror: false,
-            action: Some(ActionRef { message: self.ordinal, event: self.event }),
+            action: Some(ActionRef { message: self.ordinal, event: self.event_ordinal }),
         }
     }
 
@@ -155,32 +144,4 @@ impl ActionRow {
         entropy.copy_from_slice(&digest[..10]);
         WorkItemId::new(at, entropy)
     }
-}
-
-impl FromColumns for ActionRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            ordinal: columns.next()?,
-            id: columns.next()?,
-            generation: columns.next()?,
-            event_id: columns.next()?,
-            tenant: columns.next()?,
-            scope: Scope {
-                pack: columns.next()?,
-                work_type: WorkType::WorkflowActionApply,
-                generation: columns.next()?,
-            },
-            event: columns.next()?,
-            queue_class: columns.next()?,
-            source_key: columns.next()?,
-            projected_route: columns.next()?,
-            due_at: columns.next()?,
-        })
-    }
-}
-
-fn decode_due_action(columns: &mut Columns<'_>) -> Result<(WorkItemId, DueAction), sqlx::Error> {
-    let work_item_id = columns.next()?;
-    let (id, name, body, due_at) = columns.next()?;
-    Ok((work_item_id, DueAction { id, name, body: Part::decode(body)?, due_at }))
 }

@@ -3,15 +3,10 @@
 //! Unsuccessful attempts are rows of `message_attempt`. A message succeeds at most once, so that attempt is stored in
 //! the message's own row and costs no extra statement.
 
+use crate::engine::{Connection, Row, from_row, query};
 use bytes::Bytes;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
-
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
 
 /// Number of earliest failures that are kept. They show how an outage began.
 const FIRST_KEPT: u32 = 10;
@@ -47,50 +42,42 @@ impl AttemptTrace {
     pub const RESPONSE_BYTES_MAX: usize = 1_024;
 }
 
-static INSERT: Statement = Statement::insert(
-    "message_attempt (ordinal, slot, number, started_at, status, error, duration_ms, response)",
-    Conflict::Set("ordinal, slot", "number, started_at, status, error, duration_ms, response"),
-);
+const INSERT: &str = "
+    INSERT INTO message_attempt (ordinal, slot, number, started_at, status, error, duration_ms, response) VALUES {batch}
+    ON CONFLICT (ordinal, slot) DO UPDATE
+    SET number = excluded.number, started_at = excluded.started_at, status = excluded.status, error = excluded.error,
+        duration_ms = excluded.duration_ms, response = excluded.response";
 
-const SELECT: &str = "SELECT logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response \
-     FROM message {join} message_attempt AS logged ON logged.ordinal = message.ordinal WHERE message.id = ? \
-     UNION ALL SELECT failed_attempts + 1, admitted_at, status, error, success_duration_ms, success_response \
-     FROM message WHERE id = ? AND success_duration_ms IS NOT NULL";
+const SELECT: &str = "
+    SELECT logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response
+    FROM message {join} message_attempt AS logged ON logged.ordinal = message.ordinal WHERE message.id = :id
+    UNION ALL
+    SELECT failed_attempts + 1, admitted_at, status, error, success_duration_ms, success_response
+    FROM message WHERE id = :id AND success_duration_ms IS NOT NULL";
 
 /// Logs unsuccessful attempts, each given with its message's ordinal.
-pub(super) async fn append(
-    connection: &mut Connection<'_>,
-    mut attempts: Vec<(i64, LoggedAttempt)>,
-) -> Result<(), sqlx::Error> {
+pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<(i64, LoggedAttempt)>) {
     attempts.sort_unstable_by_key(|(ordinal, attempt)| (*ordinal, attempt.number));
-    INSERT
-        .write(connection, attempts, |values, (ordinal, attempt)| {
-            let index = attempt.number - 1;
+    connection.buffer(attempts.into_iter().map(
+        |(ordinal, LoggedAttempt { number, started_at, status, error, trace })| {
+            let index = number - 1;
             let slot = index.checked_sub(FIRST_KEPT).map_or(index, |later| FIRST_KEPT + later % LATEST_KEPT);
-            values.push(ordinal).push(slot).push(attempt.number).push(attempt.started_at);
-            bind_trace(values.push(attempt.status).push(attempt.error), attempt.trace);
-        })
-        .await
-}
-
-/// Binds the duration and the response.
-pub(super) fn bind_trace(values: &mut Values, trace: Option<AttemptTrace>) {
-    let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
-    values.push(duration_ms).push(response);
+            let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
+            query!(INSERT, ordinal, slot, number, started_at, status, error, duration_ms, response)
+        },
+    ));
 }
 
 /// Returns a message's log, oldest first.
 pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<LoggedAttempt>, sqlx::Error> {
-    let mut attempts: Vec<LoggedAttempt> = connection.read_all(SELECT, values![id, id]).await?;
+    let mut attempts: Vec<LoggedAttempt> = connection.query_all(query!(SELECT, id)).await?;
     attempts.sort_unstable_by_key(|attempt| attempt.number);
     Ok(attempts)
 }
 
-impl FromColumns for LoggedAttempt {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (number, started_at, status, error) = columns.next()?;
-        let (duration_ms, response): (Option<u64>, Option<Bytes>) = columns.next()?;
-        let trace = duration_ms.map(|duration_ms| AttemptTrace { duration_ms, response: response.unwrap_or_default() });
-        Ok(Self { number, started_at, status, error, trace })
-    }
+from_row!(|row| LoggedAttempt { number, started_at, status, error, trace: decode_trace(row)? });
+
+fn decode_trace(row: &Row) -> Result<Option<AttemptTrace>, sqlx::Error> {
+    let Some(duration_ms) = row.get("duration_ms")? else { return Ok(None) };
+    Ok(Some(AttemptTrace { duration_ms, response: row.get::<Option<Bytes>>("response")?.unwrap_or_default() }))
 }

@@ -3,12 +3,17 @@
 use bytes::Bytes;
 use forebay_core::model::ids::MessageId;
 
-use crate::body::{BodyTable, PART_BYTES};
-use crate::engine::connection::Connection;
-use crate::engine::values::values;
+use crate::body::{BodyTable, PART_BYTES, Part};
+use crate::engine::{Connection, Row, columns, query};
 
-const LENGTH: &str = "SELECT payload.ordinal, payload.body_bytes FROM message \
-     {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?";
+const LENGTH: &str = "
+    SELECT payload.ordinal, body_bytes
+    FROM message {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE id = :id";
+
+/// Decodes the columns `codec` and `body` of a payload.
+pub(super) fn first_part(row: &Row) -> Result<Bytes, sqlx::Error> {
+    Part { codec: row.get("codec")?, bytes: row.get("body")? }.decode()
+}
 
 /// Extends the decoded first part of a message's body to the whole body.
 pub(crate) async fn complete(
@@ -17,7 +22,7 @@ pub(crate) async fn complete(
     body: &mut Bytes,
 ) -> Result<(), sqlx::Error> {
     if body.len() == PART_BYTES {
-        let (ordinal, length) = connection.read_one(LENGTH, values![id]).await?;
+        let (ordinal, length) = connection.query(query!(LENGTH, id)).await?.one(columns!(ordinal, body_bytes))?;
         *body = BodyTable::Messages.complete(connection, ordinal, length, std::mem::take(body)).await?;
     }
     Ok(())

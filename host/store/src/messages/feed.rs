@@ -5,11 +5,7 @@
 
 use forebay_core::model::message::MessageEntry;
 
-use super::entry_columns;
-use crate::engine::codes::sql;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::ReadBatch;
-use crate::engine::values::values;
+use crate::engine::{Engine, ReadBatch, columns, query};
 use crate::transaction::feeds::FeedUpdate;
 use crate::{ShardId, Store, StoreError};
 
@@ -24,28 +20,31 @@ pub struct FeedPage {
     pub has_gap: bool,
 }
 
-const FEED: &str =
-    concat!("SELECT ", entry_columns!(), " FROM message WHERE shard = ? AND seq > ? ORDER BY seq {limit}");
+const FEED: &str = "
+    SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after
+    ORDER BY seq LIMIT :limit";
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
-const FEED_OPEN: &str = sql!(concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND seq > ? AND state < {message_published} ORDER BY seq {limit}"
-));
+const FEED_OPEN: &str = "
+    SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    ORDER BY seq LIMIT :limit";
 
 /// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
-const FEED_OPEN_MYSQL: &str =
-    concat!("SELECT ", entry_columns!(), " FROM message WHERE shard = ? AND open_seq > ? ORDER BY open_seq {limit}");
+const FEED_OPEN_MYSQL: &str = "
+    SELECT {message_entry} FROM message WHERE shard = :shard AND open_seq > :after
+    ORDER BY open_seq LIMIT :limit";
 
-const END: &str = "SELECT last_seq FROM shard WHERE id = ?";
+const END: &str = "SELECT last_seq FROM shard WHERE id = :shard";
 
-const TRIMMED: &str = "SELECT seq FROM shard_trim WHERE shard = ?";
+const TRIMMED: &str = "SELECT seq FROM shard_trim WHERE shard = :shard";
 
-const POSITIONS: &str =
-    "SELECT id, last_seq, (SELECT 1 FROM message_outbox WHERE message_outbox.shard = shard.id LIMIT 1) FROM shard";
+const POSITIONS: &str = "
+    SELECT id, last_seq,
+        (SELECT 1 FROM message_outbox WHERE message_outbox.shard = shard.id LIMIT 1) IS NOT NULL AS has_outbox
+    FROM shard";
 
-const OUTBOX_LEN: &str = "SELECT count(*) FROM (SELECT 1 FROM message_outbox WHERE shard = ? LIMIT 10000) AS pending";
+const OUTBOX_LEN: &str = "
+    SELECT count(*) FROM (SELECT 1 FROM message_outbox WHERE shard = :shard LIMIT 10000) AS pending";
 
 impl Store {
     /// Returns the page of a shard's feed that follows sequence number `after`. An index rebuild starts at 0 with
@@ -69,19 +68,23 @@ impl Store {
         }
         self.read_durable("feed", async |connection| {
             let engine = connection.engine();
-            let query = if nonterminal_only { engine.unless_mysql(FEED_OPEN, FEED_OPEN_MYSQL) } else { FEED };
+            let page = match (nonterminal_only, engine) {
+                (false, _) => query!(FEED, shard, after, limit = rows_max),
+                (true, Engine::MySql { .. }) => query!(FEED_OPEN_MYSQL, shard, after, limit = rows_max),
+                (true, _) => query!(FEED_OPEN, shard, after, limit = rows_max),
+            };
             let mut reads = ReadBatch::new(engine);
             // The end is read first and bounds the page. A server's snapshot can include a transaction but miss an
             // earlier one that it waited for, which the consumer would then skip for good. All transactions up to an
             // observed end have committed, so a later snapshot includes them.
-            let end = reads.push_sql(END, values![shard]);
-            let entries = reads.push_sql(query, values![shard, after, rows_max]);
+            let end = reads.add(query!(END, shard));
+            let entries = reads.add(page);
             // The trim watermark is read last, so that it covers every deletion that affected the page.
-            let trimmed = reads.push_sql(TRIMMED, values![shard]);
+            let trimmed = reads.add(query!(TRIMMED, shard));
             let results = reads.fetch(connection).await?;
-            let end = results.decode(end, u64::read)?.pop().ok_or_else(|| shard.not_found())?;
-            let trimmed = results.decode(trimmed, u64::read)?.pop().unwrap_or(0);
-            let mut entries = results.decode(entries, MessageEntry::read)?;
+            let end = results.read::<u64>(end)?.pop().ok_or_else(|| shard.not_found())?;
+            let trimmed = results.read::<u64>(trimmed)?.pop().unwrap_or(0);
+            let mut entries = results.read::<MessageEntry>(entries)?;
             entries.retain(|entry| entry.seq <= end);
             Ok(FeedPage { entries, end, has_gap: after < end.min(trimmed) })
         })
@@ -92,13 +95,12 @@ impl Store {
     ///
     /// Returns `true` if a shard that has a subscriber has messages in the outbox.
     pub async fn poll_feeds(&self) -> Result<bool, StoreError> {
-        let positions: Vec<(ShardId, u64, Option<i64>)> = self
-            .read_with_timeout("poll_feeds", async |connection| Ok(connection.read_all(POSITIONS, values![]).await?))
-            .await?;
+        let rows =
+            self.read_with_timeout("poll_feeds", async |connection| Ok(connection.query(query!(POSITIONS)).await?));
         let mut has_work = false;
-        for (shard, end, outbox) in positions {
-            let update = if outbox.is_some() { FeedUpdate::Changed } else { FeedUpdate::ends_at(end) };
-            has_work |= self.writer.notifiers.notify_feed(shard, update) && outbox.is_some();
+        for (shard, end, has_outbox) in rows.await?.all(columns!(id, last_seq, has_outbox))? {
+            let update = if has_outbox { FeedUpdate::Changed } else { FeedUpdate::ends_at(end) };
+            has_work |= self.writer.notifiers.notify_feed(shard, update) && has_outbox;
         }
         Ok(has_work)
     }
@@ -106,7 +108,7 @@ impl Store {
     /// Returns the number of changes, up to 10,000, that await their place in a shard's feed.
     pub async fn outbox_len(&self, shard: ShardId) -> Result<u64, StoreError> {
         self.read_with_timeout("outbox_len", async |connection| {
-            Ok(connection.read_one(OUTBOX_LEN, values![shard]).await?)
+            Ok(connection.query_one(query!(OUTBOX_LEN, shard)).await?)
         })
         .await
     }
@@ -114,7 +116,7 @@ impl Store {
     /// Returns the last sequence number allocated in a shard.
     pub async fn feed_end(&self, shard: ShardId) -> Result<u64, StoreError> {
         let end =
-            self.read_durable("feed_end", async |connection| Ok(connection.read_optional(END, values![shard]).await?));
+            self.read_durable("feed_end", async |connection| Ok(connection.query_optional(query!(END, shard)).await?));
         end.await?.ok_or_else(|| shard.not_found())
     }
 
@@ -122,7 +124,7 @@ impl Store {
     /// it may still contain terminal messages.
     pub async fn feed_trimmed(&self, shard: ShardId) -> Result<u64, StoreError> {
         self.read_with_timeout("feed_trimmed", async |connection| {
-            Ok(connection.read_optional(TRIMMED, values![shard]).await?.unwrap_or(0))
+            Ok(connection.query_optional(query!(TRIMMED, shard)).await?.unwrap_or(0))
         })
         .await
     }

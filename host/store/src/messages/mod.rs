@@ -22,11 +22,8 @@ use forebay_core::model::trace::TraceContext;
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
 use crate::body::Part;
-use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
-use crate::flows::columns::decode_call;
+use crate::engine::{Row, from_row, query};
 use crate::{ShardId, Store, StoreError};
 
 /// A request for Publish Admission, decided by compare-and-swap.
@@ -174,7 +171,7 @@ impl Store {
     /// Returns the current entries for `ids`. Missing messages are omitted.
     pub async fn message_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
         self.read_durable("message_entries", async |connection| {
-            Ok(ENTRIES.fetch(connection, ids.to_vec(), Values::bind_one, FromColumns::read).await?)
+            Ok(connection.query_all(ids.iter().map(|&id| query!(ENTRIES, id))).await?)
         })
         .await
     }
@@ -189,7 +186,7 @@ impl Store {
     ) -> Result<Vec<MessageEntry>, StoreError> {
         let after = after.as_ref().map_or(&[][..], |id| id.as_bytes());
         self.read_durable("publishing_entries", async |connection| {
-            Ok(connection.read_all(PUBLISHING, values![shard, after, rows_max]).await?)
+            Ok(connection.query_all(query!(PUBLISHING, shard, after, limit = rows_max)).await?)
         })
         .await
     }
@@ -197,7 +194,7 @@ impl Store {
     /// Returns the payloads for `ids`. Missing messages are omitted.
     pub async fn payloads(&self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
         self.read_with_timeout("payloads", async |connection| {
-            let mut payloads = PAYLOADS.fetch(connection, ids.to_vec(), Values::bind_one, Payload::read).await?;
+            let mut payloads: Vec<Payload> = connection.query_all(ids.iter().map(|&id| query!(PAYLOADS, id))).await?;
             for payload in &mut payloads {
                 bodies::complete(connection, payload.id, &mut payload.body).await?;
             }
@@ -242,7 +239,7 @@ macro_rules! entry_columns {
     () => {
         "message.id, message.seq, message.event_id, message.work_item_id, message.tenant, message.destination, \
          message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
-         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq), message.step"
+         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq) AS lane_seq, message.step"
     };
 }
 pub(super) use entry_columns;
@@ -255,28 +252,60 @@ macro_rules! type_column {
 }
 pub(super) use type_column;
 
-const PUBLISHING: &str = sql!(concat!(
-    "SELECT ",
-    entry_columns!(),
-    " FROM message WHERE shard = ? AND state = {message_publishing} AND id > ? ORDER BY id {limit}"
-));
+const PUBLISHING: &str = "
+    SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
+    ORDER BY id LIMIT :limit";
 
-static ENTRIES: Statement = Statement::select(
-    "(id)",
-    concat!("SELECT ", entry_columns!(), " FROM requested {join} message ON message.id = requested.id"),
-);
+const ENTRIES: &str = "SELECT {message_entry} FROM {batch} {join} message ON id = :id";
 
-static PAYLOADS: Statement = Statement::select(
-    "(id)",
-    "SELECT message.id, payload.idempotency_key, payload.content_type, payload.headers, payload.codec, payload.body, \
-     message.failed_attempts, payload.traceparent, message.step, payload.method, payload.path, payload.response_max \
-     FROM requested {join} message ON message.id = requested.id \
-     {join} message_payload AS payload ON payload.ordinal = message.ordinal",
-);
+const PAYLOADS: &str = "
+    SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
+        response_max
+    FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message in the outbox.
 fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
+}
+
+from_row!(|row| MessageEntry {
+    id,
+    seq: feed_position(row.get("seq")?),
+    event_id,
+    work_item_id,
+    tenant,
+    destination,
+    state,
+    generation,
+    attempt,
+    due_at,
+    eligible_at,
+    expire_at,
+    bytes,
+    ordering_key,
+    position: feed_position(row.get("lane_seq")?),
+    step,
+});
+
+from_row!(|row| Payload {
+    id,
+    idempotency_key,
+    content_type,
+    headers,
+    body: bodies::first_part(row)?,
+    failed_attempts,
+    trace: row.get("traceparent")?,
+    step: decode_call(row)?,
+});
+
+fn decode_call(row: &Row) -> Result<Option<StepCall>, sqlx::Error> {
+    let Some(tag) = row.get("step")? else { return Ok(None) };
+    Ok(Some(StepCall {
+        tag,
+        method: row.get("method")?,
+        path: row.get("path")?,
+        response_bytes_max: row.get("response_max")?,
+    }))
 }
 
 impl FromColumns for MessageEntry {
@@ -312,7 +341,7 @@ impl FromColumns for Payload {
             body: columns.next::<Part>()?.decode()?,
             failed_attempts: columns.next()?,
             trace: columns.next()?,
-            step: decode_call(columns)?,
+            step: crate::flows::columns::decode_call(columns)?,
         })
     }
 }

@@ -13,10 +13,7 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::Values;
+use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::backlog::SendBacklog;
 use crate::transaction::emitted::{EmittedMessage, SendKey};
 use crate::transaction::{Results, Transaction};
@@ -78,14 +75,22 @@ impl SendRequest {
     }
 }
 
-static SELECT_KEYS: Statement = Statement::select(
-    "(id)",
-    "SELECT message_key.number, message_key.id, message_key.fingerprint, message.id, message.destination \
-     FROM requested {join} message_key ON message_key.id = requested.id \
-     {join} message ON message.ordinal = message_key.ordinal",
-);
+const SELECT_KEYS: &str = "
+    SELECT message_key.id, number, fingerprint, message.id AS message_id, destination
+    FROM {batch} {join} message_key ON message_key.id = :id {join} message ON message.ordinal = message_key.ordinal";
 
-static INSERT_KEYS: Statement = Statement::insert("message_key (ordinal, id, number, fingerprint)", Conflict::Fail);
+const INSERT_KEY: &str = "INSERT INTO message_key (ordinal, id, number, fingerprint) VALUES {batch}";
+
+row_struct! {
+    /// A message that was stored under an idempotency key.
+    struct KeyRow {
+        id: [u8; 32],
+        number: u32,
+        fingerprint: [u8; 32],
+        message_id: MessageId,
+        destination: DestinationName,
+    }
+}
 
 /// The first use of an idempotency key.
 struct UsedKey {
@@ -116,17 +121,14 @@ pub(crate) async fn apply(
 }
 
 /// Records keys, each with its position and its message's ordinal.
-pub(super) async fn insert_keys(
-    tx: &mut Transaction<'_>,
-    mut keys: Vec<((SendKey, u32), i64)>,
-) -> Result<(), sqlx::Error> {
+pub(super) fn insert_keys(tx: &mut Transaction<'_>, mut keys: Vec<((SendKey, u32), i64)>) {
     // A consistent order avoids deadlocks between overlapping batches.
     keys.sort_unstable();
-    INSERT_KEYS
-        .write(&mut tx.connection, keys, |values, ((key, number), ordinal)| {
-            values.push(ordinal).push(key.id).push(number).push(key.fingerprint);
-        })
-        .await
+    tx.connection.buffer(
+        keys.into_iter().map(|((SendKey { id, fingerprint }, number), ordinal)| {
+            query!(INSERT_KEY, ordinal, id, number, fingerprint)
+        }),
+    );
 }
 
 impl SendState {
@@ -134,24 +136,29 @@ impl SendState {
         let ids: BTreeSet<_> =
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
         let mut reads = ReadBatch::new(tx.connection.engine());
-        let rows = reads.push(&SELECT_KEYS, ids.into_iter().collect(), Values::bind_one);
+        let rows = reads.add(ids.into_iter().map(|id| query!(SELECT_KEYS, id)));
         let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
         let tenants =
             tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.tenant));
         let results = reads.fetch(&mut tx.connection).await?;
         tx.authority.receive(&results, tenants)?;
-        let mut rows: Vec<(u32, _, _, _)> = results.decode(rows, FromColumns::read)?;
-        rows.sort_unstable_by_key(|(number, ..)| *number);
+        let mut rows: Vec<KeyRow> = results.read(rows)?;
+        rows.sort_unstable_by_key(|row| row.number);
         let mut keys = HashMap::new();
-        for (_, id, fingerprint, message) in rows {
-            keys.entry(id).or_insert(UsedKey { fingerprint, messages: Vec::new() }).messages.push(message);
+        for KeyRow { id, fingerprint, message_id, destination, .. } in rows {
+            keys.entry(id)
+                .or_insert(UsedKey { fingerprint, messages: Vec::new() })
+                .messages
+                .push((message_id, destination));
         }
         Ok(Self { keys, backlog: SendBacklog::receive(&results, backlog)? })
     }
 
     fn decide(&mut self, request: SendRequest, emitted: &mut Vec<EmittedMessage>) -> SendOutcome {
         let SendRequest { tenant, items, backlog_max, now } = request;
-        let (mut results, mut new_keys, mut new_messages) = (Vec::new(), HashMap::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut new_keys = HashMap::new();
+        let mut new_messages = Vec::new();
         for (index, SendItem { key, messages }) in items.into_iter().enumerate() {
             if let Some(key) = key
                 && let Some(used) = self.keys.get(&key.id).or_else(|| new_keys.get(&key.id))

@@ -15,11 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_core::model::message::MessageEntry;
 
-use super::entry_columns;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{from_row, query};
 use crate::sharding::ShardId;
 use crate::shards::{ShardSet, layout};
 use crate::transaction::feeds::FeedSegment;
@@ -42,27 +38,25 @@ pub(super) struct Pending {
     pub(super) generation: u32,
 }
 
-static INSERT: Statement = Statement::insert("message_outbox (shard, ordinal, generation)", Conflict::Fail);
+const INSERT: &str = "INSERT INTO message_outbox (shard, ordinal, generation) VALUES {batch}";
 
-const OLDEST: &str = concat!(
-    "SELECT pending.id, pending.generation, message.ordinal, ",
-    entry_columns!(),
-    " FROM (SELECT id, ordinal, generation FROM message_outbox {index:message_outbox_shard} \
-     WHERE shard = ? ORDER BY id {limit}) AS pending \
-     LEFT JOIN message ON message.ordinal = pending.ordinal"
-);
+const OLDEST: &str = "
+    SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, {message_entry}
+    FROM (
+        SELECT id, ordinal, generation FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard
+        ORDER BY id LIMIT :limit) AS pending
+    LEFT JOIN message ON message.ordinal = pending.ordinal";
 
-static ASSIGN: Statement = Statement::update(
-    "message {index:PRIMARY}",
-    "seq = assigned.seq, lane_seq = assigned.lane_seq",
-    "assigned (ordinal, generation, seq, lane_seq)",
-    "message.ordinal = assigned.ordinal AND message.generation = assigned.generation",
-);
+const ASSIGN: &str = "
+    UPDATE message {index:PRIMARY} SET seq = :seq, lane_seq = :lane_seq
+    FROM {batch} WHERE ordinal = :ordinal AND generation = :generation";
 
-static DELETE: Statement = Statement::delete("message_outbox", "id");
+const DELETE: &str = "DELETE FROM message_outbox WHERE id IN {batch}";
 
 /// Raises a shard's trim mark. An index behind the mark may have missed a terminal state.
-pub(crate) static TRIM: Statement = Statement::insert("shard_trim (shard, seq)", Conflict::Max("shard", "seq"));
+pub(crate) const TRIM: &str = "
+    INSERT INTO shard_trim (shard, seq) VALUES {batch}
+    ON CONFLICT (shard) DO UPDATE SET seq = greatest(shard_trim.seq, excluded.seq)";
 
 struct OutboxRow {
     id: i64,
@@ -82,11 +76,9 @@ pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Re
         layout::verify(tx).await?;
     }
     pending.iter().for_each(|pending| tx.feeds.mark_changed(pending.shard));
-    INSERT
-        .write(&mut tx.connection, pending, |values, pending| {
-            values.push(pending.shard).push(pending.ordinal).push(pending.generation);
-        })
-        .await
+    let insert = |Pending { shard, ordinal, generation }| query!(INSERT, shard, ordinal, generation);
+    tx.connection.buffer(pending.into_iter().map(insert));
+    Ok(())
 }
 
 /// Sequences the outboxes of any number of shards with one read. Returns what was appended, unless it has a gap.
@@ -103,46 +95,44 @@ pub(crate) async fn apply(
             let mut seen = BTreeSet::new();
             let read = |&Sequence { shard, rows_max }: &Sequence| {
                 // A second request for a shard would read the same rows.
-                reads.push_sql(OLDEST, values![shard, if seen.insert(shard) { rows_max } else { 0 }])
+                reads.add(query!(OLDEST, shard, limit = if seen.insert(shard) { rows_max } else { 0 }))
             };
             requests.iter().map(read).collect::<Vec<_>>()
         })
         .await?;
-    let (mut results, mut assigned, mut consumed, mut trimmed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut assignments = Vec::new();
+    let mut trims = Vec::new();
+    let mut deletes = Vec::new();
     for (Sequence { shard, rows_max }, handle) in requests.into_iter().zip(handles) {
         let Some(after) = shards.last_seq(shard) else {
             results.push(Err(shard.not_found()));
             continue;
         };
-        let rows = fetched.decode(handle, OutboxRow::read)?;
+        let rows: Vec<OutboxRow> = fetched.read(handle)?;
         if rows.len() >= rows_max as usize {
             tx.feeds.mark_changed(shard);
         }
         let end = after + rows.len() as u64;
         let has_gap = rows.iter().any(|row| row.message.is_none());
-        trimmed.extend(has_gap.then_some((shard, end)));
-        consumed.extend(rows.iter().map(|row| row.id));
+        trims.extend(has_gap.then(|| query!(TRIM, shard, seq = end)));
+        deletes.extend(rows.iter().map(|row| query!(DELETE, id = row.id)));
         let numbered = number(rows, || shards.next_seq(shard));
-        assigned
-            .extend(numbered.iter().map(|(ordinal, entry)| (*ordinal, entry.generation, entry.seq, entry.position)));
+        assignments.extend(numbered.iter().map(|(&ordinal, entry)| {
+            query!(ASSIGN, ordinal, generation = entry.generation, seq = entry.seq, lane_seq = entry.position)
+        }));
         let mut entries: Vec<MessageEntry> = numbered.into_values().collect();
         entries.sort_unstable_by_key(|entry| entry.seq);
         results.push(Ok((!has_gap).then_some(FeedSegment { after, end, entries })));
     }
-    ASSIGN
-        .write_exact(&mut tx.connection, assigned, |values, (ordinal, generation, seq, position)| {
-            values.push(ordinal).push(generation).push(seq).push(position);
-        })
-        .await?;
-    TRIM.write(&mut tx.connection, trimmed, |values, (shard, seq)| {
-        values.push(shard).push(seq);
-    })
-    .await?;
-    DELETE.write_exact(&mut tx.connection, consumed, Values::bind_one).await?;
+    tx.connection.buffer_exact(assignments);
+    tx.connection.buffer(trims);
+    tx.connection.buffer_exact(deletes);
     Ok(results)
 }
 
-/// Numbers the entries and returns them by ordinal. A message's first row sets its lane position and its last its `seq`.
+/// Numbers the entries and returns them by ordinal. If a message has several rows, the first sets its lane position and
+/// the last sets its `seq`.
 fn number(mut rows: Vec<OutboxRow>, mut next_seq: impl FnMut() -> u64) -> BTreeMap<i64, MessageEntry> {
     rows.sort_unstable_by_key(|row| row.id);
     let mut entries = BTreeMap::new();
@@ -157,13 +147,11 @@ fn number(mut rows: Vec<OutboxRow>, mut next_seq: impl FnMut() -> u64) -> BTreeM
     entries
 }
 
-impl FromColumns for OutboxRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (id, generation, ordinal): (i64, u32, Option<i64>) = columns.next()?;
-        let message = ordinal.map(|ordinal| columns.next().map(|entry| (ordinal, entry))).transpose()?;
-        if message.is_none() {
-            columns.skip_rest();
-        }
-        Ok(Self { id, generation, message })
-    }
-}
+from_row!(|row| OutboxRow {
+    id: row.get("outbox_id")?,
+    generation: row.get("outbox_generation")?,
+    message: match row.get("ordinal")? {
+        Some(ordinal) => Some((ordinal, row.read()?)),
+        None => None,
+    },
+});

@@ -16,7 +16,7 @@
 //!
 //! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
@@ -25,16 +25,13 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 
-use super::actions::{self, ActionHandoff};
+use super::actions;
 use super::attempts::{self, AttemptTrace, LoggedAttempt};
 use super::sequencer::{self, Pending};
 use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
-use crate::engine::dialect::{Engine, Lock};
-use crate::engine::row::Columns;
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{FromRow, ReadBatch, Row, columns, from_row, query};
 use crate::flows::resume::{self, FinishedStep};
 use crate::sharding::ShardId;
 use crate::shards::{ShardLease, ShardSet};
@@ -50,66 +47,42 @@ pub(crate) struct OwnerRequest<T> {
     pub(crate) now: Timestamp,
 }
 
-static LOAD: Statement = Statement::lock(
-    "(id)",
-    "SELECT message.id, message.ordinal, message.shard, message.state, message.generation, message.attempt, \
-     message.due_at, message.eligible_at, message.expire_at, message.admitted_at, message.status, message.error, \
-     coalesce(message.lane_seq, message.seq), message.action_generation, message.uncertain_attempts, \
-     message.failed_attempts, message.step, CASE WHEN message.step IS NOT NULL THEN message.work_item_id END, \
-     CASE WHEN message.event_id IS NULL THEN message.tenant END \
-     FROM requested {join} message {index:message_id} ON message.id = requested.id",
-    Lock::Update,
-);
+const LOAD: &str = "
+    SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
+        coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
+        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
+        CASE WHEN event_id IS NULL THEN tenant END AS sender
+    FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
 
-/// SQL fragments shared by [`UPDATE`] and [`RESEQUENCE`].
-macro_rules! update_fragment {
-    (set) => {
-        "state = updated.state, attempt = updated.attempt, eligible_at = updated.eligible_at, \
-         admitted_at = updated.admitted_at, status = updated.status, error = updated.error, \
-         finished_at = updated.finished_at, uncertain_attempts = updated.uncertain_attempts, \
-         failed_attempts = updated.failed_attempts, success_duration_ms = updated.success_duration_ms, \
-         success_response = updated.success_response"
-    };
-    (columns) => {
-        "ordinal, old_state, old_generation, old_attempt, state, attempt, eligible_at, admitted_at, status, error, \
-         finished_at, uncertain_attempts, failed_attempts, success_duration_ms, success_response"
-    };
-    (on) => {
-        "message.ordinal = updated.ordinal AND message.state = updated.old_state \
-         AND message.generation = updated.old_generation AND message.attempt = updated.old_attempt"
-    };
-}
+const UPDATE: &str = "
+    UPDATE message {index:PRIMARY}
+    SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
+        error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        failed_attempts = :failed_attempts, success_duration_ms = :duration_ms, success_response = :response
+    FROM {batch}
+    WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
-static UPDATE: Statement = Statement::update(
-    "message {index:PRIMARY}",
-    update_fragment!(set),
-    concat!("updated (", update_fragment!(columns), ")"),
-    update_fragment!(on),
-);
-
-static RESEQUENCE: Statement = Statement::update(
-    "message {index:PRIMARY}",
-    concat!(
-        update_fragment!(set),
-        ", seq = coalesce(updated.seq, message.seq), generation = updated.generation, due_at = updated.due_at, lane_seq = updated.lane_seq"
-    ),
-    concat!("updated (", update_fragment!(columns), ", seq, generation, due_at, lane_seq)"),
-    update_fragment!(on),
-);
+/// Like [`UPDATE`], but also sets the columns that place a message in the feed and in its lane.
+const RESEQUENCE: &str = "
+    UPDATE message {index:PRIMARY}
+    SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
+        error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        failed_attempts = :failed_attempts, success_duration_ms = :duration_ms, success_response = :response,
+        seq = coalesce(:seq, seq), lane_seq = :lane_seq, generation = :generation, due_at = :due_at
+    FROM {batch}
+    WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
 /// The rows must already be locked.
-static SET_ACTION_GENERATION: Statement = Statement::update(
-    "message {index:PRIMARY}",
-    "action_generation = drained.action_generation",
-    "drained (ordinal, action_generation)",
-    "message.ordinal = drained.ordinal AND message.action_generation IS NOT NULL",
-);
+const SET_ACTION_GENERATION: &str = "
+    UPDATE message {index:PRIMARY} SET action_generation = :generation
+    FROM {batch} WHERE ordinal = :ordinal AND action_generation IS NOT NULL";
 
 /// A loaded message row and its pending changes.
 struct Entry {
     ordinal: i64,
     shard: ShardId,
-    original: Version,
+    /// The lifecycle as loaded, which the compare-and-swap checks.
+    original: Lifecycle,
     lifecycle: Lifecycle,
     status: Option<u16>,
     error: Option<String>,
@@ -129,20 +102,6 @@ struct Entry {
     /// The tenant, if the message was sent directly.
     sender: Option<TenantName>,
     change: Change,
-}
-
-/// Columns that the compare-and-swap checks.
-#[derive(Clone, Copy)]
-struct Version {
-    state: MessageState,
-    generation: u32,
-    attempt: u32,
-}
-
-impl Version {
-    fn from_lifecycle(lifecycle: &Lifecycle) -> Self {
-        Self { state: lifecycle.state, generation: lifecycle.generation, attempt: lifecycle.attempt }
-    }
 }
 
 /// How an [`Entry`] must be written back.
@@ -197,6 +156,67 @@ impl Entry {
     }
 }
 
+from_row!(|row| Lifecycle {
+    state,
+    generation,
+    attempt,
+    due_at,
+    eligible_at,
+    expire_at,
+    admitted_at,
+    finished_at: None,
+    uncertain_attempts,
+});
+
+impl FromRow for Entry {
+    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+        let lifecycle = row.read()?;
+        Ok(Self {
+            ordinal: row.get("ordinal")?,
+            shard: row.get("shard")?,
+            original: lifecycle,
+            lifecycle,
+            status: row.get("status")?,
+            error: row.get("error")?,
+            failed_attempts: row.get("failed_attempts")?,
+            success: None,
+            lane_seq: row.get("lane_seq")?,
+            action_generation: row.get("action_generation")?,
+            drained_to: None,
+            step: Option::zip(row.get("step")?, row.get("work_item_id")?),
+            step_outcome: None,
+            sender: row.get("sender")?,
+            change: Change::Unchanged,
+        })
+    }
+}
+
+/// Like [`query!`], but first binds the parameters that [`UPDATE`] and [`RESEQUENCE`] share.
+macro_rules! update {
+    ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
+        let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
+        query!(
+            $sql,
+            ordinal = $entry.ordinal,
+            old_state = $entry.original.state,
+            old_generation = $entry.original.generation,
+            old_attempt = $entry.original.attempt,
+            state = $entry.lifecycle.state,
+            attempt = $entry.lifecycle.attempt,
+            eligible_at = $entry.lifecycle.eligible_at,
+            admitted_at = $entry.lifecycle.admitted_at,
+            status = $entry.status,
+            error = $entry.error,
+            finished_at = $entry.lifecycle.finished_at,
+            uncertain_attempts = $entry.lifecycle.uncertain_attempts,
+            failed_attempts = $entry.failed_attempts,
+            duration_ms,
+            response,
+            $($name = $value,)*
+        )
+    }};
+}
+
 /// Working set of a transaction: the locked messages and their shards.
 pub(crate) struct MessageSet<'s> {
     entries: HashMap<MessageId, Entry>,
@@ -217,11 +237,12 @@ impl<'s> MessageSet<'s> {
     ) -> Result<Self, sqlx::Error> {
         ids.sort_unstable();
         ids.dedup();
-        let is_shared = tx.connection.engine() != Engine::Sqlite;
+        let is_shared = tx.connection.engine().is_server();
         let mut entries = HashMap::new();
         if !ids.is_empty() {
-            let (results, rows) = shards.load_with(tx, |reads| reads.push(&LOAD, ids, Values::bind_one)).await?;
-            entries.extend(results.decode(rows, decode_entry)?);
+            let lock = |reads: &mut ReadBatch| reads.add(ids.into_iter().map(|id| query!(LOAD, id)));
+            let (results, rows) = shards.load_with(tx, lock).await?;
+            entries.extend(results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?);
         }
         Ok(Self { entries, failures: Vec::new(), shards, database_now: tx.connection.time(), is_shared })
     }
@@ -272,13 +293,15 @@ impl<'s> MessageSet<'s> {
                 return false;
             }
             entry.mark_updated();
-            (entry.status, entry.error) = (status, error.clone());
+            entry.status = status;
+            entry.error = error.clone();
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
                 entry.success = trace;
                 entry.step_outcome = outcome.step_outcome;
             } else {
                 entry.failed_attempts += 1;
-                let (ordinal, number) = (entry.ordinal, entry.failed_attempts);
+                let ordinal = entry.ordinal;
+                let number = entry.failed_attempts;
                 let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
                 self.failures.push((ordinal, LoggedAttempt { number, started_at, status, error, trace }));
             }
@@ -391,14 +414,18 @@ impl<'s> MessageSet<'s> {
 
     /// Writes all changes and creates WorkItems for actions that were handed off.
     pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
-        let (mut updated, mut resequenced, mut handoffs) = (Vec::new(), Vec::new(), Vec::new());
+        let mut updated = Vec::new();
+        let mut resequenced = Vec::new();
+        let mut handoffs = BTreeMap::new();
         let mut drained_actions = Vec::new();
         let mut failed = HashMap::new();
         let mut steps = Vec::new();
         for (id, mut entry) in self.entries {
             steps.extend(entry.finish_step(id));
             failed.extend(entry.incident().map(|incident| (id, incident)));
-            drained_actions.extend(entry.drained_to.map(|generation| (entry.ordinal, generation)));
+            drained_actions.extend(
+                entry.drained_to.map(|generation| query!(SET_ACTION_GENERATION, ordinal = entry.ordinal, generation)),
+            );
             let batch = match entry.change {
                 Change::Unchanged => continue,
                 Change::Updated => &mut updated,
@@ -413,71 +440,18 @@ impl<'s> MessageSet<'s> {
             if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
                 && entry.step.is_none()
             {
-                handoffs.push(ActionHandoff { message: entry.ordinal, at });
+                handoffs.insert(entry.ordinal, at);
             }
             batch.push(entry);
         }
         tx.incidents.count_messages(&mut tx.connection, failed).await?;
-        write_updated(tx, updated).await?;
+        tx.connection.buffer_exact(updated.into_iter().map(|entry| update!(UPDATE, entry)));
         write_resequenced(tx, self.shards, resequenced).await?;
-        attempts::append(&mut tx.connection, self.failures).await?;
-        SET_ACTION_GENERATION
-            .write(&mut tx.connection, drained_actions, |values, (ordinal, generation)| {
-                values.push(ordinal).push(generation);
-            })
-            .await?;
+        attempts::append(&mut tx.connection, self.failures);
+        tx.connection.buffer(drained_actions);
         resume::finish_steps(tx, steps).await?;
         actions::hand_off(tx, handoffs).await
     }
-}
-
-fn decode_entry(columns: &mut Columns<'_>) -> Result<(MessageId, Entry), sqlx::Error> {
-    let (id, ordinal, shard) = columns.next()?;
-    let mut lifecycle = Lifecycle {
-        state: columns.next()?,
-        generation: columns.next()?,
-        attempt: columns.next()?,
-        due_at: columns.next()?,
-        eligible_at: columns.next()?,
-        expire_at: columns.next()?,
-        admitted_at: columns.next()?,
-        finished_at: None,
-        uncertain_attempts: 0,
-    };
-    let (status, error, lane_seq, action_generation) = columns.next()?;
-    lifecycle.uncertain_attempts = columns.next()?;
-    let entry = Entry {
-        ordinal,
-        shard,
-        original: Version::from_lifecycle(&lifecycle),
-        lifecycle,
-        status,
-        error,
-        failed_attempts: columns.next()?,
-        step: columns.next::<Option<_>>()?.zip(columns.next::<Option<_>>()?),
-        step_outcome: None,
-        sender: columns.next()?,
-        success: None,
-        lane_seq,
-        action_generation,
-        drained_to: None,
-        change: Change::Unchanged,
-    };
-    Ok((id, entry))
-}
-
-/// Binds the parameters of [`UPDATE`], which are a prefix of those of [`RESEQUENCE`].
-fn bind_update(values: &mut Values, entry: &mut Entry) {
-    let (Version { state, generation, attempt }, lifecycle) = (entry.original, entry.lifecycle);
-    values.push(entry.ordinal).push(state).push(generation).push(attempt);
-    values.push(lifecycle.state).push(lifecycle.attempt).push(lifecycle.eligible_at);
-    values.push(lifecycle.admitted_at).push(entry.status).push(entry.error.take());
-    values.push(lifecycle.finished_at).push(lifecycle.uncertain_attempts).push(entry.failed_attempts);
-    attempts::bind_trace(values, entry.success.take());
-}
-
-async fn write_updated(tx: &mut Transaction<'_>, entries: Vec<Entry>) -> Result<(), sqlx::Error> {
-    UPDATE.write_exact(&mut tx.connection, entries, |values, mut entry| bind_update(values, &mut entry)).await
 }
 
 async fn write_resequenced(
@@ -487,25 +461,29 @@ async fn write_resequenced(
 ) -> Result<(), sqlx::Error> {
     // Messages that move to the end of a lane together keep their relative order.
     entries.sort_unstable_by_key(|entry| (entry.lane_seq < 0, entry.lane_seq.abs()));
-    let (mut rows, mut pending) = (Vec::with_capacity(entries.len()), Vec::new());
+    let mut updates = Vec::with_capacity(entries.len());
+    let mut pending = Vec::new();
     for entry in entries {
-        let Entry { shard, ordinal, .. } = entry;
+        let Entry { shard, ordinal, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
         let moves_to_end = entry.change == Change::NewGeneration;
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
-            pending.push(Pending { shard, ordinal, generation: entry.lifecycle.generation });
+            pending.push(Pending { shard, ordinal, generation });
             // A message that keeps its lane position must stay in the feed, or a rebuild would let others overtake it.
             moves_to_end.then(|| sequencer::placeholder(ordinal))
         } else {
             Some(shards.next_seq(shard).cast_signed())
         };
-        rows.push((seq, if moves_to_end { seq } else { Some(entry.lane_seq) }, entry));
+        let lane_seq = if moves_to_end { seq } else { Some(entry.lane_seq) };
+        updates.push(update!(
+            RESEQUENCE,
+            entry,
+            seq = seq,
+            lane_seq = lane_seq,
+            generation = generation,
+            due_at = due_at
+        ));
     }
-    RESEQUENCE
-        .write_exact(&mut tx.connection, rows, |values, (seq, lane_seq, mut entry)| {
-            bind_update(values, &mut entry);
-            values.push(seq).push(entry.lifecycle.generation).push(entry.lifecycle.due_at).push(lane_seq);
-        })
-        .await?;
+    tx.connection.buffer_exact(updates);
     sequencer::defer(tx, pending).await
 }

@@ -12,11 +12,8 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
-use super::{ActivateOutcome, InstallMode, InstallOutcome, NUMBERS};
-use crate::engine::dialect::{Conflict, Lock};
-use crate::engine::row::FromColumns;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use super::{ActivateOutcome, InstallMode, InstallOutcome};
+use crate::engine::{columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -25,17 +22,6 @@ const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
 /// How long chunks without a generation are retained. Far longer than any installation takes.
 const ORPHAN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// A chunk of a component binary.
-#[derive(Debug, Clone)]
-pub(crate) struct Chunk {
-    /// SHA-256 of the whole component.
-    pub(crate) digest: [u8; 32],
-    /// Zero-based chunk index.
-    pub(crate) position: u32,
-    pub(crate) bytes: Bytes,
-    pub(crate) now: Timestamp,
-}
 
 /// A request to create a generation whose chunks are already stored.
 #[derive(Debug, Clone)]
@@ -50,45 +36,45 @@ struct Installation {
 }
 
 /// Value of `pack.active_generation` when no generation is active.
-const NONE_ACTIVE: u32 = 0;
+const NONE_ACTIVE: GenerationNumber = GenerationNumber(0);
 
-const INSERT_GENERATION: &str = "\
-    INSERT INTO generation (pack, number, digest, installed_at, manifest, component_digest, component_bytes) \
-    VALUES (?, ?, ?, ?, ?, ?, ?)";
-
-const STORED_BYTES: &str = "SELECT coalesce(sum(length(bytes)), 0) FROM component_chunk WHERE digest = ?";
-
-const REMOVE_ORPHANS: &str = "\
-    DELETE FROM component_chunk WHERE stored_at < ? AND NOT EXISTS \
-    (SELECT 1 FROM generation WHERE generation.component_digest = component_chunk.digest)";
-
-const SET_ACTIVE: &str = "UPDATE pack SET active_generation = ? WHERE name = ?";
-
-const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = ? WHERE pack = ? AND number = ?";
-
-const EXISTS: &str = "SELECT 1 FROM generation WHERE pack = ? AND number = ?";
-
-static INSERT_TENANTS: Statement = Statement::insert("tenant (name, created_at)", Conflict::Ignore("name"));
+const INSERT_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES {batch} ON CONFLICT (name) DO NOTHING";
 
 /// Chunks are content-addressed, so an existing one only has its timestamp refreshed.
-static STORE_CHUNK: Statement = Statement::insert(
-    "component_chunk (digest, position, stored_at, bytes)",
-    Conflict::Set("digest, position", "stored_at"),
-);
+const STORE_CHUNK: &str = "
+    INSERT INTO component_chunk (digest, position, stored_at, bytes) VALUES {batch}
+    ON CONFLICT (digest, position) DO UPDATE SET stored_at = excluded.stored_at";
 
-static LOCK_PACK: Statement = Statement::lock(
-    "(name)",
-    "SELECT pack.active_generation FROM requested {join} pack ON pack.name = requested.name",
-    Lock::Update,
-);
+const STORED_BYTES: &str = "SELECT coalesce(sum(length(bytes)), 0) FROM component_chunk WHERE digest = :digest";
 
-static CREATE_PACK: Statement = Statement::insert("pack (name, active_generation)", Conflict::Ignore("name"));
+const REMOVE_ORPHANS: &str = "
+    DELETE FROM component_chunk WHERE stored_at < :before
+        AND NOT EXISTS (SELECT 1 FROM generation WHERE generation.component_digest = component_chunk.digest)";
+
+const CREATE_PACK: &str = "INSERT INTO pack (name, active_generation) VALUES {batch} ON CONFLICT (name) DO NOTHING";
+
+const LOCK_PACK: &str = "SELECT active_generation FROM pack WHERE name = :pack FOR UPDATE";
+
+/// Selects the generation of a pack file, if it is installed, and the number that a new generation would get.
+const NUMBERS: &str = "
+    SELECT (SELECT number FROM generation WHERE pack = :pack AND digest = :digest) AS existing,
+        (SELECT coalesce(max(number), 0) + 1 FROM generation WHERE pack = :pack) AS unused";
+
+const INSERT_GENERATION: &str = "
+    INSERT INTO generation (pack, number, digest, installed_at, manifest, component_digest, component_bytes)
+    VALUES {batch}";
+
+const EXISTS: &str = "SELECT EXISTS (SELECT 1 FROM generation WHERE pack = :pack AND number = :number)";
+
+const SET_ACTIVE: &str = "UPDATE pack SET active_generation = :number WHERE name = :pack";
+
+const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE pack = :pack AND number = :number";
 
 impl Store {
     /// Creates the tenants that do not exist yet.
     pub async fn ensure_tenants(&self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
-        let names = names.to_vec();
-        self.write("ensure_tenants", move |tx| Box::pin(insert_tenants(tx, names, now))).await
+        let inserts = names.iter().map(|name| query!(INSERT_TENANT, name, created_at = now)).collect();
+        self.write_queries("ensure_tenants", inserts).await
     }
 
     /// Installs a pack by storing its component, one chunk per transaction, and then the generation. Reinstalling the
@@ -105,11 +91,7 @@ impl Store {
         now: Timestamp,
     ) -> Result<InstallOutcome, StoreError> {
         let component_digest: [u8; 32] = Sha256::digest(&component).into();
-        for (position, offset) in (0..).zip((0..component.len()).step_by(CHUNK_BYTES_MAX)) {
-            let bytes = component.slice(offset..component.len().min(offset + CHUNK_BYTES_MAX));
-            let chunk = Chunk { digest: component_digest, position, bytes, now };
-            self.write("store_chunk", move |tx| Box::pin(store_chunk(tx, chunk))).await?;
-        }
+        self.store_component(component_digest, &component, now).await?;
         let component_bytes = component.len() as u64;
         let pack = pack.clone();
         let installation = Installation { pack, digest, manifest, component_digest, component_bytes, mode, now };
@@ -129,53 +111,54 @@ impl Store {
         let pack = pack.clone();
         self.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, now))).await
     }
-}
 
-async fn insert_tenants(tx: &mut Transaction<'_>, names: Vec<TenantName>, now: Timestamp) -> Result<(), sqlx::Error> {
-    INSERT_TENANTS.write(&mut tx.connection, names, |values, name| _ = values.push(&name).push(now)).await
-}
-
-/// Stores a chunk. The first chunk of a component also triggers deletion of expired orphans.
-pub(crate) async fn store_chunk(tx: &mut Transaction<'_>, chunk: Chunk) -> Result<(), sqlx::Error> {
-    if chunk.position == 0 {
-        tx.connection.write(REMOVE_ORPHANS, values![chunk.now - ORPHAN_TTL]).await?;
+    /// Deletes expired orphans, and stores the chunks of `component`.
+    pub(crate) async fn store_component(
+        &self,
+        digest: [u8; 32],
+        component: &[u8],
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        self.write_queries("store_component", vec![query!(REMOVE_ORPHANS, before = now - ORPHAN_TTL)]).await?;
+        for (position, bytes) in component.chunks(CHUNK_BYTES_MAX).enumerate() {
+            let chunk = query!(STORE_CHUNK, digest, position, stored_at = now, bytes);
+            self.write("store_component", move |tx| tx.connection.modify(chunk)).await?;
+        }
+        Ok(())
     }
-    STORE_CHUNK
-        .execute(&mut tx.connection, vec![chunk], |values, chunk| {
-            values.push(chunk.digest).push(chunk.position).push(chunk.now).push(chunk.bytes);
-        })
-        .await
-        .map(drop)
 }
 
 async fn install(
     tx: &mut Transaction<'_>,
     installation: Installation,
 ) -> Result<Result<InstallOutcome, StoreError>, sqlx::Error> {
-    let Installation { pack, digest, manifest, component_digest, component_bytes, mode, now } = installation;
-    CREATE_PACK
-        .execute(&mut tx.connection, vec![pack.clone()], |values, pack| {
-            values.push(&pack).push(NONE_ACTIVE);
-        })
-        .await?;
-    lock_pack(tx, &pack).await?;
-    let (existing, last): (Option<u32>, Option<u32>) =
-        tx.connection.read_one(NUMBERS, values![&pack, digest, &pack]).await?;
-    let number = existing.unwrap_or_else(|| last.unwrap_or(0) + 1);
+    let Installation { ref pack, digest, manifest, component_digest, component_bytes, mode, now } = installation;
+    tx.connection.buffer(query!(CREATE_PACK, name = pack, active_generation = NONE_ACTIVE));
+    tx.connection.query(query!(LOCK_PACK, pack)).await?;
+    let numbers = tx.connection.query(query!(NUMBERS, pack, digest)).await?;
+    let (existing, unused): (Option<GenerationNumber>, _) = numbers.one(columns!(existing, unused))?;
+    let number = existing.unwrap_or(unused);
     if existing.is_none() {
-        let stored_bytes: u64 = tx.connection.read_one(STORED_BYTES, values![component_digest]).await?;
+        let stored_bytes: u64 = tx.connection.query_one(query!(STORED_BYTES, digest = component_digest)).await?;
         if stored_bytes != component_bytes {
             return Ok(Err(StoreError::Unavailable(format!(
                 "component is incomplete ({stored_bytes} of {component_bytes} bytes stored): install the pack again"
             ))));
         }
-        let generation = values![&pack, number, digest, now, manifest, component_digest, component_bytes];
-        tx.connection.execute(INSERT_GENERATION, generation).await?;
+        tx.connection.buffer(query!(
+            INSERT_GENERATION,
+            pack,
+            number,
+            digest,
+            installed_at = now,
+            manifest,
+            component_digest,
+            component_bytes
+        ));
     }
-    let number = GenerationNumber(number);
     match mode {
         InstallMode::Staged => {}
-        InstallMode::Active => set_active(tx, &pack, Some(number), now).await?,
+        InstallMode::Active => set_active(tx, pack, Some(number), now),
     }
     Ok(Ok(InstallOutcome { number, is_new: existing.is_none() }))
 }
@@ -187,10 +170,12 @@ async fn activate(
     expected: Option<GenerationNumber>,
     now: Timestamp,
 ) -> Result<ActivateOutcome, sqlx::Error> {
-    let Some(active) = lock_pack(tx, &pack).await? else { return Ok(ActivateOutcome::NotFound) };
-    let active = Some(GenerationNumber(active)).filter(|active| active.0 != NONE_ACTIVE);
+    let Some(active) = tx.connection.query_optional::<GenerationNumber>(query!(LOCK_PACK, pack = &pack)).await? else {
+        return Ok(ActivateOutcome::NotFound);
+    };
+    let active = Some(active).filter(|active| *active != NONE_ACTIVE);
     if let Some(number) = number
-        && tx.connection.fetch_optional(EXISTS, values![&pack, number]).await?.is_none()
+        && !tx.connection.query_one::<bool>(query!(EXISTS, pack = &pack, number)).await?
     {
         return Ok(ActivateOutcome::NotFound);
     }
@@ -200,29 +185,11 @@ async fn activate(
     if active == number {
         return Ok(ActivateOutcome::AlreadyActive);
     }
-    set_active(tx, &pack, number, now).await?;
+    set_active(tx, &pack, number, now);
     Ok(ActivateOutcome::Activated { previous: active })
 }
 
-/// Locks the pack row and returns its `active_generation`, or `None` if the pack does not exist.
-async fn lock_pack(tx: &mut Transaction<'_>, pack: &PackName) -> Result<Option<u32>, sqlx::Error> {
-    let bind = |values: &mut Values, pack: PackName| {
-        values.push(&pack);
-    };
-    let rows = LOCK_PACK.fetch(&mut tx.connection, vec![pack.clone()], bind, FromColumns::read).await?;
-    Ok(rows.into_iter().next())
-}
-
-async fn set_active(
-    tx: &mut Transaction<'_>,
-    pack: &PackName,
-    number: Option<GenerationNumber>,
-    now: Timestamp,
-) -> Result<(), sqlx::Error> {
-    let code = number.map_or(NONE_ACTIVE, |number| number.0);
-    tx.connection.execute(SET_ACTIVE, values![code, pack]).await?;
-    if let Some(number) = number {
-        tx.connection.execute(SET_ACTIVATED_AT, values![now, pack, number]).await?;
-    }
-    Ok(())
+fn set_active(tx: &mut Transaction<'_>, pack: &PackName, number: Option<GenerationNumber>, now: Timestamp) {
+    tx.connection.buffer(query!(SET_ACTIVE, pack, number = number.unwrap_or(NONE_ACTIVE)));
+    tx.connection.buffer(number.map(|number| query!(SET_ACTIVATED_AT, pack, number, now)));
 }

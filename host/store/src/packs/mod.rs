@@ -12,15 +12,13 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use sha2::{Digest, Sha256};
 
-use crate::engine::codes::sql;
-use crate::engine::row::{Columns, FromColumns, Sum};
-use crate::engine::values::values;
+use crate::engine::{Sum, columns, from_row, query};
 use crate::{Store, StoreError};
 
 /// Maximum number of generations in a listing.
 pub const GENERATIONS_SHOWN_MAX: u32 = 1_000;
 
-const CHUNKS_PER_READ: i64 = 4;
+const CHUNKS_PER_READ: usize = 4;
 
 /// A generation that hosts must keep loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,8 +113,7 @@ impl GenerationStatus {
 impl Store {
     /// Returns the generations that are active or have unfinished WorkItems or actions, ordered by pack and number.
     pub async fn serving_generations(&self) -> Result<Vec<ServingGeneration>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().read_all(SERVING, values![]).await?)
+        self.query_all(query!(SERVING)).await
     }
 
     /// Looks up a generation by number.
@@ -125,8 +122,7 @@ impl Store {
         pack: &PackName,
         number: GenerationNumber,
     ) -> Result<Option<Generation>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().read_optional(GENERATION, values![pack, number]).await?)
+        self.query_optional(query!(GENERATION, pack, number)).await
     }
 
     /// Looks up a generation number by the digest of its pack file.
@@ -135,33 +131,35 @@ impl Store {
         pack: &PackName,
         digest: [u8; 32],
     ) -> Result<Option<GenerationNumber>, StoreError> {
-        let mut reader = self.reader().await?;
-        let params = values![pack, digest, pack];
-        let (number, _): (_, Option<GenerationNumber>) = reader.connection().read_one(NUMBERS, params).await?;
-        Ok(number)
+        self.query_optional(query!(
+            "SELECT number FROM generation WHERE pack = :pack AND digest = :digest",
+            pack,
+            digest
+        ))
+        .await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations of `pack`, newest first.
     pub async fn generations(&self, pack: &PackName) -> Result<Vec<Generation>, StoreError> {
-        let mut reader = self.reader().await?;
-        let params = values![pack, pack, GENERATIONS_SHOWN_MAX];
-        Ok(reader.connection().read_all(GENERATIONS, params).await?)
+        self.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations with their outstanding work, by pack and then newest first.
     pub async fn list_generations(&self, pack: Option<&PackName>) -> Result<Vec<GenerationStatus>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let params = values![pack, pack, GENERATIONS_SHOWN_MAX];
-        let generations: Vec<Generation> = connection.read_all(GENERATIONS, params).await?;
+        let generations: Vec<Generation> =
+            connection.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await?;
+        let counts = connection.query(query!(UNFINISHED, pack)).await?;
         let mut unfinished: BTreeMap<(PackName, GenerationNumber), BTreeMap<WorkState, u64>> = BTreeMap::new();
-        for (key, state, Sum(count)) in connection.read_all(UNFINISHED, values![pack, pack]).await? {
+        for (pack, generation, state, Sum(count)) in counts.all(columns!(pack, generation, state, count))? {
             if count > 0 {
-                unfinished.entry(key).or_default().insert(state, count);
+                unfinished.entry((pack, generation)).or_default().insert(state, count);
             }
         }
-        let actions = connection.read_all::<((PackName, GenerationNumber), u64)>(ACTIONS, values![]).await?;
-        let mut actions: BTreeMap<_, _> = actions.into_iter().collect();
+        let actions = connection.query(query!(ACTIONS)).await?.all(columns!(pack, generation, count))?;
+        let mut actions: BTreeMap<(PackName, GenerationNumber), u64> =
+            actions.into_iter().map(|(pack, generation, count)| ((pack, generation), count)).collect();
         let status = |generation: Generation| {
             let key = (generation.pack.clone(), generation.number);
             let unfinished = unfinished.remove(&key).unwrap_or_default();
@@ -178,10 +176,9 @@ impl Store {
     pub async fn component(&self, generation: &Generation) -> Result<Bytes, StoreError> {
         let expected = usize::try_from(generation.component_bytes).unwrap_or(usize::MAX);
         let mut component = BytesMut::new();
-        let mut reader = self.reader().await?;
-        for first in (0..).step_by(usize::try_from(CHUNKS_PER_READ).unwrap_or(1)) {
-            let values = values![generation.component_digest, first, first + CHUNKS_PER_READ];
-            let chunks: Vec<Bytes> = reader.connection().read_all(CHUNKS, values).await?;
+        for first in (0_usize..).step_by(CHUNKS_PER_READ) {
+            let chunks = query!(CHUNKS, digest = generation.component_digest, first, end = first + CHUNKS_PER_READ);
+            let chunks: Vec<Bytes> = self.query_all(chunks).await?;
             chunks.iter().for_each(|chunk| component.extend_from_slice(chunk));
             if chunks.is_empty() || component.len() >= expected {
                 break;
@@ -201,79 +198,60 @@ impl Store {
     }
 }
 
-macro_rules! generation_columns {
-    () => {
-        "generation.pack, generation.number, generation.number = pack.active_generation, generation.digest, \
-         generation.component_digest, generation.component_bytes, generation.installed_at, generation.activated_at, \
-         generation.manifest"
-    };
-}
-
 /// Counts pending actions by pack and generation.
-const ACTIONS: &str = "\
-    SELECT action_pack, open_action, count(*) FROM message WHERE open_action IS NOT NULL GROUP BY action_pack, open_action";
+const ACTIONS: &str = "
+    SELECT action_pack AS pack, open_action AS generation, count(*) AS count FROM message
+    WHERE open_action IS NOT NULL GROUP BY action_pack, open_action";
 
 /// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
 /// rows can be ignored, since each waits behind a head. The `LIMIT` keeps the subquery from being materialized.
-/// Waiting rows are not indexed, but their counter suffices: each becomes claimable before it needs its generation.
-pub(super) const SERVING: &str = sql!(
-    "SELECT generation.pack, generation.number, generation.number = pack.active_generation \
-    FROM generation JOIN pack ON pack.name = generation.pack \
-    WHERE generation.number = pack.active_generation OR (SELECT work_item.ordinal FROM work_item WHERE work_item.pack = generation.pack \
-    AND work_item.work_type IN ({any_work_type}) AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL \
-    OR EXISTS (SELECT 1 FROM message WHERE message.action_pack = generation.pack AND message.open_action = generation.number) \
-    OR (SELECT sum(count) FROM work_item_counter AS counter WHERE counter.pack = generation.pack \
-    AND counter.work_type IN ({any_work_type}) AND counter.generation = generation.number AND counter.state = {waiting}) > 0 \
-    ORDER BY generation.pack, generation.number"
-);
+/// Waiting rows have no index, so their counter is used. That is safe, because they become claimable before they run.
+pub(super) const SERVING: &str = "
+    SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active
+    FROM generation JOIN pack ON pack.name = generation.pack
+    WHERE generation.number = pack.active_generation
+        OR (SELECT work_item.ordinal FROM work_item
+            WHERE work_item.pack = generation.pack AND work_item.work_type IN ({any_work_type})
+                AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL
+        OR EXISTS (SELECT 1 FROM message
+            WHERE message.action_pack = generation.pack AND message.open_action = generation.number)
+        OR (SELECT sum(count) FROM work_item_counter AS counter
+            WHERE counter.pack = generation.pack AND counter.work_type IN ({any_work_type})
+                AND counter.generation = generation.number AND counter.state = {waiting}) > 0
+    ORDER BY generation.pack, generation.number";
 
-const GENERATION: &str = concat!(
-    "SELECT ",
-    generation_columns!(),
-    " FROM generation JOIN pack ON pack.name = generation.pack WHERE generation.pack = ? AND generation.number = ?"
-);
+const GENERATION: &str = "
+    SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
+        installed_at, activated_at, manifest
+    FROM generation JOIN pack ON name = generation.pack
+    WHERE generation.pack = :pack AND number = :number";
 
-const GENERATIONS: &str = concat!(
-    "SELECT ",
-    generation_columns!(),
-    " FROM generation JOIN pack ON pack.name = generation.pack WHERE (? IS NULL OR generation.pack = ?) \
-     ORDER BY generation.pack, generation.number DESC {limit}"
-);
+const GENERATIONS: &str = "
+    SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
+        installed_at, activated_at, manifest
+    FROM generation JOIN pack ON name = generation.pack
+    WHERE (:pack IS NULL OR generation.pack = :pack) ORDER BY generation.pack, number DESC LIMIT :limit";
 
 /// Counts non-terminal WorkItems by generation and state.
-const UNFINISHED: &str = sql!(
-    "SELECT pack, generation, state, sum(count) FROM work_item_counter WHERE state < {done} AND (? IS NULL OR pack = ?) \
-    GROUP BY pack, generation, state"
-);
+const UNFINISHED: &str = "
+    SELECT pack, generation, state, sum(count) AS count FROM work_item_counter
+    WHERE state < {done} AND (:pack IS NULL OR pack = :pack) GROUP BY pack, generation, state";
 
-/// Selects the generation number of a digest, and the pack's highest generation number.
-pub(super) const NUMBERS: &str = "\
-    SELECT (SELECT number FROM generation WHERE pack = ? AND digest = ?), \
-    (SELECT max(number) FROM generation WHERE pack = ?)";
+const CHUNKS: &str = "
+    SELECT bytes FROM component_chunk WHERE digest = :digest AND position >= :first AND position < :end
+    ORDER BY position";
 
-const CHUNKS: &str =
-    "SELECT bytes FROM component_chunk WHERE digest = ? AND position >= ? AND position < ? ORDER BY position";
-
-impl FromColumns for ServingGeneration {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { pack: columns.next()?, number: columns.next()?, active: columns.next()? })
-    }
-}
-
-impl FromColumns for Generation {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            pack: columns.next()?,
-            number: columns.next()?,
-            active: columns.next()?,
-            digest: columns.next()?,
-            component_digest: columns.next()?,
-            component_bytes: columns.next()?,
-            installed_at: columns.next()?,
-            activated_at: columns.next()?,
-            manifest: columns.next()?,
-        })
-    }
-}
+from_row!(ServingGeneration { pack, number, active });
+from_row!(Generation {
+    pack,
+    number,
+    active,
+    digest,
+    component_digest,
+    component_bytes,
+    installed_at,
+    activated_at,
+    manifest
+});

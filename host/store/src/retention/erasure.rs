@@ -246,7 +246,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             owners.extend(states.iter().map(|id| id.tenant.clone()));
             DELETE_LANES.write(&mut tx.connection, lanes, Values::bind_one).await?;
             let states = states.into_iter().map(|id| (id, None)).collect();
-            state::write(tx, states).await?;
+            state::write(tx, states);
             record_progress(tx, &deletions, &[], &[]).await?;
             owners
         }
@@ -304,7 +304,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
         return Ok(tenants);
     }
     resources::purge_tenants(tx, &tenants).await?;
-    gates::begin_change(tx).await?;
+    gates::begin_change(tx);
     for table in &SMALL_TABLES {
         table.write(&mut tx.connection, Vec::from_iter(&tenants), Values::bind_one).await?;
     }

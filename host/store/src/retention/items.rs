@@ -82,7 +82,7 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     }
     let ordinals: Vec<i64> = items.iter().map(|item| item.ordinal).collect();
     let expected = ordinals.len();
-    journal::delete(tx, items.iter().map(|item| item.id).collect()).await?;
+    journal::delete(tx, items.iter().map(|item| item.id).collect());
     DELETE_READS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let removed = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(removed, expected)?;

@@ -15,6 +15,7 @@ use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::engine::connection::Connection;
 use crate::engine::dialect::Lock;
+use crate::engine::query;
 use crate::engine::row::Columns;
 use crate::engine::statement::Statement;
 use crate::engine::values::{Values, values};
@@ -142,8 +143,8 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let ordinals: Vec<i64> = candidates.iter().map(|message| message.ordinal).collect();
     let with_failures = candidates.iter().filter(|message| message.failed_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
-    let actions = candidates.iter().filter_map(|message| message.action).collect();
-    timers::DELETE_BY_MESSAGE.write(&mut tx.connection, actions, Values::bind_one).await?;
+    let actions = candidates.iter().filter_map(|message| message.action);
+    tx.connection.buffer(actions.map(|message_id| query!(timers::DELETE_BY_MESSAGE, message_id)));
     let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
     let large = large.map(|message| (message.ordinal, message.bytes)).collect();
     BodyTable::Messages.delete(&mut tx.connection, large);
@@ -154,10 +155,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     DELETE_PAYLOADS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
     let messages = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(messages, expected)?;
-    TRIM.write(&mut tx.connection, watermarks.into_iter().collect(), |values, (shard, seq)| {
-        values.push(shard).push(seq);
-    })
-    .await?;
+    tx.connection.buffer(watermarks.into_iter().map(|(shard, seq)| query!(TRIM, shard, seq)));
     Ok(DeletedRows { events: 0, work_items, messages })
 }
 

@@ -6,10 +6,7 @@
 use forebay_core::model::time::Timestamp;
 
 use super::{ShardId, ShardLease, ShardSet};
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{from_row, query};
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
@@ -53,38 +50,36 @@ pub(crate) enum Change {
 impl Store {
     /// Returns the unique id of this store.
     pub async fn identity(&self) -> Result<[u8; 16], StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().read_one("SELECT id FROM store_identity", values![]).await?)
+        Ok(self.reader().await?.connection().query_one(query!("SELECT id FROM store_identity")).await?)
     }
 
     /// Returns a shard's checkpoints, newest first.
     pub async fn shard_checkpoints(&self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
-        Ok(connection.read_all(BY_SHARD, values![shard, LISTED_MAX]).await?)
+        self.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await
     }
 
     /// Returns all checkpoints, by shard and then newest first.
     pub async fn checkpoints(&self) -> Result<Vec<CheckpointRow>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
-        Ok(connection.read_all(ALL, values![LISTED_MAX]).await?)
+        self.query_all(query!(ALL, limit = LISTED_MAX)).await
     }
 }
 
-const BY_SHARD: &str = "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint WHERE shard = ? \
-     ORDER BY epoch DESC, number DESC {limit}";
+const BY_SHARD: &str = "
+    SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint WHERE shard = :shard
+    ORDER BY epoch DESC, number DESC LIMIT :limit";
 
-const ALL: &str = "SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint \
-     ORDER BY shard, epoch DESC, number DESC {limit}";
+const ALL: &str = "
+    SELECT shard, epoch, number, applied, bytes, digest, created_at FROM shard_checkpoint
+    ORDER BY shard, epoch DESC, number DESC LIMIT :limit";
 
 /// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
-static INSERT: Statement = Statement::insert(
-    "shard_checkpoint (shard, epoch, number, applied, bytes, digest, created_at)",
-    Conflict::Ignore("shard, epoch, number"),
-);
+const INSERT: &str = "
+    INSERT INTO shard_checkpoint (shard, epoch, number, applied, bytes, digest, created_at) VALUES {batch}
+    ON CONFLICT (shard, epoch, number) DO NOTHING";
 
-const DELETE: &str = "DELETE FROM shard_checkpoint WHERE shard = ? AND epoch = ? AND number = ?";
+const DELETE: &str = "DELETE FROM shard_checkpoint WHERE shard = :shard AND epoch = :epoch AND number = :number";
+
+from_row!(CheckpointRow { shard, epoch, number, applied, bytes, digest, created_at });
 
 /// Applies requests in order.
 pub(crate) async fn apply(
@@ -107,33 +102,15 @@ async fn apply_one(
 ) -> Result<Vec<CheckpointRow>, sqlx::Error> {
     let retained_max = match change {
         Change::Record { checkpoint, retained_max } => {
-            INSERT.write(&mut tx.connection, vec![checkpoint], bind).await?;
+            let CheckpointRow { shard, epoch, number, applied, bytes, digest, created_at } = checkpoint;
+            tx.connection.buffer(query!(INSERT, shard, epoch, number, applied, bytes, digest, created_at));
             retained_max as usize
         }
         Change::Clear => 0,
     };
-    let mut rows: Vec<CheckpointRow> = tx.connection.read_all(BY_SHARD, values![shard, LISTED_MAX]).await?;
+    let mut rows: Vec<CheckpointRow> = tx.connection.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await?;
     for row in rows.split_off(rows.len().min(retained_max)) {
-        tx.connection.execute(DELETE, values![row.shard, row.epoch, row.number]).await?;
+        tx.connection.buffer(query!(DELETE, shard, epoch = row.epoch, number = row.number));
     }
     Ok(rows)
-}
-
-fn bind(values: &mut Values, row: CheckpointRow) {
-    values.push(row.shard).push(row.epoch).push(row.number);
-    values.push(row.applied).push(row.bytes).push(row.digest).push(row.created_at);
-}
-
-impl FromColumns for CheckpointRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            shard: columns.next()?,
-            epoch: columns.next()?,
-            number: columns.next()?,
-            applied: columns.next()?,
-            bytes: columns.next()?,
-            digest: columns.next()?,
-            created_at: columns.next()?,
-        })
-    }
 }

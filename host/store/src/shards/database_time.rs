@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
 
-use crate::engine::connection::{Connection, database_now};
+use crate::engine::{Connection, database_now};
 use crate::{LeaseClock, Store, StoreError};
 
 /// A reading of the database's clock, bracketed by two local monotonic times.
@@ -39,5 +39,11 @@ impl Store {
         let (sent_at, now, received_at) = self.read_with_timeout("database_time", read).await?;
         let now = now.ok_or_else(|| StoreError::Rejected("the store does not use the database clock".to_owned()))?;
         Ok(DatabaseTime { now, sent_at, received_at })
+    }
+
+    /// Returns the earlier of `now` and the database's time, so that a fast clock cannot delete anything early.
+    pub(crate) async fn retention_time(&self, now: Timestamp) -> Result<Timestamp, StoreError> {
+        let database = database_now(&mut self.reader().await?.connection(), self.lease_clock).await?;
+        Ok(database.map_or(now, |database| database.min(now)))
     }
 }

@@ -4,10 +4,8 @@ use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::values::values;
+use crate::engine::{Connection, Engine, Row, columns, corrupt, from_row, query};
+use crate::resources::OptionalTenant;
 use crate::sharding::ShardId;
 use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError};
 
@@ -104,42 +102,38 @@ impl Store {
 
     /// Returns the sequence number and destination for a page of non-terminal messages.
     async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
-        let sql = connection.engine().unless_mysql(OPEN_SQLITE, OPEN_MYSQL);
-        Ok(connection.read_all(sql, values![shard, after, SCAN_PAGE_ROWS]).await?)
+        let page = match self.readers.engine() {
+            Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = SCAN_PAGE_ROWS),
+            Engine::Sqlite | Engine::Postgres => query!(OPEN, shard, after, limit = SCAN_PAGE_ROWS),
+        };
+        Ok(self.query(page).await?.all(columns!(seq, destination))?)
     }
 }
 
-const ALL: &str = "SELECT kind, tenant, name, document, version, removed, created_at, changed_at FROM resource \
-    WHERE kind = ? AND tenant = ? ORDER BY name";
+const ALL: &str = "
+    SELECT tenant, name, document, version, removed, created_at, changed_at FROM resource
+    WHERE kind = :kind AND tenant = :tenant ORDER BY name";
 
 /// The `state` predicate must match the partial index `message_open`.
-const OPEN_SQLITE: &str = sql!(
-    "SELECT seq, destination FROM message WHERE shard = ? AND seq > ? AND state < {message_published} ORDER BY seq {limit}"
-);
+const OPEN: &str = "
+    SELECT seq, destination FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    ORDER BY seq LIMIT :limit";
 
-const OPEN_MYSQL: &str =
-    "SELECT open_seq, destination FROM message WHERE shard = ? AND open_seq > ? ORDER BY open_seq {limit}";
+const OPEN_MYSQL: &str = "
+    SELECT open_seq AS seq, destination FROM message WHERE shard = :shard AND open_seq > :after
+    ORDER BY open_seq LIMIT :limit";
 
 /// Loads the destinations of `owner`, or the shared ones, including tombstones. Their number is limited on insert.
 pub(crate) async fn load_all(
     connection: &mut Connection<'_>,
     owner: Option<&TenantName>,
 ) -> Result<Vec<DestinationRow>, sqlx::Error> {
-    connection.read_all(ALL, values![DESTINATION_KIND, owner.map_or("", TenantName::as_str)]).await
+    connection.query_all(query!(ALL, kind = DESTINATION_KIND, tenant = owner.map_or("", TenantName::as_str))).await
 }
 
-impl FromColumns for DestinationRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let ResourceKey { tenant, name, .. } = columns.next()?;
-        Ok(Self {
-            name: DestinationName::within(tenant.as_ref(), &name).map_err(|error| sqlx::Error::Decode(error.into()))?,
-            document: columns.next()?,
-            version: columns.next()?,
-            removed: columns.next::<i64>()? != 0,
-            created_at: columns.next()?,
-            changed_at: columns.next()?,
-        })
-    }
+from_row!(|row| DestinationRow { name: decode_name(row)?, document, version, removed, created_at, changed_at });
+
+fn decode_name(row: &Row) -> Result<DestinationName, sqlx::Error> {
+    let OptionalTenant(owner) = row.get("tenant")?;
+    DestinationName::within(owner.as_ref(), &row.get::<String>("name")?).map_err(|error| corrupt("name", error))
 }

@@ -4,10 +4,9 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Column, Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Value, Values, values};
+use crate::engine::row::Column;
+use crate::engine::{Value, from_row, query};
+use crate::resources::OptionalTenant;
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
@@ -59,13 +58,15 @@ pub struct GateChange {
 impl Store {
     /// Returns a number that changes whenever a gate does.
     pub async fn gates_version(&self) -> Result<u64, StoreError> {
-        self.read_with_timeout("gates", async |connection| Ok(connection.read_one(VERSION, values![]).await?)).await
+        self.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
     }
 
     /// Returns all paused and closed gates.
     pub async fn gates(&self) -> Result<Vec<GateRow>, StoreError> {
-        self.read_with_timeout("gates", async |connection| Ok(connection.read_all(GATES, values![GATES_MAX]).await?))
-            .await
+        self.read_with_timeout("gates", async |connection| {
+            Ok(connection.query_all(query!(GATES, limit = GATES_MAX)).await?)
+        })
+        .await
     }
 
     /// Sets a gate. Other hosts see the change within a second.
@@ -74,43 +75,23 @@ impl Store {
     }
 }
 
-const VERSION: &str = "SELECT version FROM gate_head WHERE id = 1";
-const INCREMENT_VERSION: &str = "UPDATE gate_head SET version = version + 1 WHERE id = 1";
+const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
 
-const GATES: &str = "SELECT destination, tenant, gate, reason, changed_at FROM destination_gate \
-                     ORDER BY destination, tenant {limit}";
+const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
 
-const OPEN: &str = "DELETE FROM destination_gate WHERE destination = ? AND tenant = ?";
+const GATES: &str = "
+    SELECT destination, tenant, gate, reason, changed_at FROM destination_gate
+    ORDER BY destination, tenant LIMIT :limit";
 
-const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = ?";
+const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
 
-static INSERT: Statement = Statement::insert(
-    "destination_gate (destination, tenant, gate, reason, changed_at)",
-    Conflict::Ignore("destination, tenant"),
-);
+const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = :destination";
 
-impl FromColumns for GateRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            destination: columns.next()?,
-            tenant: columns.next::<GateTenant>()?.0,
-            gate: columns.next()?,
-            reason: columns.next()?,
-            changed_at: columns.next()?,
-        })
-    }
-}
+const INSERT: &str = "
+    INSERT INTO destination_gate (destination, tenant, gate, reason, changed_at) VALUES {batch}
+    ON CONFLICT (destination, tenant) DO NOTHING";
 
-/// Decodes a gate's tenant column, where the empty string means the whole destination.
-struct GateTenant(Option<TenantName>);
-
-impl Column for GateTenant {
-    type Stored<'r> = &'r str;
-
-    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
-        Ok(Self(if stored.is_empty() { None } else { Some(TenantName::from_stored(stored)?) }))
-    }
-}
+from_row!(|row| GateRow { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
 
 const PAUSED: i64 = 1;
 const CLOSED: i64 = 2;
@@ -136,9 +117,9 @@ impl From<Gate> for Value {
 }
 
 /// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.
-pub(crate) async fn begin_change(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
     tx.gates_changed = true;
-    tx.connection.write(INCREMENT_VERSION, values![]).await
+    tx.connection.buffer(query!(INCREMENT_VERSION));
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::Error> {
@@ -149,24 +130,16 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::E
             return Ok(());
         }
     }
-    begin_change(tx).await?;
-    let destination = &change.destination;
-    let tenant = change.tenant.as_ref().map_or("", |tenant| tenant.as_str());
-    match (change.origin, change.gate, tenant) {
+    begin_change(tx);
+    let GateChange { ref destination, tenant, gate, reason, origin, now } = change;
+    let tenant = tenant.as_ref().map_or("", TenantName::as_str);
+    match (origin, gate, tenant) {
         (GateOrigin::Destination, _, _) => {}
-        (GateOrigin::Operator, Gate::Open, "") => {
-            tx.connection.execute(OPEN_ALL, values![destination]).await.map(drop)?
-        }
-        (GateOrigin::Operator, _, _) => tx.connection.execute(OPEN, values![destination, tenant]).await.map(drop)?,
+        (GateOrigin::Operator, Gate::Open, "") => tx.connection.buffer(query!(OPEN_ALL, destination)),
+        (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),
     }
-    if change.gate == Gate::Open {
-        return Ok(());
+    if gate != Gate::Open {
+        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, changed_at = now));
     }
-    let bind = |values: &mut Values, change: GateChange| {
-        values.push(&change.destination);
-        values.push(change.tenant.as_ref().map_or("", |tenant| tenant.as_str()));
-        values.push(change.gate).push(change.reason).push(change.now);
-    };
-    INSERT.write(&mut tx.connection, vec![change], bind).await?;
     Ok(())
 }

@@ -9,9 +9,7 @@ use forebay_core::model::time::Timestamp;
 
 use super::withdrawals;
 use crate::ShardId;
-use crate::engine::dialect::Conflict;
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{columns, query};
 use crate::transaction::{Results, Transaction};
 
 /// Maximum number of hosts in a [`Membership`].
@@ -35,11 +33,12 @@ pub(crate) struct Heartbeat {
     pub(crate) now: Timestamp,
 }
 
-static UPSERT: Statement = Statement::insert("host (id, live_until)", Conflict::Set("id", "live_until"));
+const UPSERT: &str = "
+    INSERT INTO host (id, live_until) VALUES {batch} ON CONFLICT (id) DO UPDATE SET live_until = excluded.live_until";
 
-const SELECT_ALL: &str = "SELECT id, live_until FROM host ORDER BY id {limit}";
+const SELECT_ALL: &str = "SELECT id, live_until FROM host ORDER BY id LIMIT :limit";
 
-const DELETE: &str = "DELETE FROM host WHERE id = ?";
+const DELETE: &str = "DELETE FROM host WHERE id = :id";
 
 /// Number of heartbeat durations after which a dead host's row is deleted.
 const PRUNE_AFTER_PERIODS: u32 = 10;
@@ -51,22 +50,19 @@ pub(crate) async fn apply(
 ) -> Result<Results<Membership>, sqlx::Error> {
     let mut results = Vec::with_capacity(heartbeats.len());
     for heartbeat in heartbeats {
-        let hosts: Vec<(HostId, Timestamp)> = tx.connection.read_all(SELECT_ALL, values![HOSTS_MAX]).await?;
+        let hosts = tx.connection.query(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
+        let hosts: Vec<(HostId, Timestamp)> = hosts.all(columns!(id, live_until))?;
         let now = tx.time(heartbeat.now);
         let withdrawn = withdrawals::current(tx, now).await?;
         let id = heartbeat.host;
         let live_until = now + heartbeat.duration;
-        UPSERT
-            .write(&mut tx.connection, vec![(id, live_until)], |values, (id, live_until)| {
-                values.push(id).push(live_until);
-            })
-            .await?;
+        tx.connection.buffer(query!(UPSERT, id, live_until));
         let mut live = Vec::with_capacity(hosts.len() + 1);
         for (host, until) in hosts.into_iter().filter(|(host, _)| *host != id).chain([(id, live_until)]) {
             if until > now {
                 live.push(host);
             } else if until + heartbeat.duration * PRUNE_AFTER_PERIODS < now {
-                tx.connection.write(DELETE, values![host]).await?;
+                tx.connection.buffer(query!(DELETE, id = host));
             }
         }
         live.sort_unstable();

@@ -3,26 +3,25 @@
 use forebay_core::health::Finding;
 
 use crate::StoreError;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{Connection, columns, query};
 use crate::transaction::Transaction;
 
 /// Maximum number of shards.
 pub const SHARDS_MAX: u16 = 64;
 
-/// Default number of shards on a server, and so of hosts that can send messages. SQLite has one host and one shard.
+/// Default number of shards on a server, which also limits the number of hosts that send messages. SQLite has one.
 pub const SERVER_SHARDS_DEFAULT: u16 = 16;
 
 const SELECT: &str = "SELECT shards, resizing FROM shard_layout";
 
 /// Matches no row, and so locks none, while the layout is the expected one.
-const ASSERT: &str = "UPDATE shard_layout SET shards = shards WHERE shards <> ? OR resizing = 1";
+const ASSERT: &str = "UPDATE shard_layout SET shards = shards WHERE shards <> :shards OR resizing = 1";
 
-static CREATE: Statement = Statement::insert("shard_layout (id, shards, resizing)", Conflict::Ignore("id"));
+const CREATE: &str =
+    "INSERT INTO shard_layout (id, shards, resizing) VALUES (1, :shards, 0) ON CONFLICT (id) DO NOTHING";
 
-static CREATE_SHARDS: Statement = Statement::insert("shard (id, last_seq, epoch, lease_until)", Conflict::Ignore("id"));
+const CREATE_SHARDS: &str = "
+    INSERT INTO shard (id, last_seq, epoch, lease_until) VALUES {batch} ON CONFLICT (id) DO NOTHING";
 
 /// Returns the number of shards, creating them in a new database. Fails if it differs from `configured`.
 pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16>) -> Result<u16, StoreError> {
@@ -37,7 +36,7 @@ pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16
     if finding.is_critical() {
         return Err(StoreError::InvalidState(finding.to_string()));
     }
-    if connection.read_one::<u16>("SELECT count(*) FROM shard", values![]).await? < shards {
+    if connection.query_one::<u16>(query!("SELECT count(*) FROM shard")).await? < shards {
         create_shards(connection, shards).await?;
     }
     Ok(shards)
@@ -59,35 +58,32 @@ pub(crate) fn check_range(shards: u16) -> Result<u16, StoreError> {
     Err(StoreError::InvalidState(format!("a store needs at least one shard and at most {SHARDS_MAX}")))
 }
 
-/// Returns the number of shards and whether a change to it is unfinished. Of several first callers, one wins.
+/// Returns the number of shards and whether a change to it is unfinished. If hosts race to create it, one wins.
 pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<(u16, bool), sqlx::Error> {
-    if let Some(layout) = connection.read_optional(SELECT, values![]).await? {
+    if let Some(layout) = load(connection).await? {
         return Ok(layout);
     }
-    CREATE
-        .execute(connection, vec![initial], |values, shards| {
-            values.push(1_u32).push(shards).push(false);
-        })
-        .await?;
-    connection.read_one(SELECT, values![]).await
+    connection.modify(query!(CREATE, shards = initial)).await?;
+    load(connection).await?.ok_or(sqlx::Error::RowNotFound)
+}
+
+async fn load(connection: &mut Connection<'_>) -> Result<Option<(u16, bool)>, sqlx::Error> {
+    connection.query(query!(SELECT)).await?.optional(columns!(shards, resizing))
 }
 
 /// Creates the missing rows of shards `0..shards`.
 pub(crate) async fn create_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), sqlx::Error> {
-    CREATE_SHARDS
-        .execute(connection, (0..shards).collect(), |values, id| {
-            values.push(id).push(0_u32).push(0_u32).push(0_u32);
-        })
-        .await
-        .map(drop)
+    let create = |id: u16| query!(CREATE_SHARDS, id, last_seq = 0_i64, epoch = 0_i64, lease_until = 0_i64);
+    connection.modify((0..shards).map(create)).await.map(drop)
 }
 
 /// Fails the transaction if the shards were resized while this host was frozen or cut off.
 pub(crate) async fn verify(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
     let shards = tx.context.shard_count;
-    // The assertion costs no round trip, but cannot say what is wrong.
-    if tx.attempt > 0 && tx.connection.read_one::<(u16, bool)>(SELECT, values![]).await? != (shards, false) {
+    // The assertion below costs no round trip, but fails as an ordinary conflict. The retry finds out why.
+    if tx.attempt > 0 && load(&mut tx.connection).await? != Some((shards, false)) {
         return Err(sqlx::Error::Configuration("the number of shards has changed: restart this host".into()));
     }
-    tx.connection.write_expecting(ASSERT, values![shards], 0).await
+    tx.connection.buffer_expecting(query!(ASSERT, shards), 0);
+    Ok(())
 }

@@ -19,9 +19,7 @@ use forebay_core::model::ids::{HostId, MessageId};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::{ReadBatch, ReadResults};
-use crate::engine::values::values;
+use crate::engine::{ReadBatch, ReadResults, from_row, query};
 use crate::sharding::{Partitions, ShardId, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -41,17 +39,7 @@ pub struct ShardRow {
     pub last_seq: u64,
 }
 
-impl FromColumns for ShardRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            shard: columns.next()?,
-            owner: columns.next()?,
-            epoch: columns.next()?,
-            lease_until: columns.next()?,
-            last_seq: columns.next()?,
-        })
-    }
-}
+from_row!(ShardRow { shard, owner, epoch, lease_until, last_seq });
 
 /// Fencing token for shard ownership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,12 +65,7 @@ impl Store {
 
     /// Returns the shard that a stored message belongs to.
     pub async fn message_shard(&self, id: MessageId) -> Result<Option<ShardId>, StoreError> {
-        Ok(self
-            .reader()
-            .await?
-            .connection()
-            .read_optional("SELECT shard FROM message WHERE id = ?", values![id])
-            .await?)
+        self.query_optional(query!("SELECT shard FROM message WHERE id = :id", id)).await
     }
 
     /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
@@ -92,8 +75,7 @@ impl Store {
 
     /// Returns all shards, ordered by id.
     pub async fn shards(&self) -> Result<Vec<ShardRow>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().read_all(LOAD, values![]).await?)
+        self.query_all(query!(LOAD)).await
     }
 }
 
@@ -170,15 +152,16 @@ impl Ownership {
     }
 }
 
-const LOAD: &str = "SELECT id, owner, epoch, lease_until, last_seq FROM shard ORDER BY id";
+const LOAD: &str = "SELECT id AS shard, owner, epoch, lease_until, last_seq FROM shard ORDER BY id";
 
-const SET_OWNER: &str =
-    "UPDATE shard SET owner = ?, epoch = ?, lease_until = ? WHERE id = ? AND epoch = ? AND lease_until = ?";
+const SET_OWNER: &str = "
+    UPDATE shard SET owner = :owner, epoch = :epoch, lease_until = :until
+    WHERE id = :shard AND epoch = :old_epoch AND lease_until = :old_until";
 
-const ADVANCE: &str = "UPDATE shard SET last_seq = ? WHERE id = ? AND last_seq = ?";
+const ADVANCE: &str = "UPDATE shard SET last_seq = :last_seq WHERE id = :shard AND last_seq = :old_seq";
 
 /// Changes nothing, but orders the commit before any later acquisition.
-const FENCE: &str = "UPDATE shard SET epoch = epoch WHERE id = ? AND epoch = ? AND owner IS NOT NULL";
+const FENCE: &str = "UPDATE shard SET epoch = epoch WHERE id = :shard AND epoch = :epoch AND owner IS NOT NULL";
 
 /// A shard's row and its pending changes.
 struct StoredShard {
@@ -210,13 +193,18 @@ impl ShardSet {
         push: impl FnOnce(&mut ReadBatch) -> H,
     ) -> Result<(ReadResults, H), sqlx::Error> {
         let mut reads = ReadBatch::new(tx.connection.engine());
-        let rows = self.0.is_empty().then(|| reads.push_sql(LOAD, values![]));
+        let rows = self.0.is_empty().then(|| reads.add(query!(LOAD)));
         let handle = push(&mut reads);
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(rows) = rows {
-            for loaded in results.decode(rows, ShardRow::read)? {
-                let (ownership, last_seq) = (loaded.ownership(), loaded.last_seq);
-                self.0.insert(loaded.shard, StoredShard { loaded, ownership, last_seq, needs_fence: false });
+            for loaded in results.read::<ShardRow>(rows)? {
+                let stored = StoredShard {
+                    loaded,
+                    ownership: loaded.ownership(),
+                    last_seq: loaded.last_seq,
+                    needs_fence: false,
+                };
+                self.0.insert(loaded.shard, stored);
             }
         }
         Ok((results, handle))
@@ -253,20 +241,19 @@ impl ShardSet {
     }
 
     /// Buffers the changes and fences, in id order to avoid deadlocks.
-    pub(super) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    pub(super) fn save(self, tx: &mut Transaction<'_>) {
         let connection = &mut tx.connection;
         for (shard, StoredShard { loaded, ownership, last_seq, needs_fence }) in self.0 {
             if ownership != loaded.ownership() {
                 let Ownership { owner, epoch, until } = ownership;
-                let values = values![owner, epoch, until, shard, loaded.epoch, loaded.lease_until];
-                connection.write_expecting(SET_OWNER, values, 1).await?;
+                let ShardRow { epoch: old_epoch, lease_until: old_until, .. } = loaded;
+                connection.buffer_exact(query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until));
             } else if needs_fence && connection.engine().is_server() {
-                connection.write_expecting(FENCE, values![shard, loaded.epoch], 1).await?;
+                connection.buffer_exact(query!(FENCE, shard, epoch = loaded.epoch));
             }
             if last_seq != loaded.last_seq {
-                connection.write_expecting(ADVANCE, values![last_seq, shard, loaded.last_seq], 1).await?;
+                connection.buffer_exact(query!(ADVANCE, shard, last_seq, old_seq = loaded.last_seq));
             }
         }
-        Ok(())
     }
 }

@@ -6,10 +6,7 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::ShardId;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{from_row, query};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
@@ -37,20 +34,22 @@ pub struct ServiceWindow {
 }
 
 /// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
-static INSERT: Statement = Statement::insert(
-    "service_window (shard, started_at, ended_at, claims, gap_max_ms, tenant, destination)",
-    Conflict::Ignore("shard, started_at"),
-);
+const INSERT: &str = "
+    INSERT INTO service_window (shard, started_at, ended_at, claims, gap_max_ms, tenant, destination) VALUES {batch}
+    ON CONFLICT (shard, started_at) DO NOTHING";
 
-const PRUNE: &str = "DELETE FROM service_window WHERE shard = ? AND started_at < ?";
+const PRUNE: &str = "DELETE FROM service_window WHERE shard = :shard AND started_at < :before";
 
-const WORST: &str = "SELECT shard, started_at, ended_at, claims, gap_max_ms, tenant, destination FROM service_window \
-     WHERE ended_at >= ? ORDER BY gap_max_ms DESC, started_at DESC, shard {limit}";
+const WORST: &str = "
+    SELECT shard, started_at, ended_at, claims, gap_max_ms, tenant, destination FROM service_window
+    WHERE ended_at >= :since ORDER BY gap_max_ms DESC, started_at DESC, shard LIMIT :limit";
+
+from_row!(ServiceWindow { shard, started_at, ended_at, claims, gap_max_ms, tenant, destination });
 
 impl Store {
     /// Returns the windows that ended at or after `since`, longest service gap first.
     pub async fn service_windows(&self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
-        Ok(self.reader().await?.connection().read_all(WORST, values![since, rows_max]).await?)
+        self.query_all(query!(WORST, since, limit = rows_max)).await
     }
 
     /// Stores service windows, and deletes those of the same shards that are a week older.
@@ -62,20 +61,11 @@ impl Store {
 async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
     retain_existing(&mut tx.connection, &mut windows, |window| &window.tenant).await?;
     for window in &windows {
-        tx.connection.write(PRUNE, values![window.shard, window.started_at - RETENTION]).await?;
+        tx.connection.buffer(query!(PRUNE, shard = window.shard, before = window.started_at - RETENTION));
     }
-    INSERT
-        .write(&mut tx.connection, windows, |values, window| {
-            values.push(window.shard).push(window.started_at).push(window.ended_at).push(window.claims);
-            values.push(window.gap_max_ms).push(&window.tenant).push(&window.destination);
-        })
-        .await
-}
-
-impl FromColumns for ServiceWindow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (shard, started_at, ended_at, claims) = columns.next()?;
-        let (gap_max_ms, tenant, destination) = columns.next()?;
-        Ok(Self { shard, started_at, ended_at, claims, gap_max_ms, tenant, destination })
-    }
+    tx.connection.buffer(windows.into_iter().map(|window| {
+        let ServiceWindow { shard, started_at, ended_at, claims, gap_max_ms, ref tenant, ref destination } = window;
+        query!(INSERT, shard, started_at, ended_at, claims, gap_max_ms, tenant, destination)
+    }));
+    Ok(())
 }

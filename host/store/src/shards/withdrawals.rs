@@ -9,10 +9,7 @@ use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
 
 use super::ShardId;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -35,8 +32,7 @@ pub struct Withdrawal {
 impl Store {
     /// Returns all withdrawals, including expired ones that have not been deleted yet.
     pub async fn withdrawals(&self) -> Result<Vec<Withdrawal>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().read_all(SELECT_ALL, values![WITHDRAWALS_MAX]).await?)
+        self.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await
     }
 
     /// Excludes `host` from the placement of `shard` for `duration`.
@@ -50,48 +46,35 @@ impl Store {
     ) -> Result<(), StoreError> {
         let reason = failure::truncate_message(reason);
         self.write("withdraw", move |tx| {
-            let until = tx.time(now) + duration;
-            Box::pin(replace(tx, Withdrawal { shard, host, until, reason }))
+            let until_time = tx.time(now) + duration;
+            tx.connection.buffer(query!(UPSERT, shard, host, until_time, reason));
+            Box::pin(async { Ok(()) })
         })
         .await
     }
 }
 
-static INSERT: Statement = Statement::insert("shard_withdrawal (shard, host, until_time, reason)", Conflict::Fail);
+const UPSERT: &str = "
+    INSERT INTO shard_withdrawal (shard, host, until_time, reason) VALUES {batch}
+    ON CONFLICT (shard, host) DO UPDATE SET until_time = excluded.until_time, reason = excluded.reason";
 
-const SELECT_ALL: &str = "SELECT shard, host, until_time, reason FROM shard_withdrawal ORDER BY shard, host {limit}";
+const SELECT_ALL: &str = "
+    SELECT shard, host, until_time, reason FROM shard_withdrawal ORDER BY shard, host LIMIT :limit";
 
-const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = ? AND host = ?";
+const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = :shard AND host = :host";
 
-async fn replace(tx: &mut Transaction<'_>, withdrawal: Withdrawal) -> Result<(), sqlx::Error> {
-    delete(tx, withdrawal.shard, withdrawal.host).await?;
-    INSERT
-        .write(&mut tx.connection, vec![withdrawal], |values, withdrawal| {
-            values.push(withdrawal.shard).push(withdrawal.host).push(withdrawal.until).push(withdrawal.reason);
-        })
-        .await
-}
+from_row!(|row| Withdrawal { shard, host, until: row.get("until_time")?, reason });
 
 /// Returns the withdrawals in effect at `now` and deletes the expired ones.
 pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, HostId)>, sqlx::Error> {
-    let rows = tx.connection.read_all(SELECT_ALL, values![WITHDRAWALS_MAX]).await?;
+    let rows = tx.connection.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await?;
     let mut current = Vec::with_capacity(rows.len());
     for Withdrawal { shard, host, until, .. } in rows {
         if until > now {
             current.push((shard, host));
         } else {
-            delete(tx, shard, host).await?;
+            tx.connection.buffer(query!(DELETE, shard, host));
         }
     }
     Ok(current)
-}
-
-async fn delete(tx: &mut Transaction<'_>, shard: ShardId, host: HostId) -> Result<(), sqlx::Error> {
-    tx.connection.write(DELETE, values![shard, host]).await
-}
-
-impl FromColumns for Withdrawal {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { shard: columns.next()?, host: columns.next()?, until: columns.next()?, reason: columns.next()? })
-    }
 }

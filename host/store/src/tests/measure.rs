@@ -150,7 +150,7 @@ impl Fixture {
                 let select_cost = meter.lap(tx).await;
                 let removed = retention::apply(tx, request.unwrap()).await.unwrap();
                 assert!(removed.events + removed.messages >= 32, "{removed:?}");
-                tx.write_counters().await.unwrap();
+                tx.write_counters();
                 [select_cost, meter.lap(tx).await]
             });
             let sample = sample.await;
@@ -255,7 +255,7 @@ impl Fixture {
         let request = ClaimRequest { classes, ..self.claim_request(rows_max) };
         let items = claiming::apply(tx, vec![request]).await.unwrap().remove(0).unwrap();
         assert_eq!(items.len(), usize::try_from(rows_max).unwrap());
-        tx.write_counters().await.unwrap();
+        tx.write_counters();
         tx.work_changed = false;
         items
     }
@@ -264,6 +264,6 @@ impl Fixture {
         let finishes = items.iter().map(|item| Attempt::first(self.finish_request(item, done(vec![])))).collect();
         let (finished, _) = finalize::finish(tx, finishes).await.unwrap();
         assert!(finished.iter().all(|finished| matches!(finished, Ok(Attempted::Done(FinishOutcome::Applied)))));
-        tx.write_counters().await.unwrap();
+        tx.write_counters();
     }
 }

@@ -19,7 +19,7 @@ async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
 }
 
 async fn commit(mut tx: Transaction<'_>) {
-    tx.write_counters().await.unwrap();
+    tx.write_counters();
     tx.connection.commit().await.unwrap();
 }
 

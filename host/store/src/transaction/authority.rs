@@ -5,25 +5,12 @@ use std::collections::HashSet;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::sorted;
-use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement};
-use crate::engine::values::Values;
+use crate::engine::{Connection, Engine, ReadBatch, ReadHandle, ReadResults, columns, query, sorted};
 use crate::error::StoreError;
 
-static TENANTS: Statement = Statement::select(
-    "(name)",
-    "SELECT tenant.name FROM requested {join} tenant ON tenant.name = requested.name \
-     AND tenant.deleted_at IS NULL",
-);
+const TENANTS: &str = "SELECT name FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
 
-static GENERATIONS: Statement = Statement::select(
-    "(pack, number)",
-    "SELECT generation.pack, generation.number FROM requested \
-     {join} generation ON generation.pack = requested.pack AND generation.number = requested.number",
-);
+const GENERATIONS: &str = "SELECT pack, number FROM {batch} {join} generation ON pack = :pack AND number = :number";
 
 /// Tenants and generations known to exist.
 ///
@@ -62,11 +49,11 @@ impl Authority {
             self.tenants.clear();
         }
         let unknown = tenants.filter(|tenant| !self.tenants.contains(*tenant)).collect();
-        reads.push(&TENANTS, sorted(unknown), Values::bind_one)
+        reads.add(sorted(unknown).into_iter().map(|name| query!(TENANTS, name)))
     }
 
     pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), sqlx::Error> {
-        self.tenants.extend(results.decode(handle, TenantName::read)?);
+        self.tenants.extend(results.read::<TenantName>(handle)?);
         Ok(())
     }
 
@@ -89,16 +76,13 @@ impl Authority {
         generations: HashSet<(PackName, GenerationNumber)>,
     ) -> Result<Self, sqlx::Error> {
         let mut reads = ReadBatch::new(connection.engine());
-        let tenants = reads.push(&TENANTS, sorted(tenants), |values, name| {
-            values.push(&name);
-        });
-        let generations = reads.push(&GENERATIONS, sorted(generations), |values, (pack, number)| {
-            values.push(&pack).push(number);
-        });
+        let tenants = reads.add(sorted(tenants).iter().map(|name| query!(TENANTS, name)));
+        let generations =
+            reads.add(sorted(generations).iter().map(|&(ref pack, number)| query!(GENERATIONS, pack, number)));
         let results = reads.fetch(connection).await?;
         Ok(Self {
-            tenants: results.decode(tenants, FromColumns::read)?.into_iter().collect(),
-            generations: results.decode(generations, FromColumns::read)?.into_iter().collect(),
+            tenants: results.read(tenants)?.into_iter().collect(),
+            generations: results.read_with(generations, columns!(pack, number))?.into_iter().collect(),
         })
     }
 
@@ -116,7 +100,7 @@ impl Authority {
     }
 }
 
-/// Drops the rows whose tenant was deleted, for writes that can trail their cause by any length of time.
+/// Drops the rows whose tenant was deleted, for writes that may happen long after the tenant was last checked.
 pub(crate) async fn retain_existing<T>(
     connection: &mut Connection<'_>,
     rows: &mut Vec<T>,

@@ -3,31 +3,23 @@
 //! The messages of flows are not counted. They cannot be refused, so one tenant's webhooks could otherwise block the
 //! sends of all others.
 
+use crate::engine::{Connection, ReadBatch, ReadHandle, ReadResults, columns, query, sorted};
 use std::collections::BTreeMap;
 
 use forebay_core::model::names::TenantName;
-
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::{ReadBatch, ReadHandle, ReadResults, Statement, sorted};
-use crate::engine::values::Values;
 
 /// Key of the count over all tenants.
 const TOTAL: &str = "";
 /// Rows per tenant. The number is fixed, because there can be too many tenants to fold their stripes at startup.
 const STRIPES: i64 = 32;
-/// A tenant may hold this multiple of what remains free, as in intake's budget.
+/// A tenant's count may reach this multiple of the capacity that is still free. Intake's budget has the same rule.
 const HELD_PER_FREE_MAX: i64 = 3;
 
-static SELECT: Statement = Statement::select(
-    "(name)",
-    "SELECT send_counter.tenant, send_counter.count FROM requested \
-     {join} send_counter ON send_counter.tenant = requested.name",
-);
+const SELECT: &str = "SELECT tenant, count FROM {batch} {join} send_counter ON tenant = :tenant";
 
-pub(crate) static COUNT_SENT: Statement =
-    Statement::insert("send_counter (tenant, stripe, count)", Conflict::Add("tenant, stripe", "count"));
+pub(crate) const COUNT_SENT: &str = "
+    INSERT INTO send_counter (tenant, stripe, count) VALUES {batch}
+    ON CONFLICT (tenant, stripe) DO UPDATE SET count = send_counter.count + excluded.count";
 
 /// The counts of some tenants and the total, or a transaction's changes to them.
 #[derive(Default)]
@@ -36,12 +28,13 @@ pub(crate) struct SendBacklog(BTreeMap<String, i64>);
 impl SendBacklog {
     /// Adds the query for `tenants` to `reads`. Pass its results to [`Self::receive`].
     pub(crate) fn look_up<'a>(reads: &mut ReadBatch, tenants: impl Iterator<Item = &'a TenantName>) -> ReadHandle {
-        reads.push(&SELECT, sorted(tenants.map(TenantName::as_str).chain([TOTAL]).collect()), Values::bind_one)
+        let keys = sorted(tenants.map(TenantName::as_str).chain([TOTAL]).collect());
+        reads.add(keys.into_iter().map(|tenant| query!(SELECT, tenant)))
     }
 
     pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
         let mut counts = BTreeMap::new();
-        for (key, count) in results.decode(handle, <(String, i64)>::read)? {
+        for (key, count) in results.read_with::<(String, i64)>(handle, columns!(tenant, count))? {
             *counts.entry(key).or_default() += count;
         }
         Ok(Self(counts))
@@ -60,10 +53,8 @@ impl SendBacklog {
     }
 
     /// Adds these changes to the stored counts, in key order so that writers cannot deadlock.
-    pub(crate) async fn write(self, connection: &mut Connection<'_>, stripe: i64) -> Result<(), sqlx::Error> {
-        let bind = |values: &mut Values, (key, delta): (String, i64)| {
-            values.push(key).push(stripe % STRIPES).push(delta);
-        };
-        COUNT_SENT.write(connection, self.0.into_iter().collect(), bind).await
+    pub(crate) fn write(self, connection: &mut Connection<'_>, stripe: i64) {
+        let stripe = stripe % STRIPES;
+        connection.buffer(self.0.into_iter().map(|(tenant, count)| query!(COUNT_SENT, tenant, stripe, count)));
     }
 }

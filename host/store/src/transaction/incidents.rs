@@ -1,17 +1,13 @@
 //! Counts incidents in the transaction that causes them. The crate's `incidents` module reports them.
 
+use crate::engine::row::Column;
+use crate::engine::{Connection, columns, corrupt, from_row, query};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 use strum::{EnumString, IntoStaticStr};
-
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
-use crate::engine::row::{Column, Columns, FromColumns, corrupt};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
 
 /// Kind of problem. Converts to the type of its operational event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, EnumString)]
@@ -65,16 +61,17 @@ pub struct Occurrences {
     pub example: Option<String>,
 }
 
-const COLUMNS: &str = "incident (kind, tenant, subject, count, since, example, quiet_until)";
-const KEY: &str = "tenant, kind, subject";
-static ADD: Statement = Statement::insert(COLUMNS, Conflict::Add(KEY, "count"));
-static RAISE: Statement = Statement::insert(COLUMNS, Conflict::Ignore(KEY));
-static RECIPIENTS: Statement = Statement::select(
-    "(id)",
-    "SELECT message.id, message.tenant, message.destination FROM requested {join} message ON message.id = requested.id",
-);
+const ADD: &str = "
+    INSERT INTO incident (kind, tenant, subject, count, since, example, quiet_until) VALUES {batch}
+    ON CONFLICT (tenant, kind, subject) DO UPDATE SET count = incident.count + excluded.count";
 
-const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND quiet_until <= ?";
+const RAISE: &str = "
+    INSERT INTO incident (kind, tenant, subject, count, since, quiet_until) VALUES {batch}
+    ON CONFLICT (tenant, kind, subject) DO NOTHING";
+
+const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND quiet_until <= :now";
+
+const RECIPIENTS: &str = "SELECT id, tenant, destination FROM {batch} {join} message ON id = :id";
 
 /// A transaction's changes to the counts. Like counter deltas, they are written in key order just before the commit.
 #[derive(Default)]
@@ -95,12 +92,8 @@ impl IncidentDeltas {
         connection: &mut Connection<'_>,
         failed: HashMap<MessageId, (IncidentKind, Timestamp)>,
     ) -> Result<(), sqlx::Error> {
-        if failed.is_empty() {
-            return Ok(());
-        }
-        let ids = failed.keys().copied().collect();
-        let rows: Vec<(MessageId, String, String)> =
-            RECIPIENTS.fetch(connection, ids, Values::bind_one, FromColumns::read).await?;
+        let rows = connection.query(failed.keys().map(|&id| query!(RECIPIENTS, id))).await?;
+        let rows: Vec<(MessageId, String, String)> = rows.all(columns!(id, tenant, destination))?;
         for (id, tenant, subject) in rows {
             let (kind, at) = failed[&id];
             self.count(IncidentKey { kind, tenant, subject }, id, at);
@@ -120,31 +113,21 @@ impl IncidentDeltas {
         self.deltas.entry(key).and_modify(|total| total.count += delta.count).or_insert(delta);
     }
 
-    pub(crate) async fn write(self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
-        let rows = self.deltas.into_iter().collect();
-        ADD.write(connection, rows, |values, row| bind(values, row, Timestamp::default())).await?;
-        match self.reported_at {
-            Some(now) => connection.write(PRUNE, values![now]).await,
-            None => Ok(()),
-        }
+    pub(crate) fn write(self, connection: &mut Connection<'_>) {
+        connection.buffer(self.deltas.into_iter().map(|(key, Occurrences { count, since, example })| {
+            let IncidentKey { kind, tenant, subject } = key;
+            query!(ADD, kind = <&str>::from(kind), tenant, subject, count, since, example, quiet_until = 0_i64)
+        }));
+        connection.buffer(self.reported_at.map(|now| query!(PRUNE, now)));
     }
 }
 
 /// Records conditions that have no row yet. Their rows stay until they are reported and `quiet_until` has passed.
-pub(crate) async fn raise(
-    connection: &mut Connection<'_>,
-    keys: Vec<IncidentKey>,
-    now: Timestamp,
-    quiet_until: Timestamp,
-) -> Result<(), sqlx::Error> {
-    connection.write(PRUNE, values![now]).await?;
-    let once = Occurrences { count: 1, since: now, example: None };
-    RAISE.write(connection, keys, |values, key| bind(values, (key, once.clone()), quiet_until)).await
-}
-
-fn bind(values: &mut Values, (key, occurrences): (IncidentKey, Occurrences), quiet_until: Timestamp) {
-    values.push(<&str>::from(key.kind)).push(key.tenant).push(key.subject);
-    values.push(occurrences.count).push(occurrences.since).push(occurrences.example).push(quiet_until);
+pub(crate) fn raise(connection: &mut Connection<'_>, keys: Vec<IncidentKey>, now: Timestamp, quiet_until: Timestamp) {
+    connection.buffer(query!(PRUNE, now));
+    connection.buffer(keys.into_iter().map(|IncidentKey { kind, tenant, subject }| {
+        query!(RAISE, kind = <&str>::from(kind), tenant, subject, count = 1_i64, since = now, quiet_until)
+    }));
 }
 
 impl Column for IncidentKind {
@@ -155,14 +138,5 @@ impl Column for IncidentKind {
     }
 }
 
-impl FromColumns for IncidentKey {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { kind: columns.next()?, tenant: columns.next()?, subject: columns.next()? })
-    }
-}
-
-impl FromColumns for Occurrences {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { count: columns.next()?, since: columns.next()?, example: columns.next()? })
-    }
-}
+from_row!(IncidentKey { kind, tenant, subject });
+from_row!(Occurrences { count, since, example });

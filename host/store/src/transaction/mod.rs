@@ -21,12 +21,9 @@ use self::backlog::SendBacklog;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
-use crate::engine::statement::Statement;
-use crate::engine::values::Values;
+use crate::engine::{Connection, from_row, query};
 use crate::error::StoreError;
 use crate::sharding::Partitions;
 
@@ -52,21 +49,7 @@ pub(crate) struct Scope {
     pub(crate) generation: GenerationNumber,
 }
 
-impl Scope {
-    /// Returns the pack, work type and generation as bind parameters.
-    pub(crate) fn values(&self) -> Values {
-        let mut values = Values::default();
-        self.bind(&mut values);
-        values
-    }
-
-    /// Appends the pack, work type and generation to `values`.
-    pub(crate) fn bind(&self, values: &mut Values) {
-        values.push(&self.pack).push(self.work_type).push(self.generation);
-    }
-}
-
-crate::engine::from_row!(Scope { pack, work_type, generation });
+from_row!(Scope { pack, work_type, generation });
 
 impl FromColumns for Scope {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
@@ -96,7 +79,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) sent_messages: Vec<EmittedMessage>,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
-    /// Whether a destination changed.
+    /// Whether a resource changed.
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
@@ -106,13 +89,14 @@ pub(crate) struct Transaction<'c> {
     messages: BTreeMap<MessageState, i64>,
 }
 
-pub(crate) static COUNT_WORK_ITEMS: Statement = Statement::insert(
-    "work_item_counter (pack, work_type, generation, state, stripe, count)",
-    Conflict::Add("pack, work_type, generation, state, stripe", "count"),
-);
+pub(crate) const COUNT_WORK_ITEMS: &str = "
+    INSERT INTO work_item_counter (pack, work_type, generation, state, stripe, count) VALUES {batch}
+    ON CONFLICT (pack, work_type, generation, state, stripe)
+    DO UPDATE SET count = work_item_counter.count + excluded.count";
 
-pub(crate) static COUNT_MESSAGES: Statement =
-    Statement::insert("message_counter (state, stripe, count)", Conflict::Add("state, stripe", "count"));
+pub(crate) const COUNT_MESSAGES: &str = "
+    INSERT INTO message_counter (state, stripe, count) VALUES {batch}
+    ON CONFLICT (state, stripe) DO UPDATE SET count = message_counter.count + excluded.count";
 
 impl<'c> Transaction<'c> {
     pub(crate) fn new(connection: Connection<'c>, sequences: Sequences, context: TxContext, attempt: u32) -> Self {
@@ -136,7 +120,7 @@ impl<'c> Transaction<'c> {
         }
     }
 
-    /// Returns the time for leases and turns. Prefers the database's clock over the caller's `now`, so that a host with
+    /// Returns the time for leases and sort keys. Prefers the database's clock over the caller's `now`, so that a host with
     /// a skewed clock cannot steal a lease.
     ///
     /// # Panics
@@ -188,23 +172,16 @@ impl<'c> Transaction<'c> {
     }
 
     /// Writes the accumulated counter deltas. Called once, at the end of the transaction.
-    pub(crate) async fn write_counters(&mut self) -> Result<(), sqlx::Error> {
-        std::mem::take(&mut self.incidents).write(&mut self.connection).await?;
+    pub(crate) fn write_counters(&mut self) {
+        std::mem::take(&mut self.incidents).write(&mut self.connection);
         let stripe = self.context.stripe;
-        let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, delta)| *delta != 0).collect();
-        COUNT_WORK_ITEMS
-            .write(&mut self.connection, work_items, |values, ((scope, state), delta)| {
-                scope.bind(values);
-                values.push(state).push(stripe).push(delta);
-            })
-            .await?;
-        let messages = std::mem::take(&mut self.messages).into_iter().filter(|(_, delta)| *delta != 0).collect();
-        COUNT_MESSAGES
-            .write(&mut self.connection, messages, |values, (state, delta)| {
-                values.push(state).push(stripe).push(delta);
-            })
-            .await?;
-        std::mem::take(&mut self.send_backlog).write(&mut self.connection, stripe).await
+        let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, count)| *count != 0);
+        self.connection.buffer(work_items.map(|((Scope { pack, work_type, generation }, state), count)| {
+            query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, stripe, count)
+        }));
+        let messages = std::mem::take(&mut self.messages).into_iter().filter(|(_, count)| *count != 0);
+        self.connection.buffer(messages.map(|(state, count)| query!(COUNT_MESSAGES, state, stripe, count)));
+        std::mem::take(&mut self.send_backlog).write(&mut self.connection, stripe);
     }
 }
 

@@ -266,7 +266,7 @@ impl Plan {
     async fn store(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
         store_work_items(tx, Lanes::default(), self.children).await?;
-        journal::inherit(tx, self.inherited).await?;
+        journal::inherit(tx, self.inherited);
         finalize::leave_lanes(tx, self.dead_heads).await
     }
 }

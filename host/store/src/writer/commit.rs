@@ -195,7 +195,8 @@ impl Task {
         committing: &AtomicBool,
     ) -> Result<Changes, AttemptError> {
         let TaskDeps { shard_count, lease_clock, .. } = self.deps;
-        let (stripe, partitions) = (self.stripe, self.deps.partitions.borrow().clone());
+        let stripe = self.stripe;
+        let partitions = self.deps.partitions.borrow().clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
         if let Some(durability) = &self.durability {

@@ -42,10 +42,14 @@ impl Connector {
                 let isolation =
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
                 let database = Database::Server(server.connect(isolation).await?);
-                // This may be a new primary. Readers that stayed on the former one would miss what is written here.
+                // This may be a new primary. Read connections that stayed on the former one would miss what is written here.
                 readers.reconnect();
-                let (sequences, reserves_ordinals) = (sequences.clone(), class.needs_ordinals());
-                Ok(WriterConnection { database, sequences, reserves_ordinals, authority: Authority::default() })
+                Ok(WriterConnection {
+                    database,
+                    sequences: sequences.clone(),
+                    reserves_ordinals: class.needs_ordinals(),
+                    authority: Authority::default(),
+                })
             }
         }
     }

@@ -46,15 +46,14 @@ pub(crate) struct Notifiers {
     pub(crate) feeds: Arc<[broadcast::Sender<FeedUpdate>]>,
     /// Signalled when a gate has changed.
     pub(crate) gates: watch::Sender<u64>,
-    /// Signalled when a destination has changed.
+    /// Signalled when a resource has changed.
     pub(crate) resources: watch::Sender<u64>,
 }
 
 impl Notifiers {
     pub(crate) fn new(shards: u16) -> Self {
-        let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
         let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
-        Self { work, feeds, gates, resources }
+        Self { work: watch::Sender::new(0), feeds, gates: watch::Sender::new(0), resources: watch::Sender::new(0) }
     }
 
     /// Returns `true` if the shard's feed has a subscriber.
@@ -143,10 +142,10 @@ struct Progress {
     error: Option<StoreError>,
 }
 
-/// Cloneable handle that lets readers wait until the data they have seen is durable.
+/// Cloneable handle that lets a read wait until the data it has seen is durable.
 #[derive(Clone)]
 pub(crate) struct SyncBarrier {
-    /// Number of the last transaction that may be visible to readers.
+    /// Number of the last transaction that may be visible to reads.
     visible: Arc<AtomicU64>,
     progress: watch::Receiver<Progress>,
 }
@@ -183,7 +182,7 @@ impl Durability {
         let (progress, progress_rx) = watch::channel(Progress { completed: 0, error: None });
         let (stopped_tx, stopped) = oneshot::channel();
         describe_histogram!(SYNC_SECONDS, Unit::Seconds, "Duration of syncs of the SQLite WAL");
-        let worker = SyncWorker {
+        let thread = SyncThread {
             notifiers,
             clock,
             sync_seconds: histogram!(SYNC_SECONDS),
@@ -193,7 +192,7 @@ impl Durability {
             faults,
         };
         spawn_thread("store-sync", async move {
-            worker.run(receiver).await;
+            thread.run(receiver).await;
             // The receiver may have been dropped.
             let _ = stopped_tx.send(());
         })?;
@@ -229,7 +228,7 @@ impl Durability {
 }
 
 /// State of the sync thread.
-struct SyncWorker {
+struct SyncThread {
     notifiers: Notifiers,
     clock: Arc<dyn Clock>,
     sync_seconds: Histogram,
@@ -240,7 +239,7 @@ struct SyncWorker {
     faults: FaultInjector,
 }
 
-impl SyncWorker {
+impl SyncThread {
     async fn run(mut self, mut receiver: mpsc::Receiver<Completion>) {
         let mut batch = Vec::with_capacity(UNSYNCED_MAX);
         while receiver.recv_many(&mut batch, UNSYNCED_MAX).await > 0 {

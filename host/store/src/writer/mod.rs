@@ -214,7 +214,7 @@ impl Writer {
         result
     }
 
-    /// Waits until every commit that readers may have seen is durable.
+    /// Waits until every commit that a read may have seen is durable.
     pub(super) async fn wait_durable(&self) -> Result<(), StoreError> {
         match &self.barrier {
             Some(barrier) => barrier.wait().await,

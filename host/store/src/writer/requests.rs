@@ -254,8 +254,9 @@ impl Batches {
         self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
-        shards.save(tx).await?;
-        tx.write_counters().await
+        shards.save(tx);
+        tx.write_counters();
+        Ok(())
     }
 
     async fn apply_to_shards(

@@ -34,8 +34,8 @@ use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::sharding::Partitions;
 
-/// Time after which a commit lets another task of its class start the next group. Until then that group grows, so a
-/// fast database gets few large transactions and a distant one gets overlapping ones.
+/// How long the other tasks of a class wait for a commit before one of them starts the next group. Requests accumulate
+/// meanwhile, so a fast database gets few large transactions, while a distant one gets several at a time.
 const OVERLAP_AFTER: Duration = Duration::from_millis(5);
 
 /// Period after a failed connection attempt during which requests fail without reconnecting.
@@ -103,7 +103,8 @@ impl Task {
             let mut inbox = inbox.lock().await;
             let Some(group) = collect(&mut inbox, &mut closing).await else { break };
             if let Some(checkpointer) = &mut checkpointer {
-                let (rows, body_bytes) = (group.rows(), group.body_bytes());
+                let rows = group.rows();
+                let body_bytes = group.body_bytes();
                 if checkpointer.take_restart() {
                     self.restart_wal().await;
                 }

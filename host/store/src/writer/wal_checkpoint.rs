@@ -106,7 +106,7 @@ async fn checkpoint(connection: &mut SqliteConnection, statement: &'static str) 
     Ok(WalStatus { frames: row.try_get(1)?, copied: row.try_get(2)? })
 }
 
-/// Copies the remaining frames on the writer's connection. The next transaction restarts the WAL unless a reader is
+/// Copies the remaining frames on the writer's connection. The next transaction restarts the WAL unless a read is
 /// still using it.
 pub(crate) async fn finish(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     checkpoint(connection, "PRAGMA wal_checkpoint(PASSIVE)").await.map(|_| ())

@@ -102,7 +102,7 @@ async fn resource_deltas_contain_only_changes() {
     assert_eq!(since(9).await, (5, "ca".into(), None), "a follower that is ahead starts over");
 
     let mut raw = RawConnection::open(&fixture).await;
-    raw.execute("UPDATE resource_head SET version = 100000").await;
+    raw.execute("UPDATE mark SET value = 100000 WHERE name = 'resources'").await;
     change(&fixture, "a", ResourceOp::Purge, None).await;
     assert_eq!(raw.count("SELECT count(*) FROM resource_purge").await, 1);
     assert_eq!(since(100_000).await, (100_001, String::new(), Some(vec![1])));

@@ -13,8 +13,8 @@ use super::*;
 use crate::engine::values::Values;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
-const HOST_TABLES: &str = "audit_entry claim_budget component_chunk coverage_mark cutover gate_head generation \
-    incident_report message_counter host pack resource_head resource_purge scheduler_lease schema_migration sequence shard \
+const HOST_TABLES: &str = "audit_entry claim_budget component_chunk cutover generation host mark \
+    message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
     shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter";
 
 /// Returns the row count of every table in the schema, except for the host's.

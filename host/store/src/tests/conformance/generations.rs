@@ -1,11 +1,11 @@
 //! Installing, activating and draining pack generations.
 
-use crate::packs::install::{Chunk, store_chunk};
 use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
 
 use super::rollout::patterned_bytes;
 use super::*;
+use crate::engine::query;
 
 const FIRST: GenerationNumber = GenerationNumber(1);
 const SECOND: GenerationNumber = GenerationNumber(2);
@@ -179,12 +179,10 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
 #[tokio::test]
 async fn orphaned_chunks_are_removed_after_grace_period() {
     let fixture = start().await;
-    let orphan = Chunk { digest: [9; 32], position: 0, bytes: patterned_bytes(10), now: fixture.now() };
-    fixture.store.write("test", move |tx| Box::pin(store_chunk(tx, orphan))).await.unwrap();
+    fixture.store.store_component([9; 32], &patterned_bytes(10), fixture.now()).await.unwrap();
     let orphans = async || {
-        let mut reader = fixture.store.reader().await.unwrap();
-        let sql = "SELECT count(*) FROM component_chunk WHERE digest = ?";
-        reader.connection().read_one::<i64>(sql, values![[9_u8; 32]]).await.unwrap()
+        let count = query!("SELECT count(*) FROM component_chunk WHERE digest = :digest", digest = [9_u8; 32]);
+        fixture.store.query_optional::<i64>(count).await.unwrap().unwrap()
     };
     fixture.stage(2, patterned_bytes(10)).await;
     assert_eq!(orphans().await, 1, "an installation may still be in progress");

@@ -89,22 +89,23 @@ async fn coverage_scan_detects_gap_and_repair() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn coverage_scan_resumes_from_mark() {
+    const MARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
     let fixture = start().await;
     for webhook in 0..11 {
         let events = (0..1_000).map(|n| fixture.event(&format!("d-{webhook}-{n}"), None, "x")).collect();
         fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
-    assert_eq!(raw.count("SELECT count(*) FROM coverage_mark").await, 0);
+    assert_eq!(raw.count(MARK).await, 0);
     let progress = scan(&fixture, CoverageScan::default()).await;
     assert!(progress.is_complete(), "{progress:?}");
-    let mark = raw.count("SELECT ordinal FROM coverage_mark").await;
+    let mark = raw.count(MARK).await;
     assert!(mark > 10_000, "{mark}");
     // Uncover an Event below the mark. A new scan misses it at first, until the rolling rescan reaches it.
     raw
         .execute("DELETE FROM work_item WHERE ordinal = (SELECT ordinal FROM (SELECT max(ordinal) AS ordinal FROM work_item) AS last)")
         .await;
-    raw.execute(&format!("UPDATE coverage_mark SET ordinal = {}", mark + 10)).await;
+    raw.execute(&format!("UPDATE mark SET value = {} WHERE name = 'coverage'", mark + 10)).await;
     let mut progress = scan(&fixture, CoverageScan::default()).await;
     let mut scans = 1;
     while progress.gap(&pack()).is_none() {

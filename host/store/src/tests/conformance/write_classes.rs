@@ -117,7 +117,7 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
 
     fixture.advance(2 * LEASE);
     super::publishing::acquire(&fixture, lease.shard.0).await;
-    shards.save(&mut tx).await.unwrap();
+    shards.save(&mut tx);
     assert!(matches!(tx.connection.commit().await, Err(CommitError::BeforeCommit(_))));
 }
 
