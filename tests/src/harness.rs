@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_platform::env::Env;
 use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;
@@ -121,7 +121,7 @@ impl Harness {
     }
 
     async fn has_no_due_messages(&self) -> anyhow::Result<bool> {
-        let now = wire::rfc3339(Env::system().now());
+        let now = Env::system().now().to_string();
         let scheduled = self.admin().scheduled_messages().await?;
         // RFC 3339 timestamps in UTC sort lexicographically.
         Ok(scheduled.iter().all(|message| message["due_at"].as_str().is_some_and(|due_at| due_at > now.as_str())))

@@ -28,6 +28,7 @@ macro_rules! text_form {
 }
 
 /// Gives each variant of a fieldless enum its snake-case name in text, JSON and the OpenAPI document.
+#[macro_export]
 macro_rules! named_enum {
     ($(#[$($attribute:tt)*])* pub enum $name:ident $variants:tt) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,7 +52,7 @@ macro_rules! named_enum {
     };
 }
 
-pub(crate) use {named_enum, text_form};
+pub(crate) use text_form;
 
 /// Starts the schema of a string.
 pub(crate) fn string_schema() -> ObjectBuilder {

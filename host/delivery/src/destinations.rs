@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use forebay_api::{DestinationOrigin, DestinationStatus, MissingSecret};
 use forebay_core::health::{self, Finding};
 use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
@@ -394,3 +395,31 @@ fn duplicate_warning(name: &DestinationName) -> Finding {
 
 #[cfg(test)]
 mod tests;
+
+impl From<DestinationEntry> for DestinationStatus {
+    fn from(
+        DestinationEntry { name, destination, configured, stored, error, secret_errors }: DestinationEntry,
+    ) -> Self {
+        let is_set = stored.as_ref().map(|row| !row.removed);
+        let overridden = (configured && is_set == Some(true))
+            .then(|| "also set through the API, but this host's configuration file takes precedence".to_owned());
+        Self {
+            name,
+            origin: match (configured, is_set) {
+                (true, _) => DestinationOrigin::Configuration,
+                (false, Some(false)) => DestinationOrigin::Removed,
+                (false, _) => DestinationOrigin::Set,
+            },
+            version: stored.as_ref().map(|row| row.version),
+            settings: destination.as_ref().map(Into::into),
+            error: error.or(overridden),
+            missing_secrets: secret_errors
+                .into_iter()
+                .map(|(tenant, reason)| MissingSecret { tenant, reason })
+                .collect(),
+            pending: None,
+            created_at: stored.as_ref().map(|row| row.created_at),
+            changed_at: stored.as_ref().map(|row| row.changed_at),
+        }
+    }
+}

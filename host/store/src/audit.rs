@@ -2,37 +2,16 @@
 
 use std::time::Duration;
 
+use forebay_api::AuditEntry;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
+use serde_json::Value;
 
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{from_row, query};
 use crate::query::scan::{Conditions, Index, KeyKind, Scan};
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
-
-/// A request to change something.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AuditEntry {
-    /// Identity, created from `at`.
-    pub id: AuditId,
-    /// Time of the request.
-    pub at: Timestamp,
-    /// Name of the caller.
-    pub actor: String,
-    /// IP address of the peer.
-    pub address: String,
-    /// ID of the API operation.
-    pub operation: String,
-    /// Request path, without the query.
-    pub path: String,
-    /// Tenant that the request concerns, if any.
-    pub tenant: Option<TenantName>,
-    /// Parameters and body fields, as JSON.
-    pub details: String,
-    /// HTTP status of the response, once it is known.
-    pub status: Option<u16>,
-}
 
 /// Filter for [`Store::list_audit`].
 #[derive(Debug, Clone, Default)]
@@ -70,6 +49,7 @@ impl Store {
     /// Inserts an entry, or updates its path, details and status.
     pub async fn save_audit(&self, entry: AuditEntry) -> Result<(), StoreError> {
         let AuditEntry { id, at, actor, address, operation, path, tenant, details, status } = entry;
+        let details = Value::Object(details).to_string();
         let save = query!(
             SAVE,
             id,
@@ -122,7 +102,8 @@ fn first_id_at(time: Timestamp) -> AuditId {
 impl FromColumns for AuditEntry {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (id, at, actor, address) = columns.next()?;
-        let (operation, path, tenant, details) = columns.next()?;
+        let (operation, path, tenant, details): (_, _, _, String) = columns.next()?;
+        let details = serde_json::from_str(&details).unwrap_or_default();
         Ok(Self { id, at, actor, address, operation, path, tenant, details, status: columns.next()? })
     }
 }
@@ -135,6 +116,6 @@ from_row!(|row| AuditEntry {
     operation,
     path,
     tenant,
-    details,
+    details: serde_json::from_str(&row.get::<String>("details")?).unwrap_or_default(),
     status
 });

@@ -47,10 +47,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use audit::{AuditEntry, AuditFilter};
-pub use compat::{
-    CutoverStatus, LegacyAction, LegacyEvent, LegacyLease, LegacyOutcome, LegacyScan, LegacySummary, SchedulerLease,
-};
+pub use audit::AuditFilter;
+pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
 pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
 pub use engine::readers::PoolWaits;
@@ -58,8 +56,6 @@ pub use engine::schema::{check_unlocked, is_missing};
 pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
 pub use error::StoreError;
-pub use flows::state::StateSummary;
-pub use flows::summary::StepSummary;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
 use futures_util::future::BoxFuture;
@@ -72,7 +68,7 @@ pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, ins
 pub use maintenance::readiness::CoverageScan;
 pub use maintenance::resize::resize_shards;
 pub use messages::feed::FeedPage;
-pub use messages::send::{SendItem, SendOutcome, SendRequest, SentItem};
+pub use messages::send::{SendItem, SendOutcome, SendRequest};
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
@@ -82,11 +78,8 @@ pub use packs::{
     ServingGeneration,
 };
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
-pub use query::inspect::{
-    ActionDetail, EventDetail, EventSummary, MessageDetail, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest,
-    ProjectionStatus, WorkItemDetail,
-};
-pub use query::live::{CheapStats, ClaimableCounts, ExactStats};
+pub use query::inspect::{EventDetail, MessageDetail, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
+pub use query::live::{CheapStats, ExactStats};
 pub use query::owners::RowId;
 pub use query::peek::{ClaimStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem, QueuePreview};
 pub use query::queue_mark::QueueMark;
@@ -94,20 +87,14 @@ pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::Stats;
 pub use rate_limits::RateReservation;
 pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
-pub use retention::erasure::ErasureProgress;
-pub use retention::{
-    CategoryStats, DeletedRows, EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor,
-    RetentionStats,
-};
+pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
 pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
-pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX, PendingCount};
-pub use shards::gates::{GateChange, GateOrigin, GateRow};
+pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
+pub use shards::gates::{GateChange, GateOrigin};
 pub use shards::hosts::{HOSTS_MAX, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
-pub use shards::service_windows::ServiceWindow;
-pub use shards::withdrawals::Withdrawal;
 pub use shards::{ShardLease, ShardRow};
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout_at;
@@ -115,8 +102,7 @@ pub use transaction::emitted::SendKey;
 pub use transaction::feeds::{FeedSegment, FeedUpdate};
 pub use transaction::incidents::{IncidentKey, IncidentKind, Occurrences};
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
-pub use work::drain::{DRAIN_ROWS_MAX, DrainProgress, DrainTarget};
-pub use work::duplicates::EventVariant;
+pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget};
 pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook};
 pub use work::finish::{Disposition, Finish, FinishOutcome, SuccessorLease};
 pub use work::followers::Follower;

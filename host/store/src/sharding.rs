@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::hash::fnv1a;
+pub use forebay_core::model::ids::ShardId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 
@@ -11,14 +12,8 @@ use crate::engine::Value;
 use crate::engine::row::Column;
 use crate::error::StoreError;
 
-/// Zero-based Delay Shard number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ShardId(pub u16);
-
-impl ShardId {
-    pub(crate) fn not_found(self) -> StoreError {
-        StoreError::Rejected(format!("shard {} not found", self.0))
-    }
+pub(crate) fn shard_not_found(shard: ShardId) -> StoreError {
+    StoreError::Rejected(format!("shard {} not found", shard.0))
 }
 
 impl Column for ShardId {

@@ -61,17 +61,15 @@ use forebay_tenants::ResourceCache;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
-pub use preview::{
-    Cost, Difference, PREVIEW_EVENTS_MAX, Preview, PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX,
-};
+pub use preview::{PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
-pub use retention::{CompletedPass, PassStats, RetentionOptions, RetentionPhase, RetentionProgress, RetentionTask};
-pub use rollout::{GenerationSwitch, InstalledPack, RolloutError, Rollouts, UploadPermit};
+pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
+pub use rollout::{InstalledPack, RolloutError, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-pub use verify::{RunComparison, Verification, VerifiedRun, Verifier};
+pub use verify::Verifier;
 
 use self::loader::Loader;
 use self::pools::Pools;

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::CredentialState;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
@@ -21,7 +22,7 @@ use forebay_delivery::publish::GONE_REASON;
 use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
-use forebay_tenants::{CredentialState, Credentials, Listing};
+use forebay_tenants::{Credentials, Listing};
 use serde_json::{Value, json};
 
 /// Maximum number of subjects listed in one message. The totals include the others.
@@ -93,11 +94,11 @@ impl OperationalEvents {
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
             // A tenant's first messages can reach a shard just before its new destination does.
-            let is_unknown = lane.blocked == Some(BlockReason::Capability) && !lane.name.destination.is_owned();
-            let endpoint = (lane.name.tenant, lane.name.destination);
+            let is_unknown = lane.blocked_by == Some(BlockReason::Capability) && !lane.destination.is_owned();
+            let endpoint = (lane.tenant, lane.destination);
             if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
                 keys.push(IncidentKey::new(IncidentKind::BlockedDestination, endpoint.0, endpoint.1));
-            } else if matches!(lane.circuit, "open" | "half_open") {
+            } else if matches!(lane.circuit.as_str(), "open" | "half_open") {
                 keys.push(IncidentKey::new(IncidentKind::OpenCircuit, endpoint.0, endpoint.1));
             }
         }

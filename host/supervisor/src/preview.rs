@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::{Cost, Difference, PREVIEW_EVENTS_MAX, Preview};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::EventId;
-use forebay_core::model::names::{PackName, RouteName};
+use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_inbound::execute::simulation::FlowTrace;
@@ -28,8 +28,6 @@ use super::rollout::{RolloutError, UploadPermit, parse_pack_file, require_genera
 use super::{Recording, SupervisorDeps};
 use tokio::runtime::Handle;
 
-/// Maximum number of events in one preview.
-pub const PREVIEW_EVENTS_MAX: u32 = 10_000;
 /// Maximum number of differences reported in detail. The rest are only counted.
 pub const REPORTED_DIFFERENCES_MAX: usize = 100;
 /// Time limit for a preview. A partial result is returned when it is exceeded.
@@ -50,51 +48,6 @@ pub enum PreviewBaseline {
     Recorded,
     /// A specific generation.
     Generation(GenerationNumber),
-}
-
-/// Total cost of running the baseline or the candidate over all events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Cost {
-    /// Fuel consumed.
-    pub fuel: u64,
-    /// Elapsed wall-clock time.
-    pub time: Duration,
-    /// Number of failed flows.
-    pub failures: u64,
-}
-
-/// An event for which the baseline and the candidate produce different outcomes.
-#[derive(Debug, Clone)]
-pub struct Difference {
-    /// Event ID.
-    pub event: EventId,
-    /// Route on which the event arrived.
-    pub route: RouteName,
-    /// Name of the timer, if the difference is in one that the event set.
-    pub timer: Option<String>,
-    /// Outcome of the baseline.
-    pub before: FlowTrace,
-    /// Outcome of the candidate.
-    pub after: FlowTrace,
-}
-
-/// Result of a preview.
-#[derive(Debug, Clone)]
-pub struct Preview {
-    /// Name of the previewed pack.
-    pub pack: PackName,
-    /// Number of events compared.
-    pub events: u64,
-    /// Number of events whose outcomes differ.
-    pub changed: u64,
-    /// The most recent differences, up to [`REPORTED_DIFFERENCES_MAX`].
-    pub differences: Vec<Difference>,
-    /// Cost of the baseline.
-    pub before: Cost,
-    /// Cost of the candidate.
-    pub after: Cost,
-    /// Whether the time limit was reached, in which case the result may be partial.
-    pub timed_out: bool,
 }
 
 /// Runs previews.
@@ -209,7 +162,7 @@ impl Previewer {
         while let Some(flow) = results.next().await {
             // A panic has already been logged, and the caller reports a timeout. Neither counts the event.
             if let Ok(Ok(comparison)) = flow {
-                preview.add(comparison?);
+                comparison?.add_to(preview);
             }
         }
         Ok(())
@@ -234,8 +187,13 @@ impl Previewer {
             let after = self.dry_run(candidate, &recording, &mut comparison.after).await;
             if before != after {
                 let timer = recording.timer.map(|timer| timer.name);
-                comparison.difference =
-                    Some(Difference { event: event.id, route: event.route.clone(), timer, before, after });
+                comparison.difference = Some(Difference {
+                    event_id: event.id,
+                    route: event.route.clone(),
+                    timer,
+                    before: (&before).into(),
+                    after: (&after).into(),
+                });
                 break;
             }
         }
@@ -257,11 +215,8 @@ impl Previewer {
                 (self.env.clock.monotonic(), env::deadline(manifest.limits.deadline.min(self.deadline_max)));
             let invocation = Invocation { state, journal: &journal, ..recording.invocation() };
             let DryRunResult { outcome, fuel } = generation.dry_run(invocation, &recording.reads, deadline).await;
-            cost.add(Cost {
-                fuel,
-                time: self.env.clock.monotonic().saturating_sub(start),
-                failures: outcome.is_err().into(),
-            });
+            let micros = self.env.clock.monotonic().saturating_sub(start).as_micros();
+            *cost += Cost { fuel, time_us: micros.try_into().unwrap_or(u64::MAX), failures: outcome.is_err().into() };
             let Ok(RunOutcome::Suspended { steps: requests, .. }) = &outcome else {
                 return FlowTrace { steps, outcome };
             };
@@ -312,23 +267,15 @@ pub(super) async fn load_for_dry_run(
     })
 }
 
-impl Preview {
-    fn add(&mut self, Comparison { before, after, difference }: Comparison) {
-        self.events += 1;
-        self.before.add(before);
-        self.after.add(after);
-        self.changed += u64::from(difference.is_some());
-        if self.differences.len() < REPORTED_DIFFERENCES_MAX {
-            self.differences.extend(difference);
+impl Comparison {
+    fn add_to(self, preview: &mut Preview) {
+        preview.events += 1;
+        preview.before += self.before;
+        preview.after += self.after;
+        preview.changed += u64::from(self.difference.is_some());
+        if preview.differences.len() < REPORTED_DIFFERENCES_MAX {
+            preview.differences.extend(self.difference);
         }
-    }
-}
-
-impl Cost {
-    fn add(&mut self, other: Cost) {
-        self.fuel += other.fuel;
-        self.time += other.time;
-        self.failures += other.failures;
     }
 }
 

@@ -19,15 +19,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::retention::RetentionPeriods;
+use forebay_api::{DeletedRows, Retention, RetentionDays, RetentionPass, RetentionPhase};
+use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_store::{
-    DeletedRows, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor, RetentionStats, Store, StoreError,
-};
+use forebay_store::{PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor, Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::{Mutex, MutexGuard};
-use strum::IntoStaticStr;
 use tokio_util::sync::CancellationToken;
 
 /// Bounds on the pause after a page.
@@ -88,18 +86,9 @@ struct State {
     position: Option<(usize, Option<RetentionCursor>)>,
     /// Monotonic time at which the next pass starts.
     next_pass_at: Duration,
-    pass: PassStats,
+    pass: RetentionPass,
     last_pass: Option<CompletedPass>,
     removed: DeletedRows,
-}
-
-/// Counters for one retention pass.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PassStats {
-    /// Number of events and messages examined, all past their retention period.
-    pub scanned: u64,
-    /// Rows deleted.
-    pub removed: DeletedRows,
 }
 
 /// A pass that has covered every retention category.
@@ -108,26 +97,7 @@ pub struct CompletedPass {
     /// Completion time.
     pub at: Timestamp,
     /// Final counters.
-    pub pass: PassStats,
-}
-
-/// Current phase of the [`RetentionTask`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum RetentionPhase {
-    /// Waiting for the wall clock to be stable for long enough.
-    Waiting,
-    /// A pass is in progress.
-    Deleting,
-    /// Waiting for the next pass.
-    Idle,
-}
-
-impl RetentionPhase {
-    /// Returns the name used in the admin API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
+    pub pass: RetentionPass,
 }
 
 /// Snapshot of the [`RetentionTask`]'s progress.
@@ -136,7 +106,7 @@ pub struct RetentionProgress {
     /// Current phase.
     pub phase: RetentionPhase,
     /// Counters for the pass in progress, or for the last one when idle.
-    pub pass: PassStats,
+    pub pass: RetentionPass,
     /// The last completed pass.
     pub last_pass: Option<CompletedPass>,
     /// Rows deleted since this host started.
@@ -221,9 +191,15 @@ impl RetentionTask {
         RetentionProgress { phase, pass: state.pass, last_pass: state.last_pass, removed: state.removed }
     }
 
-    /// Queries the store for the backlog of each retention category.
-    pub async fn status(&self) -> Result<RetentionStats, StoreError> {
-        self.shared.store.retention_stats(self.policy(), self.shared.env.now()).await
+    /// Returns the policy, the store's backlog and the task's progress.
+    pub async fn status(&self) -> Result<Retention, StoreError> {
+        let retained = self.shared.store.retention_stats(self.policy(), self.shared.env.now()).await?;
+        let RetentionPeriods { events, messages, failed } = *self.policy();
+        let days = |period: Duration| period.as_secs() / DAY.as_secs();
+        let days = RetentionDays { events: days(events), messages: days(messages), failed: failed.map(days) };
+        let RetentionProgress { phase, pass, last_pass, removed } = self.progress();
+        let (last_pass_at, last_pass) = last_pass.map(|last| (last.at, last.pass)).unzip();
+        Ok(Retention { days, retained, phase, removed, pass, last_pass_at, last_pass })
     }
 
     /// Returns the category index and cursor of the next page, or `Err` with the time to wait.
@@ -237,7 +213,7 @@ impl RetentionTask {
             return Err(state.next_pass_at - monotonic);
         }
         if state.position.is_none() {
-            state.pass = PassStats::default();
+            state.pass = RetentionPass::default();
         }
         Ok(*state.position.get_or_insert((0, None)))
     }
@@ -250,7 +226,7 @@ impl RetentionTask {
 
     /// Records the result of a page and advances the cursor. Returns `true` if the pass is complete.
     fn record_page(&self, category: usize, page: &PurgePage) -> bool {
-        let DeletedRows { events, work_items, messages } = page.deleted;
+        let DeletedRows { events, runs: work_items, messages } = page.deleted;
         for (kind, rows) in [("events", events), ("work_items", work_items), ("messages", messages)] {
             counter!(REMOVED, "kind" => kind).increment(rows);
         }
@@ -265,7 +241,7 @@ impl RetentionTask {
         }
         state.next_pass_at = self.shared.env.clock.monotonic() + PASS_INTERVAL;
         state.last_pass = Some(CompletedPass { at: self.shared.env.now(), pass: state.pass });
-        let PassStats { scanned, removed: DeletedRows { events, work_items, messages } } = state.pass;
+        let RetentionPass { scanned, removed: DeletedRows { events, runs: work_items, messages } } = state.pass;
         if scanned > 0 {
             tracing::info!(scanned, events, work_items, messages, "retention pass completed");
         }

@@ -10,13 +10,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forebay_api::{Activation, DrainOutcome};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict};
 use forebay_platform::env::{self, Env};
-use forebay_store::{
-    ActivateOutcome, DrainProgress, DrainTarget, Generation, InstallMode, InstallOutcome, Store, StoreError,
-};
+use forebay_store::{ActivateOutcome, DrainTarget, Generation, InstallMode, InstallOutcome, Store, StoreError};
 use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -37,17 +36,6 @@ pub struct InstalledPack {
     pub pack: PackName,
     /// The generation number and whether it was newly created.
     pub installed: InstallOutcome,
-}
-
-/// Result of changing a pack's active generation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GenerationSwitch {
-    /// Pack name.
-    pub pack: PackName,
-    /// The generation that is now active, if any.
-    pub active: Option<GenerationNumber>,
-    /// The previously active generation. Equal to `active` if nothing changed.
-    pub previous: Option<GenerationNumber>,
 }
 
 /// Error returned by rollout, preview and verification operations.
@@ -140,7 +128,7 @@ impl Rollouts {
         pack: &PackName,
         number: GenerationNumber,
         expected: Option<GenerationNumber>,
-    ) -> Result<GenerationSwitch, RolloutError> {
+    ) -> Result<Activation, RolloutError> {
         let (rollouts, pack) = (self.clone(), pack.clone());
         let task = env::spawn("activation", async move { rollouts.switch_to(pack, number, expected).await });
         match task.await {
@@ -156,7 +144,7 @@ impl Rollouts {
         pack: PackName,
         number: GenerationNumber,
         expected: Option<GenerationNumber>,
-    ) -> Result<GenerationSwitch, RolloutError> {
+    ) -> Result<Activation, RolloutError> {
         let generation = require_generation(&self.store, &pack, number).await?;
         self.check_route_conflicts(&generation).await?;
         match self.reconciler.ensure_loaded(&pack, number).await {
@@ -174,11 +162,7 @@ impl Rollouts {
     }
 
     /// Activates generation `to`, or by default the newest earlier generation that has ever been active.
-    pub async fn rollback(
-        &self,
-        pack: &PackName,
-        to: Option<GenerationNumber>,
-    ) -> Result<GenerationSwitch, RolloutError> {
+    pub async fn rollback(&self, pack: &PackName, to: Option<GenerationNumber>) -> Result<Activation, RolloutError> {
         let generations = self.store.generations(pack).await?;
         if generations.is_empty() {
             return Err(RolloutError::NotFound(format!("pack `{pack}`")));
@@ -200,7 +184,7 @@ impl Rollouts {
     }
 
     /// Closes a pack's routes. Events that were already admitted are still processed.
-    pub async fn deactivate(&self, pack: &PackName) -> Result<GenerationSwitch, RolloutError> {
+    pub async fn deactivate(&self, pack: &PackName) -> Result<Activation, RolloutError> {
         let now = self.env.now();
         let result = self.store.activate(pack, None, None, now).await?;
         self.finish_switch(pack.clone(), None, result).await
@@ -217,7 +201,7 @@ impl Rollouts {
         pack: &PackName,
         from: GenerationNumber,
         target: DrainTarget,
-    ) -> Result<DrainProgress, RolloutError> {
+    ) -> Result<DrainOutcome, RolloutError> {
         let source = require_generation(&self.store, pack, from).await?;
         if source.active {
             return Err(RolloutError::Conflict(format!(
@@ -242,7 +226,7 @@ impl Rollouts {
         pack: PackName,
         number: Option<GenerationNumber>,
         result: ActivateOutcome,
-    ) -> Result<GenerationSwitch, RolloutError> {
+    ) -> Result<Activation, RolloutError> {
         let previous = match result {
             ActivateOutcome::Activated { previous } => previous,
             ActivateOutcome::AlreadyActive => number,
@@ -257,7 +241,7 @@ impl Rollouts {
         let (current, before) = (number.map(|number| number.0), previous.map(|number| number.0));
         tracing::info!(%pack, generation = current, previous = before, "active generation changed");
         self.reconcile_now().await;
-        Ok(GenerationSwitch { pack, active: number, previous })
+        Ok(Activation { pack, active: number, previous })
     }
 
     /// Applies a change to this host before the caller responds. If the store is unavailable, the next tick applies it.

@@ -9,18 +9,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::{PREVIEW_EVENTS_MAX, Run, RunComparison, Verification, VerifiedRun, hex};
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::work_item::WorkState;
+use forebay_inbound::execute::simulation::FlowTrace;
 use forebay_platform::env::{self, Env};
-use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError, WorkItemDetail};
-use forebay_wasm::{LoadedGeneration, Outcome};
+use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
+use forebay_wasm::{LoadedGeneration, RunOutcome};
 
 use super::loader::{GenerationKey, Loader};
-use super::preview::{EVENTS_PER_PAGE, PREVIEW_EVENTS_MAX, PREVIEW_TIMEOUT, load_for_dry_run};
+use super::preview::{EVENTS_PER_PAGE, PREVIEW_TIMEOUT, load_for_dry_run};
 use super::rollout::{RolloutError, UploadPermit};
 use super::{Recording, SupervisorDeps};
 use tokio::runtime::Handle;
@@ -29,53 +30,6 @@ use tokio::runtime::Handle;
 const REPORTED_RUNS_MAX: usize = 100;
 /// Maximum number of generations cached during a verification.
 const CACHED_GENERATIONS_MAX: usize = 8;
-
-/// Result of comparing a re-run with the recorded output.
-#[derive(Debug, Clone)]
-pub enum RunComparison {
-    /// The outputs match.
-    Same,
-    /// The outputs differ.
-    Differs {
-        /// Digest of the original output.
-        recorded: [u8; 32],
-        /// Outcome of the re-run.
-        actual: Outcome,
-    },
-    /// The run could not be compared.
-    Unknown {
-        /// Human-readable explanation.
-        reason: String,
-    },
-}
-
-/// Verification result for a single run.
-#[derive(Debug, Clone)]
-pub struct VerifiedRun {
-    /// Event ID.
-    pub event: EventId,
-    /// WorkItem that was re-run.
-    pub work_item: WorkItemId,
-    /// Generation that executed the WorkItem.
-    pub generation: GenerationNumber,
-    /// Result of the comparison.
-    pub result: RunComparison,
-}
-
-/// Summary of a verification.
-#[derive(Debug, Clone, Default)]
-pub struct Verification {
-    /// Number of runs whose output matched.
-    pub same: u64,
-    /// Number of runs whose output differed.
-    pub differing: u64,
-    /// Number of runs that could not be compared.
-    pub unknown: u64,
-    /// Whether the time limit was reached, in which case the result may be partial.
-    pub timed_out: bool,
-    /// The most recent differing or unknown runs. Also includes matching runs when a single event is verified.
-    pub runs: Vec<VerifiedRun>,
-}
 
 /// Lazily populated cache of generations and their load errors.
 #[derive(Default)]
@@ -107,7 +61,7 @@ impl Verifier {
         let Some(detail) = self.store.event(id).await? else { return Ok(None) };
         let mut verification = Verification::default();
         for run in self.verify_detail(detail, &mut GenerationCache::default()).await? {
-            verification.add(run, true);
+            count(&mut verification, run, true);
         }
         Ok(Some(verification))
     }
@@ -130,7 +84,7 @@ impl Verifier {
             for event in &page.items {
                 let Some(detail) = self.store.event(event.id).await? else { continue };
                 for run in self.verify_detail(detail, &mut cache).await? {
-                    verification.add(run, false);
+                    count(&mut verification, run, false);
                 }
             }
             remaining -= u32::try_from(page.items.len()).unwrap_or(remaining).min(remaining);
@@ -154,7 +108,7 @@ impl Verifier {
                 continue;
             };
             let compare = async {
-                let recorded = recorded_digest(item)?;
+                let recorded = recorded_digest(item, &recording)?;
                 let (flow, verifier) =
                     (cache.get(&self.loader, (item.pack.clone(), item.generation)).await?, self.clone());
                 // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
@@ -164,12 +118,12 @@ impl Verifier {
                 task.await.map_err(|_| "the host panicked during the re-run".to_owned())
             };
             let result = compare.await.unwrap_or_else(|reason| RunComparison::Unknown { reason });
-            runs.push(VerifiedRun { event: item.event_id, work_item: item.id, generation: item.generation, result });
+            runs.push(VerifiedRun { event_id: item.event_id, run_id: item.id, generation: item.generation, result });
         }
         Ok(runs)
     }
 
-    async fn rerun(&self, flow: &LoadedGeneration, recording: &Recording, recorded: [u8; 32]) -> RunComparison {
+    async fn rerun(&self, flow: &LoadedGeneration, recording: &Recording, recorded: String) -> RunComparison {
         let limit = flow.manifest().limits.deadline.min(self.deadline_max);
         let outcome = flow.dry_run(recording.invocation(), &recording.reads, env::deadline(limit)).await.outcome;
         if let Err(failure) = &outcome
@@ -177,23 +131,27 @@ impl Verifier {
         {
             return RunComparison::Unknown { reason: format!("the re-run did not complete: {failure}") };
         }
-        if outcome.as_ref().is_ok_and(|outcome| outcome.digest() == Some(recorded)) {
-            RunComparison::Same
-        } else {
-            RunComparison::Differs { recorded, actual: outcome }
+        let actual = outcome.as_ref().ok().and_then(RunOutcome::digest).map(hex);
+        if actual.as_ref() == Some(&recorded) {
+            return RunComparison::Same;
+        }
+        RunComparison::Differs {
+            recorded_sha256: recorded,
+            actual_sha256: actual,
+            actual: Box::new((&FlowTrace { steps: Vec::new(), outcome }).into()),
         }
     }
 }
 
 /// Returns the recorded output digest, or the reason why the run cannot be verified.
-fn recorded_digest(item: &WorkItemDetail) -> Result<[u8; 32], String> {
+fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> {
     if item.state != WorkState::Done {
-        return Err(format!("the work item is {}: only successful runs have an output", item.state.as_str()));
+        return Err(format!("the run is {}: only successful runs have an output", item.state.as_str()));
     }
-    let recorded = item.output_digest.ok_or_else(|| {
+    let recorded = item.output_sha256.clone().ok_or_else(|| {
         "no output digest was recorded: the event was superseded, or a legacy worker ran it".to_owned()
     })?;
-    match item.reads {
+    match recording.reads {
         RecordedReads::Retained(_) => Ok(recorded),
         RecordedReads::TooLarge { count, bytes } => {
             Err(format!("the run's {count} reads were too large to record ({bytes} bytes)"))
@@ -214,24 +172,13 @@ impl GenerationCache {
     }
 }
 
-impl Verification {
-    fn add(&mut self, run: VerifiedRun, report_matches: bool) {
-        let same = match &run.result {
-            RunComparison::Same => {
-                self.same += 1;
-                true
-            }
-            RunComparison::Differs { .. } => {
-                self.differing += 1;
-                false
-            }
-            RunComparison::Unknown { .. } => {
-                self.unknown += 1;
-                false
-            }
-        };
-        if self.runs.len() < REPORTED_RUNS_MAX && (report_matches || !same) {
-            self.runs.push(run);
-        }
+fn count(verification: &mut Verification, run: VerifiedRun, report_matches: bool) {
+    match run.result {
+        RunComparison::Same => verification.same += 1,
+        RunComparison::Differs { .. } => verification.differing += 1,
+        RunComparison::Unknown { .. } => verification.unknown += 1,
+    }
+    if verification.runs.len() < REPORTED_RUNS_MAX && (report_matches || run.result != RunComparison::Same) {
+        verification.runs.push(run);
     }
 }

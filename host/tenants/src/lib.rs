@@ -32,17 +32,14 @@ use metrics::{counter, describe_counter, describe_gauge};
 
 pub use self::access::{Access, Hold, HoldReason};
 pub use self::bindings::{BINDING_KIND, Binding};
-pub use self::credentials::{
-    ClientAuth, CredentialId, CredentialSpec, CredentialState, CredentialStatus, Credentials, OAuth2Spec, TokenClients,
-};
+pub use self::credentials::{CredentialId, Credentials, TokenClients};
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::resources::{Listing, ResourceCache};
-pub use self::secrets::{RekeyProgress, SecretStatus};
 pub use self::settings::Settings;
-pub use self::tokens::{PresentedToken, Token};
+pub use self::tokens::PresentedToken;
 
 /// Failure of an operator's request. Messages contain no secrets.
 #[derive(Debug, thiserror::Error)]

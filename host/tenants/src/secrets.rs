@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use forebay_api::{Rekeyed, StoredSecret};
 use forebay_core::model::names::{SecretName, TenantName};
-use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
 use forebay_store::ResourceKey;
 use serde_json::Value;
@@ -14,30 +14,6 @@ use crate::{TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
-
-/// The attributes of a stored secret that may be shown.
-#[derive(Debug, Clone)]
-pub struct SecretStatus {
-    /// Name within the tenant.
-    pub name: String,
-    /// Number of values, or 0 if this host cannot decrypt them.
-    pub values: usize,
-    /// ID of the key that encrypts them.
-    pub key_id: Option<String>,
-    /// Time of the last change.
-    pub changed_at: Timestamp,
-}
-
-/// Result of [`Tenants::rekey`].
-#[derive(Debug, Clone)]
-pub struct RekeyProgress {
-    /// ID of the current key.
-    pub key_id: String,
-    /// Number of credentials and secrets that this call dealt with.
-    pub rekeyed: usize,
-    /// Number of those that still use another key.
-    pub remaining: usize,
-}
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
     ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str())
@@ -57,12 +33,12 @@ impl Tenants {
     }
 
     /// Describes the secrets of a tenant, in name order.
-    pub fn secrets(&self, tenant: &TenantName) -> Vec<SecretStatus> {
+    pub fn secrets(&self, tenant: &TenantName) -> Vec<StoredSecret> {
         self.resources.list_in(SECRET_KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
     }
 
     /// Describes one secret.
-    pub fn secret(&self, tenant: &TenantName, name: &SecretName) -> Result<SecretStatus, TenantError> {
+    pub fn secret(&self, tenant: &TenantName, name: &SecretName) -> Result<StoredSecret, TenantError> {
         let key = key(tenant, name);
         self.resources.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
     }
@@ -91,7 +67,7 @@ impl Tenants {
     }
 
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
-    pub async fn rekey(&self) -> Result<RekeyProgress, TenantError> {
+    pub async fn rekey(&self) -> Result<Rekeyed, TenantError> {
         let current = self.keyring.reload()?;
         let mut outdated = encrypted(&self.resources);
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
@@ -102,7 +78,7 @@ impl Tenants {
             // A resource that was removed in the meantime needs no new key.
             self.resources.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
         }
-        Ok(RekeyProgress { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
+        Ok(Rekeyed { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
     }
 
     fn open_secret(&self, entry: &Entry) -> Result<Arc<[Secret]>, TenantError> {
@@ -112,8 +88,8 @@ impl Tenants {
         values.map(Arc::unwrap_or_clone)
     }
 
-    fn describe_secret(&self, entry: &Entry) -> SecretStatus {
-        SecretStatus {
+    fn describe_secret(&self, entry: &Entry) -> StoredSecret {
+        StoredSecret {
             name: entry.resource.key.name.clone(),
             values: self.open_secret(entry).map_or(0, |values| values.len()),
             key_id: key_id(entry),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forebay_api::CredentialState;
 use forebay_core::model::destination::Destination;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};

@@ -4,6 +4,7 @@
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
 
 use data_encoding::HEXLOWER;
+use forebay_api::Token;
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
@@ -18,23 +19,6 @@ const KIND: &str = "token";
 const PREFIX: &str = "fbt.";
 /// Maximum number of tokens per tenant, and of tokens for all tenants.
 const TOKENS_MAX: usize = 100;
-
-/// An API token, without its secret.
-#[derive(Debug, Clone)]
-pub struct Token {
-    /// The only tenant that the token may access, or `None` for all.
-    pub tenant: Option<TenantName>,
-    /// Name within the tenant.
-    pub name: TokenName,
-    /// Granted roles.
-    pub roles: Vec<Role>,
-    /// Time of creation.
-    pub created_at: Timestamp,
-    /// Name of the creator.
-    pub created_by: String,
-    /// Time from which the token is invalid.
-    pub expires_at: Option<Timestamp>,
-}
 
 /// A well-formed token that a client has sent.
 pub struct PresentedToken {

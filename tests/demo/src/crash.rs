@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use forebay_admin::wire::Stats;
+use forebay_api::Stats;
 use forebay_platform::env;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
 use forebay_testkit::github::{Webhook, push_body};

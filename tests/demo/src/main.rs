@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_platform::env::Env;
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;
@@ -155,11 +155,11 @@ impl Demo {
         serde_json::from_slice(&response.body).with_context(|| format!("GET {path}"))
     }
 
-    async fn event(&self, id: &str) -> anyhow::Result<wire::EventDetail> {
+    async fn event(&self, id: &str) -> anyhow::Result<api::EventDetail> {
         self.get_json(&format!("/api/v1/events/{id}")).await
     }
 
-    async fn message(&self, id: &str) -> anyhow::Result<wire::MessageDetail> {
+    async fn message(&self, id: &str) -> anyhow::Result<api::MessageDetail> {
         self.get_json(&format!("/api/v1/messages/{id}")).await
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use forebay_admin::wire::{EventDetail, MessageSummary, WorkItem};
+use forebay_api::{EventDetail, MessageSummary, WorkItem};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_testkit::deployment::DESTINATION_SECRET;
@@ -33,7 +33,7 @@ pub(super) async fn wait_until_settled(demo: &Demo, id: &str) -> anyhow::Result<
     let deadline = demo.env.clock.monotonic() + SETTLE_TIMEOUT;
     loop {
         let event = demo.event(id).await?;
-        let now = forebay_admin::wire::rfc3339(demo.env.now());
+        let now = demo.env.now().to_string();
         let due = |message: &MessageSummary| message.due_at <= now;
         let done = event.work_items.iter().all(|item| item.finished_at.is_some());
         if done && event.messages.iter().all(|message| message.finished_at.is_some() || !due(message)) {
@@ -100,7 +100,7 @@ pub(super) fn parse_time(text: &str) -> anyhow::Result<Timestamp> {
 
 /// Formats the time of day in UTC.
 fn time_of_day(time: Timestamp) -> anyhow::Result<String> {
-    let text = forebay_admin::wire::rfc3339(time);
+    let text = time.to_string();
     let (_, clock) = text.split_once('T').context("timestamp has no `T` separator")?;
     Ok(clock.trim_end_matches('Z').to_owned())
 }

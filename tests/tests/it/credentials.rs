@@ -157,7 +157,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     get(provider.address, "/withdraw").await?;
     let token_expired = async || {
         let status = first.admin().get("/api/v1/credentials/api?tenant=demo").await?;
-        let now = forebay_admin::wire::rfc3339(forebay_platform::env::Env::system().now());
+        let now = forebay_platform::env::Env::system().now().to_string();
         Ok(status["expires_at"].as_str() < Some(now.as_str()))
     };
     wait::until("the access token expires", token_expired, |expired| *expired).await?;

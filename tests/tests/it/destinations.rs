@@ -28,7 +28,7 @@ async fn emit(harness: &Harness, id: &str) -> anyhow::Result<String> {
     let messages = async || Ok(harness.admin().event(&event).await?["messages"].clone());
     let has_both = |messages: &Value| messages.as_array().is_some_and(|messages| messages.len() == 2);
     let messages: Value = wait::until("both messages are emitted", messages, has_both).await?;
-    let now = forebay_admin::wire::rfc3339(forebay_platform::env::Env::system().now());
+    let now = forebay_platform::env::Env::system().now().to_string();
     let due = messages.as_array().into_iter().flatten();
     let mut due = due.filter(|message| message["due_at"].as_str().is_some_and(|due_at| due_at <= now.as_str()));
     Ok(due.next_back().and_then(|message| message["id"].as_str()).expect("no message is due").to_owned())

@@ -12,7 +12,7 @@ use macro_rules_attribute::apply;
 
 use crate::model::time::Timestamp;
 use crate::model::work_item::WorkState;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// The stage of a pack's cutover, which determines the side that receives new Events.
 ///

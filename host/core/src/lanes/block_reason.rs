@@ -2,7 +2,7 @@
 
 use macro_rules_attribute::apply;
 
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Reason why a due message is not admitted. If several apply, the first variant takes precedence.
 #[apply(named_enum!)]

@@ -9,7 +9,7 @@
 use macro_rules_attribute::apply;
 
 use crate::model::headroom::Headroom;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// The claim limit is divided by this while a resource is tight.
 const TIGHT_CLAIMS_DIVISOR: usize = 4;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use macro_rules_attribute::apply;
 
 use super::drr::{Drr, DrrOptions, DrrStart};
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Credit per visit for a class of weight 1, in records.
 const QUANTUM: u64 = 64;

@@ -4,7 +4,7 @@
 
 use macro_rules_attribute::apply;
 
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Something unexpected about an Event. The discriminant is its stored bit position, so only append variants.
 #[apply(named_enum!)]

@@ -6,7 +6,7 @@ use macro_rules_attribute::apply;
 
 use super::hash::fnv1a;
 use super::names::{DestinationName, TenantName};
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Ordering guarantee of a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

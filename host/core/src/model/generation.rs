@@ -11,7 +11,7 @@
 
 use macro_rules_attribute::apply;
 
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Lifecycle stage of a generation.
 #[apply(named_enum!)]

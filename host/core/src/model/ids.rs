@@ -1,7 +1,7 @@
 //! Typed identifiers.
 //!
-//! Each is a newtype around a UUIDv7, so IDs sort by creation time. The string form is a type prefix followed by 32 hex
-//! digits (`evt_0192…`), which makes IDs recognizable in logs.
+//! All but [`ShardId`] are newtypes around a UUIDv7, so IDs sort by creation time. The string form is a type
+//! prefix followed by 32 hex digits (`evt_0192…`), which makes IDs recognizable in logs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -99,6 +99,12 @@ identifier!(
     /// Identifies an entry of the audit log.
     AuditId, "aud", "an audit entry"
 );
+
+/// Zero-based Delay Shard number.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize, utoipa::ToSchema,
+)]
+pub struct ShardId(pub u16);
 
 fn uuid_v7(now: Timestamp, entropy: [u8; 10]) -> Uuid {
     let millis = u64::try_from(now.as_millis()).unwrap_or(0);

@@ -3,7 +3,7 @@
 
 use macro_rules_attribute::apply;
 
-use crate::text::named_enum;
+use crate::named_enum;
 /// Priority class of a WorkItem.
 #[apply(named_enum!)]
 #[derive(schemars::JsonSchema)]

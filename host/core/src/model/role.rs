@@ -2,7 +2,7 @@
 
 use macro_rules_attribute::apply;
 
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// A set of API operations that a token may call.
 #[apply(named_enum!)]

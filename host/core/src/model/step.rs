@@ -7,7 +7,7 @@ use macro_rules_attribute::apply;
 use super::event::Header;
 use super::names::DestinationName;
 use super::time::Timestamp;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// A validated request of a flow. It contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct StepResponse {
 }
 
 /// A step that ended without a response for the flow.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
 pub struct StepError {
     /// Classification.
     pub kind: StepErrorKind,

@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 
 use super::change_log::ChangeLog;
 use super::names::{PackName, TenantName};
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Lifecycle state of a tenant.
 #[apply(named_enum!)]

@@ -27,7 +27,7 @@ use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
 use super::queue::QueueClass;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Kind of execution.
 #[apply(named_enum!)]

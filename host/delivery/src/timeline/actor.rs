@@ -18,6 +18,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::{FaultRecovery, ShardFault};
 use forebay_core::model::failure;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_platform::env;
@@ -28,7 +29,6 @@ use super::context::ShardContext;
 #[cfg(test)]
 use super::failpoint;
 use super::shard::Shard;
-use super::status::{FaultRecovery, ShardFault};
 
 /// Default restart policy for a panicked shard actor.
 pub const PANIC_RESTART_POLICY: RetryPolicy =

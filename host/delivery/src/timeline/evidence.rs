@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::ServiceWindow;
 use forebay_core::lanes::PressureLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
-use forebay_store::{ServiceWindow, ShardId, Store};
+use forebay_store::{ShardId, Store};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

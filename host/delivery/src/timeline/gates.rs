@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env;
-use forebay_store::{GateRow, Store, StoreError};
+use forebay_store::{Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -41,10 +42,10 @@ impl Gates {
     }
 }
 
-impl FromIterator<GateRow> for Gates {
-    fn from_iter<T: IntoIterator<Item = GateRow>>(rows: T) -> Self {
+impl FromIterator<GateStatus> for Gates {
+    fn from_iter<T: IntoIterator<Item = GateStatus>>(rows: T) -> Self {
         let mut gates = Self::default();
-        for GateRow { destination, tenant, gate, .. } in rows {
+        for GateStatus { destination, tenant, gate, .. } in rows {
             let destination_gates = gates.0.entry(destination).or_default();
             match tenant {
                 Some(tenant) => drop(destination_gates.by_tenant.insert(tenant, gate)),

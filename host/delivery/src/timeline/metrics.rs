@@ -5,6 +5,7 @@ mod totals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forebay_api::RestoredFrom;
 use forebay_core::lanes::{RESOURCE_COUNT, Resource, ResourcePressure, WorkClass};
 use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
@@ -18,7 +19,6 @@ use self::totals::MessageCounts;
 use super::claims::PendingClaim;
 use super::index::RebuildReason;
 use super::index_stats::IndexStats;
-use super::request::RestoredFrom;
 
 const APPLIED_LAG: &str = "forebay_timeline_applied_lag";
 const LATENESS: &str = "forebay_timeline_lateness_seconds";

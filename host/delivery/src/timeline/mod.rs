@@ -59,6 +59,7 @@ pub use actor::PANIC_RESTART_POLICY;
 pub use capacity::ResourceFloors;
 pub use checkpoint::{CheckpointLocation, CheckpointOptions, S3Location};
 pub use context::TimelineOptions;
+use forebay_api::{FaultRecovery, LaneView, ShardFault, ShardView};
 use forebay_core::lanes::{BlockReason, WorkPlan};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::ids::HostId;
@@ -67,8 +68,6 @@ use forebay_core::model::names::DestinationName;
 use forebay_platform::env::{self, Env};
 use forebay_store::{CheckpointRow, ShardId, Store};
 pub use metrics::describe;
-pub use request::{LaneView, RestoredFrom, ShardView, WorkWait};
-pub use status::{FaultRecovery, ShardFault};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -35,6 +35,7 @@ use std::time::Duration;
 pub(super) use checkpointer::Checkpointer;
 pub(super) use config::LiveConfig;
 pub(super) use end::SessionEnd;
+use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
 use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -62,7 +63,7 @@ use super::database::IndexError;
 use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::recovery;
-use super::request::{REQUESTS_MAX, RestoredFrom, ShardRequest, ShardView, WorkWait};
+use super::request::{REQUESTS_MAX, ShardRequest};
 use super::status::ShardStatus;
 use crate::publish::ClaimedMessage;
 
@@ -474,15 +475,22 @@ impl<'s> Session<'s> {
             pending: lanes.iter().map(|lane| lane.pending()).sum(),
             in_flight: self.queues.claims().active_count() as u64 + self.queues.claims().unresolved() as u64,
             lanes: lanes.iter().filter(|lane| !lane.is_vacant).count() as u64,
-            blocked: self.blocked,
-            pressure: self.backpressure.pressure().constrained().collect(),
+            blocked_by: self.blocked,
+            pressure: self
+                .backpressure
+                .pressure()
+                .constrained()
+                .map(|(resource, level)| ShardPressure { resource, level })
+                .collect(),
             restored_from: self.catch_up.restored_from(),
             rows_read: self.catch_up.rows_read() + self.reconciler.rows_read(),
-            waits: WorkClass::ALL.map(|class| WorkWait {
-                class,
-                longest: self.work.longest_wait(class),
-                bound: self.work.plan().wait_bound(class),
-            }),
+            waits: WorkClass::ALL
+                .map(|class| WorkWait {
+                    class,
+                    longest: self.work.longest_wait(class),
+                    bound: self.work.plan().wait_bound(class),
+                })
+                .into(),
         }
     }
 

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::RestoredFrom;
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::retry::Backoff;
 use forebay_platform::env;
@@ -33,7 +34,6 @@ use super::index::{FeedBounds, Index, Owner, RebuildReason};
 use super::lease::{HeldLease, LeaseManager, LeaseState};
 use super::metrics::ShardMetrics;
 use super::quarantine;
-use super::request::RestoredFrom;
 use super::session::{Checkpointer, Inbox, LiveConfig, RestoredIndex, Session, SessionDeps, SessionEnd, SessionLease};
 use super::status::ShardStatus;
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forebay_api::ShardFault;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -14,32 +15,6 @@ use super::request::RequestSender;
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// Details of the latest panic of a shard actor on this host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShardFault {
-    /// Affected shard.
-    pub shard: ShardId,
-    /// Number of consecutive panics.
-    pub panics: u32,
-    /// Message of the latest panic.
-    pub reason: String,
-    /// Current recovery state.
-    pub recovery: FaultRecovery,
-}
-
-/// Recovery state of a shard whose actor panicked.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FaultRecovery {
-    /// The actor will restart at the given time.
-    RestartAt(Timestamp),
-    /// The actor has restarted.
-    Restarted,
-    /// This host withdrew so that another host can own the shard.
-    Withdrawn,
-    /// The shard is down until this host restarts.
-    Down,
-}
 
 /// Shared status of one shard.
 #[derive(Default)]

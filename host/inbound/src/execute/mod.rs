@@ -30,6 +30,7 @@ mod leases;
 mod metrics;
 mod outcome;
 mod reads;
+mod report;
 mod row;
 mod runner;
 pub mod simulation;

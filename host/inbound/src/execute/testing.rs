@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use forebay_api::Run;
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -18,7 +19,7 @@ use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
-use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook, WorkItemDetail};
+use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook};
 use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -277,7 +278,7 @@ impl Harness {
         count
     }
 
-    pub async fn detail(&self, id: WorkItemId) -> WorkItemDetail {
+    pub async fn detail(&self, id: WorkItemId) -> Run {
         self.store.work_item(id).await.unwrap().unwrap()
     }
 }

@@ -51,7 +51,7 @@ use forebay_platform::secrets::Secrets;
 use forebay_store::Store;
 pub use form::payload as form_payload;
 pub use metrics::describe;
-pub use rejections::{RejectedRequest, RejectionLog};
+pub use rejections::RejectionLog;
 pub use response::retry_after;
 pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteSecret, RouteTable};
 pub use sample::Sample;

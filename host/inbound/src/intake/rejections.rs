@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api as api;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-use http::StatusCode;
 use http::request::Parts;
 use parking_lot::Mutex;
 
@@ -37,39 +37,18 @@ const HEADER_NAME_BYTES_MAX: usize = 64;
 #[derive(Clone, Default)]
 pub struct RejectionLog {
     /// Each group's entries, newest first.
-    groups: Arc<Mutex<BTreeMap<GroupKey, VecDeque<RejectedRequest>>>>,
+    groups: Arc<Mutex<BTreeMap<GroupKey, VecDeque<api::Rejection>>>>,
 }
 
 /// A route, its tenant's ID and a reason. All unknown paths share `None`, so that a scanner cannot create groups.
 type GroupKey = (Option<(TenantName, RouteName)>, Option<u64>, &'static str);
 
-/// A rejected request, with a count of those that followed it for the same route and reason.
-#[derive(Debug, Clone)]
-pub struct RejectedRequest {
-    /// When the request was rejected.
-    pub at: Timestamp,
-    /// When the last of the counted requests was rejected.
-    pub last_at: Timestamp,
-    /// Number of requests, including this one.
-    pub count: u64,
-    /// The route that the request was meant for, if any.
-    pub route: Option<(TenantName, RouteName)>,
-    /// The response status.
-    pub status: StatusCode,
-    /// The `reason` label of the response metric.
-    pub reason: &'static str,
-    /// Names of the request's headers.
-    pub header_names: Vec<String>,
-    /// The most likely cause and its fix.
-    pub likely_cause: String,
-}
-
 impl RejectionLog {
     /// Returns up to `limit` matching entries, most recent first.
-    pub fn list(&self, tenant: Option<&TenantName>, route: Option<&RouteName>, limit: usize) -> Vec<RejectedRequest> {
-        let matches = |entry: &&RejectedRequest| match &entry.route {
-            Some(own) => tenant.is_none_or(|name| *name == own.0) && route.is_none_or(|name| *name == own.1),
-            None => tenant.is_none() && route.is_none(),
+    pub fn list(&self, tenant: Option<&TenantName>, route: Option<&RouteName>, limit: usize) -> Vec<api::Rejection> {
+        let matches = |entry: &&api::Rejection| {
+            tenant.is_none_or(|name| entry.tenant.as_ref() == Some(name))
+                && route.is_none_or(|name| entry.route.as_ref() == Some(name))
         };
         let groups = self.groups.lock();
         let mut entries: Vec<_> = groups.values().flatten().filter(matches).collect();
@@ -104,13 +83,15 @@ impl RejectionLog {
         let names = request.headers.keys().filter(|name| name.as_str().len() <= HEADER_NAME_BYTES_MAX);
         let header_names: Vec<_> = names.take(HEADER_NAMES_MAX).map(ToString::to_string).collect();
         group.truncate(ENTRIES_PER_GROUP_MAX - 1);
-        group.push_front(RejectedRequest {
+        let (tenant, route) = route.unzip();
+        group.push_front(api::Rejection {
             at: now,
             last_at: now,
             count: 1,
+            tenant,
             route,
-            status: rejection.status(),
-            reason: rejection.reason(),
+            status: rejection.status().as_u16(),
+            reason: rejection.reason().to_owned(),
             likely_cause: match entry {
                 Some(entry) => cause::for_route(rejection, &entry, &header_names),
                 None => cause::for_unknown_path(request.uri.path()),

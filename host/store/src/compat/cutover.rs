@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forebay_api as api;
 use forebay_core::compat::{CutoverStep, ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
@@ -224,4 +225,20 @@ async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(
         connection.write("LOCK TABLE cutover IN EXCLUSIVE MODE", values![]).await?;
     }
     connection.fetch_all(LOCK_MODE, values![pack]).await.map(drop)
+}
+
+impl From<CutoverStatus> for api::Cutover {
+    fn from(status: CutoverStatus) -> Self {
+        Self {
+            mode: status.mode,
+            lease_ms: u64::try_from(status.lease.as_millis()).unwrap_or(u64::MAX),
+            waiting: status.waiting,
+            legacy_processing: status.legacy_processing,
+            legacy_finished: status.legacy_finished,
+            transferred: status.transferred,
+            uncovered: status.uncovered,
+            next_step: status.mode.next_step(),
+            blockers: status.blockers(),
+        }
+    }
 }

@@ -20,7 +20,7 @@ mod worker;
 pub use cutover::CutoverStatus;
 use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyExecution, LegacyStatus};
 pub use scheduler_lease::SchedulerLease;
-pub use worker::{LegacyAction, LegacyEvent, LegacyLease, LegacyOutcome, LegacyScan, LegacySummary};
+pub use worker::{LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan};
 
 use crate::Store;
 use crate::engine::row::{Column, Columns, FromColumns, corrupt};

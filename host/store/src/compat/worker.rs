@@ -6,10 +6,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::BASE64;
+use forebay_api::{ClaimedEvent, LegacyContent, LegacyEvent};
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::EventId;
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::{PackName, };
 use forebay_core::model::time::Timestamp;
 
 use super::guard::{DUE, SchemaStage, UNFINISHED};
@@ -49,34 +51,11 @@ pub enum LegacyScan {
     Peek,
 }
 
-/// An Event as a legacy worker sees it, without its content.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LegacySummary {
-    /// The Event's id.
-    pub id: String,
-    /// Owning tenant.
-    pub tenant: TenantName,
-    /// Route that received the Event.
-    pub route: RouteName,
-    /// Deduplication key.
-    pub dedup_key: String,
-    /// Ordering key, if the route has one.
-    pub source_key: Option<String>,
-    /// The provider's name for this kind of event.
-    pub event_type: Option<String>,
-    /// Time of admission.
-    pub received_at: Timestamp,
-    /// Legacy status.
-    pub status: LegacyStatus,
-    /// Number of claims by legacy workers.
-    pub attempts: u32,
-}
-
 /// An Event that a legacy worker has claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LegacyEvent {
+pub struct LegacyClaim {
     /// Its metadata.
-    pub summary: LegacySummary,
+    pub summary: LegacyEvent,
     /// The request's `content-type`.
     pub content_type: String,
     /// Retained request headers.
@@ -92,7 +71,7 @@ pub struct LegacyLease {
     pub event: EventId,
     /// Name under which it was claimed.
     pub worker: String,
-    /// [`LegacySummary::attempts`] after the claim.
+    /// [`LegacyEvent::attempts`] after the claim.
     pub attempts: u32,
 }
 
@@ -119,7 +98,7 @@ pub enum LegacyAction {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LegacyOutcome {
     /// The action was committed. Contains the successor if a handoff claimed one.
-    Applied(Option<Box<LegacyEvent>>),
+    Applied(Option<Box<LegacyClaim>>),
     /// The worker does not hold the Event. Nothing changed.
     LeaseLost,
 }
@@ -139,7 +118,7 @@ impl Store {
         scan: LegacyScan,
         limit: u32,
         now: Timestamp,
-    ) -> Result<Vec<LegacySummary>, StoreError> {
+    ) -> Result<Vec<LegacyEvent>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
@@ -163,7 +142,7 @@ impl Store {
         worker: &str,
         only: Option<EventId>,
         now: Timestamp,
-    ) -> Result<Option<LegacyEvent>, StoreError> {
+    ) -> Result<Option<LegacyClaim>, StoreError> {
         let candidates = match only {
             Some(id) => vec![id],
             None => {
@@ -207,7 +186,7 @@ impl Claimer {
         tx: &mut Transaction<'_>,
         pack: PackName,
         candidates: Vec<EventId>,
-    ) -> Result<Option<LegacyEvent>, sqlx::Error> {
+    ) -> Result<Option<LegacyClaim>, sqlx::Error> {
         for id in candidates {
             if let Some(ordinal) = tx.connection.read_optional(ORDINAL, values![id]).await?
                 && let Some(attempts) = self.lock_if(tx, &pack, ordinal, &claimable(self.stage)).await?
@@ -233,7 +212,7 @@ impl Claimer {
         Ok(tx.connection.fetch_optional(&sql, values![ordinal, pack, now, now]).await?.map(|_| attempts))
     }
 
-    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyEvent, sqlx::Error> {
+    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyClaim, sqlx::Error> {
         let values = values![self.worker.as_str(), tx.time(self.now), ordinal, attempts];
         tx.connection.write_expecting(LEASE, values, 1).await?;
         let sql = format!(
@@ -242,7 +221,7 @@ impl Claimer {
              WHERE event.ordinal = ?"
         );
         let (summary, content_type, headers, body) = tx.connection.read_one(&sql, values![ordinal]).await?;
-        Ok(LegacyEvent { summary, content_type, headers, body })
+        Ok(LegacyClaim { summary, content_type, headers, body })
     }
 
     async fn update(
@@ -271,7 +250,7 @@ impl Claimer {
     }
 
     /// Claims the last of the guarded Events of the same route and source that directly follow `completed`.
-    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyEvent>, sqlx::Error> {
+    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyClaim>, sqlx::Error> {
         let sql = format!(
             "SELECT event.pack, event.ordinal, \
              CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END \
@@ -295,11 +274,18 @@ impl Claimer {
     }
 }
 
-impl FromColumns for LegacySummary {
+impl FromColumns for LegacyEvent {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (id, tenant, route) = columns.next()?;
         let (dedup_key, source_key, event_type) = columns.next()?;
         let (received_at, status, attempts) = columns.next()?;
         Ok(Self { id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts })
+    }
+}
+
+impl From<LegacyClaim> for ClaimedEvent {
+    fn from(LegacyClaim { summary, content_type, headers, body }: LegacyClaim) -> Self {
+        let headers = headers.into_iter().map(Into::into).collect();
+        Self { event: summary, content: LegacyContent { content_type, headers, body_base64: BASE64.encode(&body) } }
     }
 }

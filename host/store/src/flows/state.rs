@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forebay_api::StateSummary;
 use forebay_core::model::flow::{SourceId, SourceState};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -11,19 +12,6 @@ use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{Query, from_row, query};
 use crate::transaction::Transaction;
 use crate::{PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
-
-/// A state document in a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateSummary {
-    /// The source key.
-    pub key: String,
-    /// Size of the document in bytes.
-    pub bytes: u64,
-    /// Time of the last write.
-    pub updated_at: Timestamp,
-    /// Expiry time, if any.
-    pub expire_at: Option<Timestamp>,
-}
 
 pub(super) const SELECT: &str = "
     SELECT tenant, pack, source_key, document, updated_at, expire_at

@@ -1,45 +1,10 @@
 //! The operator's view of steps, without their bodies.
 
-use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::message::MessageState;
-use forebay_core::model::names::DestinationName;
-use forebay_core::model::step::StepError;
-use forebay_core::model::time::Timestamp;
+use forebay_api::{Run, Step, StepProgress};
+use forebay_core::model::ids::WorkItemId;
 
 use super::journal::decode_error;
-use crate::WorkItemDetail;
-use crate::engine::{Connection, columns, from_row, query};
-
-/// A step of a WorkItem.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StepSummary {
-    /// Position in the journal, starting at 0.
-    pub number: u32,
-    /// The latest message that carried the request.
-    pub message: MessageId,
-    /// Target destination.
-    pub destination: DestinationName,
-    /// HTTP method.
-    pub method: String,
-    /// Path and query, relative to the destination's URL.
-    pub path: String,
-    /// Whether the step was copied from the WorkItem that this one replays.
-    pub inherited: bool,
-    /// Number of retries that the flow has requested.
-    pub retries: u32,
-    /// Time at which the outcome was recorded.
-    pub finished_at: Option<Timestamp>,
-    /// HTTP status, if the step has a response.
-    pub status: Option<u16>,
-    /// The error, if the step ended without a response.
-    pub error: Option<StepError>,
-    /// For an unfinished step, the state of its message.
-    pub message_state: Option<MessageState>,
-    /// For an unfinished step, the earliest time of its next attempt.
-    pub eligible_at: Option<Timestamp>,
-    /// For an unfinished step, the error of its last attempt.
-    pub attempt_error: Option<String>,
-}
+use crate::engine::{Connection, Row, columns, from_row, query};
 
 const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.message_id, step.destination, step.method, step.path, step.inherited,
@@ -49,10 +14,10 @@ const SELECT: &str = "
     LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL";
 
 /// Fills in the steps of `items`.
-pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [WorkItemDetail]) -> Result<(), sqlx::Error> {
-    let select = items.iter().filter(|item| item.journal_bytes > 0).map(|item| query!(SELECT, id = item.id));
+pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [Run]) -> Result<(), sqlx::Error> {
+    let select = items.iter().map(|item| query!(SELECT, id = item.id));
     let rows = connection.query(Vec::from_iter(select)).await?;
-    let mut steps: Vec<(WorkItemId, StepSummary)> = rows.all(columns!(work_item_id, step))?;
+    let mut steps: Vec<(WorkItemId, Step)> = rows.all(columns!(work_item_id, step))?;
     steps.sort_unstable_by_key(|(id, step)| (*id, step.number));
     for item in items {
         let start = steps.partition_point(|(id, _)| *id < item.id);
@@ -61,18 +26,22 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [WorkIte
     Ok(())
 }
 
-from_row!(|row| StepSummary {
+from_row!(|row| Step {
     number,
-    message: row.get("message_id")?,
+    message_id,
     destination,
     method,
     path,
-    inherited,
+    reused: row.get("inherited")?,
     retries,
     finished_at,
     status,
     error: decode_error(row)?,
-    message_state,
-    eligible_at,
-    attempt_error,
+    waiting: progress(row)?,
 });
+
+/// Decodes the columns of the step's message, which are null once the step has finished.
+fn progress(row: &Row) -> Result<Option<StepProgress>, sqlx::Error> {
+    let Some(state) = row.get("message_state")? else { return Ok(None) };
+    Ok(Some(StepProgress { state, eligible_at: row.get("eligible_at")?, last_error: row.get("attempt_error")? }))
+}

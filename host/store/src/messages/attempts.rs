@@ -5,6 +5,7 @@
 
 use crate::engine::{Connection, Row, from_row, query};
 use bytes::Bytes;
+use forebay_api as api;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 
@@ -80,4 +81,18 @@ from_row!(|row| LoggedAttempt { number, started_at, status, error, trace: decode
 fn decode_trace(row: &Row) -> Result<Option<AttemptTrace>, sqlx::Error> {
     let Some(duration_ms) = row.get("duration_ms")? else { return Ok(None) };
     Ok(Some(AttemptTrace { duration_ms, response: row.get::<Option<Bytes>>("response")?.unwrap_or_default() }))
+}
+
+impl From<LoggedAttempt> for api::Attempt {
+    fn from(attempt: LoggedAttempt) -> Self {
+        let (duration_ms, response) = attempt.trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
+        Self {
+            number: attempt.number,
+            started_at: attempt.started_at,
+            duration_ms,
+            status: attempt.status,
+            error: attempt.error,
+            response: String::from_utf8_lossy(&response.unwrap_or_default()).into_owned(),
+        }
+    }
 }

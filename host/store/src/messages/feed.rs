@@ -6,6 +6,7 @@
 use forebay_core::model::message::MessageEntry;
 
 use crate::engine::{Engine, ReadBatch, columns, query};
+use crate::sharding::shard_not_found;
 use crate::transaction::feeds::FeedUpdate;
 use crate::{ShardId, Store, StoreError};
 
@@ -82,7 +83,7 @@ impl Store {
             // The trim watermark is read last, so that it covers every deletion that affected the page.
             let trimmed = reads.add(query!(TRIMMED, shard));
             let results = reads.fetch(connection).await?;
-            let end = results.read::<u64>(end)?.pop().ok_or_else(|| shard.not_found())?;
+            let end = results.read::<u64>(end)?.pop().ok_or_else(|| shard_not_found(shard))?;
             let trimmed = results.read::<u64>(trimmed)?.pop().unwrap_or(0);
             let mut entries = results.read::<MessageEntry>(entries)?;
             entries.retain(|entry| entry.seq <= end);
@@ -117,7 +118,7 @@ impl Store {
     pub async fn feed_end(&self, shard: ShardId) -> Result<u64, StoreError> {
         let end =
             self.read_durable("feed_end", async |connection| Ok(connection.query_optional(query!(END, shard)).await?));
-        end.await?.ok_or_else(|| shard.not_found())
+        end.await?.ok_or_else(|| shard_not_found(shard))
     }
 
     /// Returns the highest sequence number deleted from a shard's feed, or 0 if there is none. An index that is behind

@@ -8,6 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use forebay_core::model::ids::MessageId;
+use forebay_api::{SendResult, SentMessage};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
@@ -44,7 +45,7 @@ pub struct SendItem {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SendOutcome {
     /// All items are durable. Contains one result per item, in order.
-    Accepted(Vec<SentItem>),
+    Accepted(Vec<SendResult>),
     /// A key was used before with another fingerprint. Nothing was stored.
     KeyConflict {
         /// Position of the first such item.
@@ -52,15 +53,6 @@ pub enum SendOutcome {
     },
     /// The request's new messages exceed the tenant's share of the backlog. Nothing was stored.
     BacklogFull,
-}
-
-/// The stored messages of a [`SendItem`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SentItem {
-    /// Whether the messages are those of an earlier item with the same key.
-    pub is_duplicate: bool,
-    /// The ID and destination of each message.
-    pub messages: Vec<(MessageId, DestinationName)>,
 }
 
 impl SendRequest {
@@ -95,7 +87,7 @@ row_struct! {
 /// The first use of an idempotency key.
 struct UsedKey {
     fingerprint: [u8; 32],
-    messages: Vec<(MessageId, DestinationName)>,
+    messages: Vec<SentMessage>,
 }
 
 /// The keys and backlog that a group's requests are checked against, including the effects of its earlier requests.
@@ -149,7 +141,7 @@ impl SendState {
             keys.entry(id)
                 .or_insert(UsedKey { fingerprint, messages: Vec::new() })
                 .messages
-                .push((message_id, destination));
+                .push(SentMessage { id: message_id, destination });
         }
         Ok(Self { keys, backlog: SendBacklog::receive(&results, backlog)? })
     }
@@ -166,14 +158,17 @@ impl SendState {
                 if used.fingerprint != key.fingerprint {
                     return SendOutcome::KeyConflict { index };
                 }
-                results.push(SentItem { is_duplicate: true, messages: used.messages.clone() });
+                results.push(SendResult { duplicate: true, messages: used.messages.clone() });
                 continue;
             }
-            let sent: Vec<_> = messages.iter().map(|message| (message.id, message.destination.clone())).collect();
+            let sent: Vec<_> = messages
+                .iter()
+                .map(|message| SentMessage { id: message.id, destination: message.destination.clone() })
+                .collect();
             if let Some(SendKey { id, fingerprint }) = key.filter(|_| !sent.is_empty()) {
                 new_keys.insert(id, UsedKey { fingerprint, messages: sent.clone() });
             }
-            results.push(SentItem { is_duplicate: false, messages: sent });
+            results.push(SendResult { duplicate: false, messages: sent });
             new_messages.extend((0..).zip(messages).map(|(number, message)| EmittedMessage {
                 event_id: None,
                 work_item_id: None,

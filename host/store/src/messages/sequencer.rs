@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forebay_core::model::message::MessageEntry;
 
 use crate::engine::{from_row, query};
-use crate::sharding::ShardId;
+use crate::sharding::{ShardId, shard_not_found};
 use crate::shards::{ShardSet, layout};
 use crate::transaction::feeds::FeedSegment;
 use crate::transaction::{Results, Transaction};
@@ -106,7 +106,7 @@ pub(crate) async fn apply(
     let mut deletes = Vec::new();
     for (Sequence { shard, rows_max }, handle) in requests.into_iter().zip(handles) {
         let Some(after) = shards.last_seq(shard) else {
-            results.push(Err(shard.not_found()));
+            results.push(Err(shard_not_found(shard)));
             continue;
         };
         let rows: Vec<OutboxRow> = fetched.read(handle)?;

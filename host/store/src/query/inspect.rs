@@ -1,25 +1,22 @@
 //! Operator views of events, WorkItems and messages. The paginated queries are in `listing`.
 
-use strum::IntoStaticStr;
+use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run, };
 
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageEntry;
-use forebay_core::model::names::{PackName, RouteName, TenantName};
-use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkState;
 
 use crate::engine::codes::sql;
 use crate::engine::row::{Columns, FromColumns};
 use crate::engine::values::{Values, values};
-use crate::flows::summary::{self, StepSummary};
+use crate::flows::summary::{self};
 use crate::messages::{entry_columns, type_column};
-use crate::work::duplicates::{self, EventVariant};
+use crate::work::duplicates::{self};
 use crate::work::events;
 use crate::{Store, StoreError};
 
@@ -50,43 +47,6 @@ pub struct Page<T, Id> {
     pub next: Option<Id>,
 }
 
-/// An event in a listing.
-#[derive(Debug, Clone)]
-pub struct EventSummary {
-    /// Event id.
-    pub id: EventId,
-    /// Owning tenant.
-    pub tenant: TenantName,
-    /// Pack that handles the event.
-    pub pack: PackName,
-    /// Route on which the event was received.
-    pub route: RouteName,
-    /// Deduplication key.
-    pub dedup_key: String,
-    /// Key of the source that the event is ordered by.
-    pub source_key: Option<String>,
-    /// The provider's name for this kind of event.
-    pub event_type: Option<String>,
-    /// Anomalies found in the webhook.
-    pub anomalies: Anomalies,
-    /// Admission time.
-    pub received_at: Timestamp,
-    /// Body size in bytes.
-    pub body_bytes: u64,
-    /// State of the event's latest WorkItem, or of its dead one in a search for dead events.
-    pub state: WorkState,
-    /// Number of times the WorkItem has been claimed.
-    pub attempt: u32,
-    /// Time at which the event was first replayed.
-    pub replayed_at: Option<Timestamp>,
-    /// Class of the WorkItem's most recent failure.
-    pub failure_class: Option<FailureClass>,
-    /// The WorkItems that matched. An event can have several dead ones, because each action has its own.
-    pub work_item_ids: Vec<WorkItemId>,
-    /// Lane position of the original WorkItem. Sorting by it gives source order, also across hosts.
-    pub position: u64,
-}
-
 /// An event with its WorkItems and messages.
 #[derive(Debug, Clone)]
 pub struct EventDetail {
@@ -99,93 +59,9 @@ pub struct EventDetail {
     /// Up to 16 variants, oldest first.
     pub variants: Vec<EventVariant>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
-    pub work_items: Vec<WorkItemDetail>,
+    pub work_items: Vec<Run>,
     /// The first 1,000 emitted messages, oldest first.
     pub messages: Vec<MessageSummary>,
-}
-
-/// Full details of a WorkItem.
-#[derive(Debug, Clone)]
-pub struct WorkItemDetail {
-    /// WorkItem id.
-    pub id: WorkItemId,
-    /// Id of the Event being processed.
-    pub event_id: EventId,
-    /// Type of work.
-    pub work_type: WorkType,
-    /// Owning tenant.
-    pub tenant: TenantName,
-    /// Pack that runs the item.
-    pub pack: PackName,
-    /// Generation that runs the item.
-    pub generation: GenerationNumber,
-    /// Current state.
-    pub state: WorkState,
-    /// Number of times the item has been claimed.
-    pub attempt: u32,
-    /// Number of failed executions.
-    pub failures: u32,
-    /// The earliest time of the next run.
-    pub run_after: Timestamp,
-    /// Lease expiry, if the item is `processing`.
-    pub lease_until: Option<Timestamp>,
-    /// Note returned by the flow.
-    pub note: Option<String>,
-    /// Whether `prepare` ignored the event.
-    pub ignored: bool,
-    /// Most recent failure.
-    pub failure: Option<Failure>,
-    /// Creation time.
-    pub created_at: Timestamp,
-    /// Time at which the item became terminal.
-    pub finished_at: Option<Timestamp>,
-    /// Key of the item's source lane.
-    pub source_key: Option<String>,
-    /// The queue class.
-    pub queue_class: QueueClass,
-    /// Status within the source's projection, if the item belongs to one.
-    pub projection: Option<ProjectionStatus>,
-    /// The parent, if this item is a replay.
-    pub replay_of: Option<WorkItemId>,
-    /// Time at which this item was replayed.
-    pub replayed_at: Option<Timestamp>,
-    /// The action that this item applies.
-    pub action: Option<MessageId>,
-    /// SHA-256 of the output, if one was recorded.
-    pub output_digest: Option<[u8; 32]>,
-    /// Reads recorded by the last run.
-    pub reads: RecordedReads,
-    /// Size of the journal, or 0 if there are no steps.
-    pub journal_bytes: u64,
-    /// Steps in the order in which the flow requested them.
-    pub steps: Vec<StepSummary>,
-}
-
-/// Status of a WorkItem within its source's projection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum ProjectionStatus {
-    /// Running or about to run.
-    Active,
-    /// Runs after the active item, unless a later item supersedes it.
-    Queued,
-    /// Terminal or superseded.
-    Finished,
-}
-
-impl ProjectionStatus {
-    /// Returns the name used in the API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
-    fn from_state(state: WorkState, active: bool) -> Self {
-        match (active, state.is_terminal()) {
-            (true, _) => ProjectionStatus::Active,
-            (false, false) => ProjectionStatus::Queued,
-            (false, true) => ProjectionStatus::Finished,
-        }
-    }
 }
 
 /// A message in a listing.
@@ -217,22 +93,9 @@ pub struct MessageDetail {
     /// Headers and body.
     pub payload: crate::Payload,
     /// Set if the message is an action.
-    pub action: Option<ActionDetail>,
+    pub action: Option<Action>,
     /// The attempt log, oldest first.
     pub attempts: Vec<crate::LoggedAttempt>,
-}
-
-/// Details of an action, a message that a pack sends to itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ActionDetail {
-    /// Action name chosen by the pack.
-    pub name: String,
-    /// Pack that emitted the action.
-    pub pack: PackName,
-    /// Generation that applies the action.
-    pub generation: GenerationNumber,
-    /// WorkItem created by the handoff.
-    pub work_item: Option<WorkItemId>,
 }
 
 impl Store {
@@ -244,9 +107,9 @@ impl Store {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
-        let mut work_items: Vec<WorkItemDetail> = connection.read_all(WORK_ITEMS_BY_EVENT, values![id]).await?;
+        let mut work_items: Vec<Run> = connection.read_all(WORK_ITEMS_BY_EVENT, values![id]).await?;
         let replays = values![id, EVENT_REPLAYS_MAX];
-        work_items.extend(connection.read_all::<WorkItemDetail>(REPLAYS_BY_EVENT, replays).await?);
+        work_items.extend(connection.read_all::<Run>(REPLAYS_BY_EVENT, replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
         let messages = values![id, EVENT_MESSAGES_MAX];
         let messages = connection.read_all(MESSAGES_BY_EVENT, messages).await?;
@@ -259,12 +122,17 @@ impl Store {
     }
 
     /// Looks up a WorkItem by id.
-    pub async fn work_item(&self, id: WorkItemId) -> Result<Option<WorkItemDetail>, StoreError> {
+    pub async fn work_item(&self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let mut item = connection.read_optional(WORK_ITEM, values![id]).await?;
         summary::attach(&mut connection, item.as_mut_slice()).await?;
         Ok(item)
+    }
+
+    /// Returns the reads that a WorkItem recorded when it finished.
+    pub async fn recorded_reads(&self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
+        Ok(self.find(RECORDED_READS, values![id]).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.
@@ -283,7 +151,7 @@ impl Store {
     }
 }
 
-/// Selects a [`WorkItemDetail`]. The state and action come first, because decoding other columns depends on them.
+/// Selects a [`Run`]. The state and action come first, because decoding other columns depends on them.
 macro_rules! work_item_query {
     ($predicate:literal) => {
         concat!(
@@ -294,7 +162,7 @@ macro_rules! work_item_query {
              work_item.created_at, work_item.finished_at, event.source_key, work_item.queue_class, \
              work_item.projection_key IS NOT NULL, work_item.projection_active_key IS NOT NULL, work_item.replay_of, \
              work_item.replayed_at, work_item.output_digest, work_item_read.total, work_item_read.bytes, \
-             work_item_read.records, work_item.journal_bytes FROM ",
+             work_item_read.records FROM ",
             $predicate
         )
     };
@@ -321,6 +189,9 @@ const WORK_ITEM: &str = work_item_query!(
          LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE work_item.id = ?"
 );
 
+const RECORDED_READS: &str = "SELECT work_item_read.total, work_item_read.bytes, work_item_read.records FROM work_item \
+     {join} work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE work_item.id = ?";
+
 const MESSAGES_BY_EVENT: &str = concat!(
     "SELECT ",
     entry_columns!(),
@@ -343,7 +214,7 @@ const MESSAGE: &str = concat!(
      {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
 );
 
-impl FromColumns for WorkItemDetail {
+impl FromColumns for Run {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         let (state, action): (WorkState, Option<MessageId>) = columns.next()?;
         Ok(Self {
@@ -369,9 +240,8 @@ impl FromColumns for WorkItemDetail {
             replay_of: columns.next()?,
             replayed_at: columns.next()?,
             action,
-            output_digest: columns.next()?,
-            reads: columns.next()?,
-            journal_bytes: columns.next()?,
+            output_sha256: columns.next::<Option<_>>()?.map(api::hex),
+            reads: Reads::from_recorded(&columns.next()?),
             steps: Vec::new(),
         })
     }
@@ -385,7 +255,11 @@ fn failure(columns: &mut Columns<'_>) -> Result<Option<Failure>, sqlx::Error> {
 
 fn projection(columns: &mut Columns<'_>, state: WorkState) -> Result<Option<ProjectionStatus>, sqlx::Error> {
     let (is_generation, is_active): (bool, bool) = columns.next()?;
-    Ok(is_generation.then_some(ProjectionStatus::from_state(state, is_active)))
+    Ok(is_generation.then_some(match (is_active, state.is_terminal()) {
+        (true, _) => ProjectionStatus::Active,
+        (false, false) => ProjectionStatus::Queued,
+        (false, true) => ProjectionStatus::Finished,
+    }))
 }
 
 impl FromColumns for MessageSummary {
@@ -414,11 +288,87 @@ impl FromColumns for MessageDetail {
     }
 }
 
-fn action(columns: &mut Columns<'_>) -> Result<Option<ActionDetail>, sqlx::Error> {
+fn action(columns: &mut Columns<'_>) -> Result<Option<Action>, sqlx::Error> {
     let Some(name) = columns.next()? else {
         columns.skip(3);
         return Ok(None);
     };
-    let (pack, generation, work_item) = columns.next()?;
-    Ok(Some(ActionDetail { name, pack, generation, work_item }))
+    let (pack, generation, run) = columns.next()?;
+    Ok(Some(Action { name, pack, generation, run }))
+}
+
+impl<Row, Id: ToString, T: From<Row>> From<Page<Row, Id>> for api::List<T> {
+    fn from(page: Page<Row, Id>) -> Self {
+        Self { items: page.items.into_iter().map(T::from).collect(), next: page.next.map(|id| id.to_string()) }
+    }
+}
+
+impl From<EventDetail> for api::EventDetail {
+    fn from(detail: EventDetail) -> Self {
+        let event = detail.event;
+        Self {
+            id: event.id,
+            receipt_id: event.receipt_id,
+            tenant: event.tenant,
+            pack: event.pack,
+            generation: event.generation,
+            route: event.route,
+            dedup_key: event.dedup_key,
+            source_key: event.source_key,
+            received_at: event.received_at,
+            payload_sha256: api::hex(event.payload_digest),
+            content_type: event.content_type,
+            headers: event.headers.into_iter().map(Into::into).collect(),
+            body: Body::from_bytes(&event.body),
+            event_type: event.event_type,
+            anomalies: detail.anomalies.iter().collect(),
+            duplicates: detail.duplicates,
+            variants: detail.variants,
+            runs: detail.work_items,
+            messages: detail.messages.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<MessageSummary> for api::MessageSummary {
+    fn from(summary: MessageSummary) -> Self {
+        let entry = summary.entry;
+        Self {
+            id: entry.id,
+            event_id: entry.event_id,
+            run_id: entry.work_item_id,
+            event_type: summary.event_type,
+            tenant: entry.tenant,
+            adapter: if entry.destination.is_timer() { "timer" } else { "http" }.to_owned(),
+            destination: entry.destination,
+            state: entry.state,
+            generation: entry.generation,
+            attempt: entry.attempt,
+            due_at: entry.due_at,
+            eligible_at: entry.eligible_at,
+            expire_at: entry.expire_at,
+            bytes: entry.bytes,
+            position: entry.position,
+            created_at: summary.created_at,
+            finished_at: summary.finished_at,
+        }
+    }
+}
+
+impl From<MessageDetail> for api::MessageDetail {
+    fn from(detail: MessageDetail) -> Self {
+        Self {
+            summary: detail.summary.into(),
+            idempotency_key: detail.payload.idempotency_key,
+            content_type: detail.payload.content_type,
+            headers: detail.payload.headers.into_iter().map(Into::into).collect(),
+            body: Body::from_bytes(&detail.payload.body),
+            admitted_at: detail.admitted_at,
+            status: detail.status,
+            error: detail.error,
+            uncertain_attempts: detail.uncertain_attempts,
+            attempts: detail.attempts.into_iter().map(Into::into).collect(),
+            action: detail.action,
+        }
+    }
 }

@@ -3,13 +3,14 @@
 //! Each page scans one window of the most selective index for the filter (see [`super::scan`]), so a page can be short
 //! or empty without being the last.
 
+use forebay_api::EventSummary;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
-use super::inspect::{EventSummary, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
+use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
 use super::scan::{Conditions, Index, KeyKind, SCAN_ROWS_MAX, Scan};
 use crate::engine::codes::sql;
 use crate::engine::connection::Connection;
@@ -124,7 +125,7 @@ pub(crate) async fn events(
     items.dedup_by(|item, kept| {
         let is_same_event = item.id == kept.id;
         if is_same_event {
-            kept.work_item_ids.append(&mut item.work_item_ids);
+            kept.run_ids.append(&mut item.run_ids);
         }
         is_same_event
     });
@@ -178,14 +179,14 @@ impl FromColumns for EventSummary {
             dedup_key: columns.next()?,
             source_key: columns.next()?,
             event_type: columns.next()?,
-            anomalies: Anomalies(columns.next()?),
+            anomalies: Anomalies(columns.next()?).iter().collect(),
             received_at: columns.next()?,
             body_bytes: columns.next()?,
             state: columns.next()?,
             attempt: columns.next()?,
             replayed_at: columns.next()?,
             failure_class: columns.next()?,
-            work_item_ids: columns.next::<Option<WorkItemId>>()?.into_iter().collect(),
+            run_ids: columns.next::<Option<WorkItemId>>()?.into_iter().collect(),
             position: columns.next()?,
         })
     }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use forebay_api::{self as api, ClaimableCounts};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -45,17 +46,6 @@ pub struct ExactStats {
     pub queued: u64,
     /// Number of Events without a WorkItem, except those that are counted by their legacy status.
     pub uncovered: u64,
-}
-
-/// Counts of claimable WorkItems, by reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ClaimableCounts {
-    /// Ready rows.
-    pub ready: u64,
-    /// Delayed rows that are due.
-    pub due: u64,
-    /// Processing rows with an expired lease.
-    pub stale: u64,
 }
 
 // Tags in the first column of `EXACT` and `CHEAP`.
@@ -166,6 +156,12 @@ impl ExactStats {
         }
     }
 
+    fn add_claimable(&mut self, state: WorkState, count: u64) {
+        if let Some(total) = self.claimable.get_mut(state) {
+            *total += count;
+        }
+    }
+
     /// Accumulates a row of [`EXACT`]: tag, state, claimable flag and count.
     pub(crate) fn add(&mut self, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
         match columns.next()? {
@@ -173,7 +169,7 @@ impl ExactStats {
                 let (state, claimable, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
                 *self.rows.work_items.entry(state).or_default() += count;
                 if claimable == 1 {
-                    self.claimable.add(state, count);
+                    self.add_claimable(state, count);
                 }
             }
             MESSAGES => add(&mut self.rows.messages, columns)?,
@@ -181,7 +177,7 @@ impl ExactStats {
             MESSAGE_COUNTERS => add(&mut self.counters.messages, columns)?,
             CLAIMABLE => {
                 let (state, _, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
-                self.claimable.add(state, count);
+                self.add_claimable(state, count);
             }
             QUEUED => self.queued = count(columns)?,
             UNCOVERED => self.uncovered = count(columns)?,
@@ -204,24 +200,15 @@ fn count(columns: &mut Columns<'_>) -> Result<u64, sqlx::Error> {
     Ok(columns.next::<Sum>()?.0)
 }
 
-impl ClaimableCounts {
-    /// Returns the total number of claimable WorkItems.
-    pub const fn total(self) -> u64 {
-        self.ready + self.due + self.stale
+impl From<CheapStats> for api::Stats {
+    fn from(CheapStats { counters, claimable }: CheapStats) -> Self {
+        Self { runs: counters.work_items, messages: counters.messages, claimable, exact: None }
     }
+}
 
-    fn add(&mut self, state: WorkState, count: u64) {
-        if let Some(total) = self.get_mut(state) {
-            *total += count;
-        }
-    }
-
-    pub(crate) fn get_mut(&mut self, state: WorkState) -> Option<&mut u64> {
-        match state {
-            WorkState::Ready => Some(&mut self.ready),
-            WorkState::Delayed => Some(&mut self.due),
-            WorkState::Processing => Some(&mut self.stale),
-            _ => None,
-        }
+impl From<ExactStats> for api::Stats {
+    fn from(ExactStats { rows, counters, claimable, queued, uncovered }: ExactStats) -> Self {
+        let exact = api::ExactCounts { queued, uncovered_events: uncovered, counters_agree: rows == counters };
+        Self { runs: rows.work_items, messages: rows.messages, claimable, exact: Some(exact) }
     }
 }

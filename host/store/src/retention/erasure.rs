@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forebay_api::Erasure;
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
@@ -82,17 +83,6 @@ const PREFIXED_TABLES: [&str; 2] = [
 ];
 static DELETE_TENANTS: Statement = Statement::delete("tenant", "name");
 
-/// Progress of a tenant's erasure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ErasureProgress {
-    /// Time at which the tenant was deleted.
-    pub started_at: Timestamp,
-    /// Number of Events erased so far.
-    pub events: u64,
-    /// Number of messages erased so far.
-    pub messages: u64,
-}
-
 /// Tenants and the times of their deletion.
 type Deletions = BTreeMap<TenantName, Timestamp>;
 
@@ -113,9 +103,9 @@ struct MessageRow {
 
 impl Store {
     /// Returns the progress of those `tenants` that are being erased.
-    pub async fn erasures(&self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, ErasureProgress>, StoreError> {
+    pub async fn erasures(&self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
         let (mut reader, names) = (self.reader().await?, Vec::from_iter(tenants));
-        let rows: Vec<(TenantName, ErasureProgress)> =
+        let rows: Vec<(TenantName, Erasure)> =
             SELECT_DELETIONS.fetch(&mut reader.connection(), names, Values::bind_one, FromColumns::read).await?;
         Ok(rows.into_iter().collect())
     }
@@ -220,7 +210,7 @@ async fn paced<T>(env: &Env, work: impl Future<Output = T>) -> T {
 
 /// Locks and returns the deletions that are still in progress.
 async fn lock(tx: &mut Transaction<'_>, deletions: &Deletions) -> Result<Deletions, sqlx::Error> {
-    let rows: Vec<(TenantName, ErasureProgress)> = LOCK_DELETIONS
+    let rows: Vec<(TenantName, Erasure)> = LOCK_DELETIONS
         .fetch(&mut tx.connection, deletions.keys().collect(), Values::bind_one, FromColumns::read)
         .await?;
     let current = rows.into_iter().map(|(name, erasure)| (name, erasure.started_at));
@@ -317,7 +307,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     Ok(tenants)
 }
 
-impl FromColumns for ErasureProgress {
+impl FromColumns for Erasure {
     fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
         columns.next().map(|(started_at, events, messages)| Self { started_at, events, messages })
     }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use forebay_api::DeletedRows;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::retention::RetentionCutoffs;
 
 use super::items::{self, Item, decode_item, item_columns};
-use super::{DeletedRows, ReadMode, sorted_unique};
+use super::{ReadMode, sorted_unique};
 use crate::body::BodyTable;
 use crate::compat::ownership;
 use crate::engine::connection::Connection;
@@ -119,7 +120,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let events = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(events, expected)?;
     remove_receipts(tx, receipts).await?;
-    Ok(DeletedRows { events, work_items, messages: 0 })
+    Ok(DeletedRows { events, runs: work_items, messages: 0 })
 }
 
 /// Deletes receipts that have no Events left. The locking read serializes this with another host that is deleting a

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use forebay_api::DeletedRows;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 
 use super::items::{self, Item, decode_item, item_columns};
-use super::{DeletedRows, ReadMode, sorted_unique};
+use super::{ReadMode, sorted_unique};
 use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::engine::connection::Connection;
@@ -156,7 +157,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let messages = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
     check_row_count(messages, expected)?;
     tx.connection.buffer(watermarks.into_iter().map(|(shard, seq)| query!(TRIM, shard, seq)));
-    Ok(DeletedRows { events: 0, work_items, messages })
+    Ok(DeletedRows { events: 0, runs: work_items, messages })
 }
 
 /// Loads the messages whose retention period has passed, without considering their WorkItems.

@@ -24,11 +24,12 @@ mod status;
 
 use std::collections::BTreeSet;
 
+use forebay_api::DeletedRows;
 use strum::VariantArray;
 
 use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
-pub use status::{CategoryStats, EXPIRED_COUNT_MAX, RetentionStats};
+pub use status::EXPIRED_COUNT_MAX;
 
 use crate::engine::connection::{Connection, database_now};
 use crate::engine::row::{Columns, FromColumns};
@@ -58,17 +59,6 @@ pub enum RetentionCategory {
 pub struct RetentionCursor {
     key: i64,
     ordinal: i64,
-}
-
-/// Numbers of deleted rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DeletedRows {
-    /// Deleted Events.
-    pub events: u64,
-    /// Deleted WorkItems.
-    pub work_items: u64,
-    /// Deleted messages.
-    pub messages: u64,
 }
 
 /// Result of [`Store::purge`].
@@ -162,14 +152,6 @@ impl Store {
         };
         let is_full = page.len() >= PURGE_PAGE_MAX as usize;
         Ok(PurgePage { scanned: page.len() as u64, deleted, next: page.last().copied().filter(|_| is_full) })
-    }
-}
-
-impl std::ops::AddAssign for DeletedRows {
-    fn add_assign(&mut self, other: Self) {
-        self.events += other.events;
-        self.work_items += other.work_items;
-        self.messages += other.messages;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Retention status: the number of expired rows and the oldest row in each category.
 
+use forebay_api::{RetentionCategories, RetentionCategoryStatus};
 use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
 
@@ -10,29 +11,6 @@ use crate::{Store, StoreError};
 
 /// Cap on the number of expired rows counted per category.
 pub const EXPIRED_COUNT_MAX: u32 = 100_000;
-
-/// Retention status of all categories.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct RetentionStats {
-    /// Terminal messages other than dead ones.
-    pub messages: CategoryStats,
-    /// Dead messages.
-    pub dead_messages: CategoryStats,
-    /// Events whose WorkItem is done or was replayed.
-    pub events: CategoryStats,
-    /// Events whose WorkItem is dead.
-    pub dead_events: CategoryStats,
-}
-
-/// Retention status of one category.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CategoryStats {
-    /// Number of rows past their retention period, capped at [`EXPIRED_COUNT_MAX`]. Includes rows that cannot be
-    /// deleted yet because they are still referenced.
-    pub expired: u64,
-    /// Finish time of the oldest row.
-    pub oldest: Option<Timestamp>,
-}
 
 macro_rules! count_expired {
     ($table:literal) => {
@@ -59,11 +37,11 @@ impl Store {
         &self,
         policy: &RetentionPeriods,
         now: Timestamp,
-    ) -> Result<RetentionStats, StoreError> {
+    ) -> Result<RetentionCategories, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.map_or(now, |database| database.min(now));
-        Ok(RetentionStats {
+        Ok(RetentionCategories {
             messages: category_stats(&mut connection, RetentionCategory::Messages, policy, now).await?,
             dead_messages: category_stats(&mut connection, RetentionCategory::DeadMessages, policy, now).await?,
             events: category_stats(&mut connection, RetentionCategory::Events, policy, now).await?,
@@ -83,16 +61,16 @@ async fn category_stats(
     category: RetentionCategory,
     policy: &RetentionPeriods,
     now: Timestamp,
-) -> Result<CategoryStats, sqlx::Error> {
+) -> Result<RetentionCategoryStatus, sqlx::Error> {
     let query = if category.is_message() { EXPIRED_MESSAGES } else { EXPIRED_EVENTS };
-    let expired = match category.key_range(&policy.cutoffs(now)) {
+    let overdue = match category.key_range(&policy.cutoffs(now)) {
         Some((low, high)) => {
             let values = values![low, high, EXPIRED_COUNT_MAX];
             connection.read_one(query, values).await?
         }
         None => 0,
     };
-    Ok(CategoryStats { expired, oldest: oldest(connection, category).await? })
+    Ok(RetentionCategoryStatus { overdue, oldest: oldest(connection, category).await? })
 }
 
 async fn oldest(

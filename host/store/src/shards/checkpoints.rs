@@ -3,6 +3,7 @@
 //! The checkpoint data lives in an object store, which former owners of a shard may still be writing to. A checkpoint
 //! is only valid once the current owner has recorded it here under its lease. The recorded digest covers all its data.
 
+use forebay_api as api;
 use forebay_core::model::time::Timestamp;
 
 use super::{ShardId, ShardLease, ShardSet};
@@ -113,4 +114,10 @@ async fn apply_one(
         tx.connection.buffer(query!(DELETE, shard, epoch = row.epoch, number = row.number));
     }
     Ok(rows)
+}
+
+impl From<CheckpointRow> for api::Checkpoint {
+    fn from(row: CheckpointRow) -> Self {
+        Self { epoch: row.epoch, applied: row.applied, bytes: row.bytes, created_at: row.created_at }
+    }
 }

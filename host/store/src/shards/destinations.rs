@@ -1,5 +1,6 @@
 //! Destinations managed at run time, which are stored as resources. Removing one does not delete its messages.
 
+use forebay_api::PendingMessages;
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -50,15 +51,6 @@ pub struct DestinationChange {
     pub now: Timestamp,
 }
 
-/// Bounded count of a destination's non-terminal messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingCount {
-    /// Number of messages counted.
-    pub messages: u64,
-    /// Whether the scan stopped early, making `messages` a lower bound.
-    pub truncated: bool,
-}
-
 impl Store {
     /// Changes a destination. Other hosts see the change within a second.
     pub async fn change_destination(&self, change: DestinationChange) -> Result<ResourceOutcome, StoreError> {
@@ -76,8 +68,8 @@ impl Store {
 
     /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal
     /// messages of the shards that it can use, up to a limit.
-    pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingCount, StoreError> {
-        let mut pending = PendingCount { messages: 0, truncated: false };
+    pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
+        let mut pending = PendingMessages { messages: 0, has_more: false };
         let mut scanned = 0;
         let only = destination.owner().map(|owner| self.shard_of(&owner, destination));
         for shard in (0..self.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
@@ -87,13 +79,13 @@ impl Store {
                 let page = self.scan_open(shard, after).await?;
                 scanned += page.len() as u64;
                 pending.messages += page.iter().filter(|(_, name)| name == destination.as_str()).count() as u64;
-                pending.truncated = pending.messages > PENDING_COUNT_MAX || scanned >= SCANNED_MAX;
+                pending.has_more = pending.messages > PENDING_COUNT_MAX || scanned >= SCANNED_MAX;
                 match page.last() {
-                    Some((seq, _)) if !pending.truncated && page.len() == SCAN_PAGE_ROWS as usize => after = *seq,
+                    Some((seq, _)) if !pending.has_more && page.len() == SCAN_PAGE_ROWS as usize => after = *seq,
                     Some(_) | None => break,
                 }
             }
-            if pending.truncated {
+            if pending.has_more {
                 break;
             }
         }

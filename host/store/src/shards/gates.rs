@@ -1,5 +1,6 @@
 //! Destination Lane gates. Only paused and closed gates have a row, and every host reads all of them.
 
+use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -13,21 +14,6 @@ use crate::{Store, StoreError};
 
 /// Row limit when reading gates. Exceeds the number of tenant and destination pairs.
 const GATES_MAX: u32 = 1 << 20;
-
-/// A paused or closed gate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GateRow {
-    /// The destination.
-    pub destination: DestinationName,
-    /// The tenant; `None` for the whole destination.
-    pub tenant: Option<TenantName>,
-    /// The state of the gate.
-    pub gate: Gate,
-    /// The reason, if one was given.
-    pub reason: Option<String>,
-    /// The time of the change.
-    pub changed_at: Timestamp,
-}
 
 /// Originator of a gate change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +48,7 @@ impl Store {
     }
 
     /// Returns all paused and closed gates.
-    pub async fn gates(&self) -> Result<Vec<GateRow>, StoreError> {
+    pub async fn gates(&self) -> Result<Vec<GateStatus>, StoreError> {
         self.read_with_timeout("gates", async |connection| {
             Ok(connection.query_all(query!(GATES, limit = GATES_MAX)).await?)
         })
@@ -91,7 +77,7 @@ const INSERT: &str = "
     INSERT INTO destination_gate (destination, tenant, gate, reason, changed_at) VALUES {batch}
     ON CONFLICT (destination, tenant) DO NOTHING";
 
-from_row!(|row| GateRow { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
+from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
 
 const PAUSED: i64 = 1;
 const CLOSED: i64 = 2;

@@ -20,7 +20,7 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::{ReadBatch, ReadResults, from_row, query};
-use crate::sharding::{Partitions, ShardId, shard_of};
+use crate::sharding::{Partitions, ShardId, shard_not_found, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -236,7 +236,7 @@ impl ShardSet {
         request: ShardRequest,
     ) -> Result<Option<ShardLease>, StoreError> {
         let shard = request.shard();
-        let row = self.0.get_mut(&shard).ok_or_else(|| shard.not_found())?;
+        let row = self.0.get_mut(&shard).ok_or_else(|| shard_not_found(shard))?;
         Ok(row.ownership.apply(request, tx))
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_api::ServiceWindow;
 use forebay_core::model::time::Timestamp;
 
 use super::ShardId;
@@ -13,25 +13,6 @@ use crate::{Store, StoreError};
 
 /// Age, relative to a shard's newest window, at which a window is deleted.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
-
-/// Summary of the claims that one shard made during a period.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServiceWindow {
-    /// The shard.
-    pub shard: ShardId,
-    /// Time of the first claim.
-    pub started_at: Timestamp,
-    /// Time of the last claim.
-    pub ended_at: Timestamp,
-    /// Number of claims.
-    pub claims: u64,
-    /// Longest time that a ready lane waited for one of them, in milliseconds.
-    pub gap_max_ms: u64,
-    /// Tenant of that lane.
-    pub tenant: TenantName,
-    /// Destination of that lane.
-    pub destination: DestinationName,
-}
 
 /// Ignores duplicates, so that a request can be retried after an unknown commit outcome.
 const INSERT: &str = "

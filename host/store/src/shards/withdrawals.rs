@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use forebay_api::Withdrawal;
 use forebay_core::model::failure;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
@@ -15,19 +16,6 @@ use crate::{Store, StoreError};
 
 /// Row limit when reading withdrawals. Exceeds the number of shards times the plausible number of faulty hosts.
 const WITHDRAWALS_MAX: u32 = 4_096;
-
-/// A host's temporary withdrawal from a shard.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Withdrawal {
-    /// Shard that could not be opened.
-    pub shard: ShardId,
-    /// Host that withdrew.
-    pub host: HostId,
-    /// Expiry of the withdrawal.
-    pub until: Timestamp,
-    /// Description of the failure.
-    pub reason: String,
-}
 
 impl Store {
     /// Returns all withdrawals, including expired ones that have not been deleted yet.

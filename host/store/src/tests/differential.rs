@@ -9,6 +9,7 @@
 mod runner;
 mod step;
 
+use forebay_api::{DeletedRows, DrainOutcome};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -138,7 +139,7 @@ const OUTCOMES: [&str; 24] = [
     "Resolved",
     "NotUncertain",
     "Conflict { active",
-    "DrainProgress",
+    "DrainOutcome",
     "Purged DeletedRows { events: 1,",
 ];
 /// Step budget for reaching all of [`OUTCOMES`].

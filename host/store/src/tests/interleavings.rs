@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::pin::pin;
 
+use forebay_api::ProjectionStatus;
 use forebay_core::model::pack::Coalescing;
 use futures_util::future::join;
 

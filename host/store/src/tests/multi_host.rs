@@ -1,5 +1,6 @@
 //! Multiple hosts on one database: exclusive row ownership, conflict retries and use of the database clock.
 
+use forebay_api::DeletedRows;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use futures_util::future::join_all;
@@ -141,7 +142,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     // A pass may have skipped rows that the other host had locked.
     total += run_retention(&first).await;
     total += run_retention(&second).await;
-    assert_eq!(total, DeletedRows { events: EVENTS, work_items: EVENTS, messages });
+    assert_eq!(total, DeletedRows { events: EVENTS, runs: EVENTS, messages });
     let mut raw = RawConnection::open(&first).await;
     for (table, rows) in [("event", 41), ("work_item", 41), ("receipt", 41), ("message", 1), ("message_payload", 1)] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, rows, "{table}");

@@ -9,6 +9,7 @@
 //!
 //! Lock order: WorkItem, lane, shard, message.
 
+use forebay_api::DrainOutcome;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::PackName;
@@ -40,15 +41,6 @@ pub enum DrainTarget {
     DeadLetter,
 }
 
-/// Result of [`Store::drain_generation`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DrainProgress {
-    /// Number of rows moved or marked dead.
-    pub rows: u64,
-    /// Number of rows still on the generation, because they are running or [`DRAIN_ROWS_MAX`] was reached.
-    pub remaining: u64,
-}
-
 /// A batch of WorkItems to drain in one transaction.
 #[derive(Debug, Clone)]
 struct Drain {
@@ -68,8 +60,8 @@ impl Store {
         from: GenerationNumber,
         target: DrainTarget,
         now: Timestamp,
-    ) -> Result<DrainProgress, StoreError> {
-        let mut progress = DrainProgress::default();
+    ) -> Result<DrainOutcome, StoreError> {
+        let mut progress = DrainOutcome::default();
         let mut after = i64::MIN;
         while progress.rows < DRAIN_ROWS_MAX {
             let rows = self.pending_after(pack, from, after).await?;
@@ -89,7 +81,7 @@ impl Store {
         from: GenerationNumber,
         target: DrainTarget,
         now: Timestamp,
-        progress: &mut DrainProgress,
+        progress: &mut DrainOutcome,
     ) -> Result<(), StoreError> {
         let mut after = i64::MIN;
         while progress.rows < DRAIN_ROWS_MAX {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use forebay_api::{Body, EventVariant};
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::time::Timestamp;
@@ -36,21 +36,6 @@ const VARIANTS: &str = "
     {join} event_duplicate AS variant ON variant.ordinal = event.ordinal
     WHERE event.id = :id AND variant.fingerprint <> :exact AND variant.part = 0
     ORDER BY variant.fingerprint LIMIT :limit";
-
-/// A duplicate that differs from its Event in body or type. It is stored, but not processed.
-#[derive(Debug, Clone)]
-pub struct EventVariant {
-    /// Time at which the variant first arrived.
-    pub received_at: Timestamp,
-    /// Number of times it arrived.
-    pub count: u64,
-    /// The variant's type.
-    pub event_type: Option<String>,
-    /// Size of the whole body.
-    pub body_bytes: u64,
-    /// The first MiB of the body.
-    pub body: Bytes,
-}
 
 /// How a duplicate differs from its Event.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -141,4 +126,4 @@ pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Re
     Ok(variants)
 }
 
-from_row!(|row| EventVariant { received_at, count, event_type, body_bytes, body: row.read::<Part>()?.decode()? });
+from_row!(|row| EventVariant { received_at, count, event_type, body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part>()?.decode()?) } });

@@ -1,7 +1,5 @@
 //! Tests for previewing generations on past events.
 
-use forebay_wasm::RunOutcome;
-
 use super::rollout::{TestHost, hostile, version, with_manifest};
 use super::*;
 use crate::{PreviewBaseline, RolloutError};
@@ -53,8 +51,8 @@ async fn differences_include_both_outcomes() {
         assert_eq!((preview.events, preview.changed), (5, 5));
         assert_eq!((preview.before.failures, preview.after.failures), (0, 5));
         let difference = &preview.differences[0];
-        assert!(matches!(difference.before.outcome, Ok(RunOutcome::Completed(_))), "{difference:?}");
-        assert!(matches!(&difference.after.outcome, Err(failure) if failure.to_string().contains(reason)));
+        assert!(difference.before.failure.is_none(), "{difference:?}");
+        assert!(difference.after.failure.as_ref().is_some_and(|failure| failure.contains(reason)));
     }
     host.supervisor.drain().await;
 }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use forebay_api::{DeletedRows, RetentionPass, RetentionPhase};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_store::testing::{Fixture, done};
-use forebay_store::{DeletedRows, FinishOutcome, PURGE_PAGE_MAX, StoreError};
+use forebay_store::{FinishOutcome, PURGE_PAGE_MAX, StoreError};
 
-use super::super::retention::{PassStats, RetentionOptions, RetentionPhase, RetentionTask};
+use super::super::retention::{RetentionOptions, RetentionTask};
 
 const POLICY: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 const START_AFTER: Duration = Duration::from_secs(600);
@@ -26,7 +27,7 @@ async fn finish_events(fixture: &Fixture, count: u32) {
 }
 
 /// Ticks until a pass completes and returns its counters.
-async fn run_pass(retention_task: &RetentionTask) -> PassStats {
+async fn run_pass(retention_task: &RetentionTask) -> RetentionPass {
     let before = retention_task.progress().last_pass;
     while retention_task.progress().last_pass == before {
         assert!(retention_task.tick().await < START_AFTER || retention_task.progress().phase == RetentionPhase::Idle);
@@ -35,7 +36,7 @@ async fn run_pass(retention_task: &RetentionTask) -> PassStats {
 }
 
 fn events(events: u64) -> DeletedRows {
-    DeletedRows { events, work_items: events, messages: 0 }
+    DeletedRows { events, runs: events, messages: 0 }
 }
 
 // RET-1, RET-5

@@ -1,6 +1,7 @@
 //! Tests for online rollouts, using real guests.
 
 use bytes::Bytes;
+use forebay_api::Activation;
 use forebay_core::model::names::PackName;
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
@@ -9,7 +10,7 @@ use forebay_store::{DrainTarget, EnqueueOutcome, NewEvent, Webhook};
 use forebay_wasm::testing::example;
 
 use super::*;
-use crate::{GenerationSwitch, InstalledPack, RolloutError};
+use crate::{InstalledPack, RolloutError};
 
 /// A single host with a store, a guest engine and a supervisor.
 pub(super) struct TestHost {
@@ -68,7 +69,7 @@ impl TestHost {
         self.supervisor.rollouts().install(file, &permit).await
     }
 
-    pub(super) async fn roll_out(&self, file: Bytes) -> GenerationSwitch {
+    pub(super) async fn roll_out(&self, file: Bytes) -> Activation {
         let number = self.install(file).await.unwrap().installed.number;
         self.supervisor.rollouts().activate(&hostile(), number, None).await.unwrap()
     }
@@ -116,7 +117,7 @@ impl TestHost {
     }
 }
 
-fn active_and_previous(switch: &GenerationSwitch) -> (Option<u32>, Option<u32>) {
+fn active_and_previous(switch: &Activation) -> (Option<u32>, Option<u32>) {
     (switch.active.map(|number| number.0), switch.previous.map(|number| number.0))
 }
 

@@ -1,10 +1,10 @@
 //! Tests for verifying completed runs.
 
+use forebay_api::{RunComparison, Verification};
 use forebay_core::model::ids::EventId;
 
 use super::rollout::{TestHost, hostile, version};
 use super::*;
-use crate::{RunComparison, Verification};
 
 async fn start_host() -> TestHost {
     let host = TestHost::start(forebay_store::testing::Fixture::new().await).await;

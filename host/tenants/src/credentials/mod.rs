@@ -7,6 +7,7 @@ mod spec;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::{Credential, CredentialSpec, CredentialState, OAuth2Spec};
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -21,7 +22,6 @@ use tokio_util::task::TaskTracker;
 use self::oauth::{Grant, PendingAuthorization};
 pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{Phase, REQUEST_TIMEOUT, Session};
-pub use self::spec::{ClientAuth, CredentialSpec, OAuth2Spec};
 use crate::keyring::{CREDENTIAL_KIND, Keyring, key_id};
 use crate::resources::{Entry, Listing, ResourceCache, not_found};
 use crate::{TenantError, random_token};
@@ -51,39 +51,6 @@ impl CredentialId {
             None => format!("{} --shared", self.name),
         }
     }
-}
-
-/// Whether a credential works.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum CredentialState {
-    /// No problem is known.
-    Ready,
-    /// A user has to give consent, for the first time or again.
-    NeedsAuthorization,
-    /// The last token request failed, and will be retried.
-    Failing,
-    /// This host cannot decrypt the credential.
-    Unreadable,
-}
-
-/// The non-secret attributes of a credential.
-#[derive(Debug, Clone)]
-pub struct CredentialStatus {
-    /// Identity.
-    pub id: CredentialId,
-    /// The `type` of its [`CredentialSpec`], unless it is unreadable.
-    pub kind: Option<&'static str>,
-    /// Whether it works.
-    pub state: CredentialState,
-    /// The latest error.
-    pub error: Option<String>,
-    /// Expiry of the current access token.
-    pub expires_at: Option<Timestamp>,
-    /// ID of the key that encrypts it.
-    pub key_id: Option<String>,
-    /// Time of the last change, including refreshes.
-    pub changed_at: Timestamp,
 }
 
 /// The HTTP clients that call token endpoints.
@@ -170,11 +137,11 @@ impl Credentials {
     }
 
     /// Describes a credential without its secrets.
-    pub fn status(&self, id: &CredentialId) -> Result<CredentialStatus, TenantError> {
+    pub fn status(&self, id: &CredentialId) -> Result<Credential, TenantError> {
         let entry = self.entry(id)?;
         let (kind, state, expires_at, error) = match self.keyring.open::<Document>(&entry) {
             Ok(document) => (
-                Some((&document.spec).into()),
+                Some(<&str>::from(&document.spec).to_owned()),
                 document.state(self.env.now()),
                 document.session.access_token.and_then(|token| token.expires_at()),
                 document.session.error,
@@ -182,12 +149,13 @@ impl Credentials {
             Err(error) => (None, CredentialState::Unreadable, None, Some(error.to_string())),
         };
         let (key_id, changed_at) = (key_id(&entry), entry.resource.changed_at);
-        Ok(CredentialStatus { id: id.clone(), kind, state, error, expires_at, key_id, changed_at })
+        let CredentialId { tenant, name } = id.clone();
+        Ok(Credential { name, tenant, kind, state, error, expires_at, key_id, changed_at })
     }
 
     /// Creates or replaces a credential. An OAuth2 grant survives if the client ID and token endpoint are unchanged.
     pub async fn set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
-        spec.validate()?;
+        spec::validate(spec)?;
         self.keyring.generate_if_missing(&self.resources);
         let key = id.key();
         let replace = |entry: Option<&Entry>| {

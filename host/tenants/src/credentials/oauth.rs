@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_platform::outbound::{Client, Response};
 use futures_util::future::BoxFuture;
 use http::HeaderValue;
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::spec::{ClientAuth, OAuth2Spec};
 use crate::TenantError;
 
 const RESPONSE_BYTES_MAX: usize = 64 * 1_024;

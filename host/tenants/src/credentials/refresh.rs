@@ -115,7 +115,7 @@ pub(crate) struct ActiveCredential {
 impl ActiveCredential {
     fn new(document: Document) -> Result<Self, TenantError> {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
-        let (header, secrets) = document.spec.render(token)?.unzip();
+        let (header, secrets) = super::spec::render(&document.spec, token)?.unzip();
         let secrets = secrets.unwrap_or_default();
         Ok(Self { document, header, secrets, is_rejected: false.into(), is_refreshing: false.into() })
     }

@@ -7,7 +7,7 @@ use macro_rules_attribute::apply;
 
 use super::{AfterAttempt, MessageState};
 use crate::model::time::Timestamp;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// The mutable lifecycle fields of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

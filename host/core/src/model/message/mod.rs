@@ -36,7 +36,7 @@ use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
 use super::time::Timestamp;
 use super::trace::TraceContext;
-use crate::text::named_enum;
+use crate::named_enum;
 
 /// Maximum message size in bytes. Also the upper bound of a pack's total output limit.
 pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;

@@ -9,7 +9,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::ManualClock;
-use forebay_store::{GateRow, ShardId};
+use forebay_store::ShardId;
 use tempfile::TempDir;
 
 use super::*;

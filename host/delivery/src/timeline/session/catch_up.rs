@@ -1,7 +1,8 @@
 //! Tracks a session's progress from the restored index to the end of the feed.
 
+use forebay_api::RestoredFrom;
+
 use crate::timeline::feed::Page;
-use crate::timeline::request::RestoredFrom;
 
 /// Feed catch-up progress.
 #[derive(Debug)]

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
+use forebay_core::model::destination_lane::OrderingDomain;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
@@ -13,7 +15,6 @@ use crate::timeline::database::IndexError;
 use crate::timeline::index::{Index, Lane};
 use crate::timeline::keys::LaneNumber;
 use crate::timeline::metrics::LaneTotals;
-use crate::timeline::request::{LaneView, ShardView};
 use crate::timeline::schedule::Schedule;
 
 /// Interval between gauge updates.
@@ -152,10 +153,13 @@ fn lane_view(
     let (state, circuit) = (schedule.lane(number), schedule.circuit(number));
     let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
     LaneView {
-        name: lane.name.clone(),
+        lane: lane.name.to_string(),
+        tenant: lane.name.tenant.clone(),
+        destination: lane.name.destination.clone(),
+        ordered: lane.name.ordering != OrderingDomain::Unordered,
         shard,
         gate: state.gate(),
-        circuit: circuit.as_str(),
+        circuit: circuit.as_str().to_owned(),
         circuit_until: match circuit {
             Circuit::Open { until, .. } => Some(until),
             Circuit::Closed { .. } | Circuit::HalfOpen { .. } | Circuit::Ramping { .. } => None,
@@ -166,7 +170,7 @@ fn lane_view(
         in_flight_messages: state.in_flight_messages(),
         in_flight_bytes: state.in_flight_bytes(),
         eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),
-        blocked: [schedule.block_reason(number, now), head_reason, blocked].into_iter().flatten().min(),
+        blocked_by: [schedule.block_reason(number, now), head_reason, blocked].into_iter().flatten().min(),
     }
 }
 

@@ -46,12 +46,12 @@ async fn queued_message_reports_block_reason() {
     harness.wait_for_reason(&host, untried, BlockReason::LaneClosed).await;
 
     let (shard, lanes) = host.timeline.inspect().await.remove(0);
-    assert_eq!((shard.shard.0, shard.lag, shard.blocked), (0, 0, None));
+    assert_eq!((shard.shard.0, shard.lag, shard.blocked_by), (0, 0, None));
     assert!(shard.pending >= 40 && shard.applied > 0 && shard.lanes == lanes.len() as u64);
-    let lane_to = |name: &str| lanes.iter().find(|lane| lane.name.destination.as_str() == name).unwrap();
-    assert_eq!((lane_to("fail").gate, lane_to("fail").circuit), (Gate::Closed, "open"));
+    let lane_to = |name: &str| lanes.iter().find(|lane| lane.destination.as_str() == name).unwrap();
+    assert_eq!((lane_to("fail").gate, lane_to("fail").circuit.as_str()), (Gate::Closed, "open"));
     assert_eq!((lane_to("narrow").in_flight_messages, lane_to("narrow").pending), (1, 1));
-    assert_eq!(lane_to("narrow").blocked, Some(BlockReason::LaneFull));
+    assert_eq!(lane_to("narrow").blocked_by, Some(BlockReason::LaneFull));
     assert!(lane_to("ordered").name.to_string().ends_with("/ordered:a"));
     harness.receiver.release();
     host.stop().await;

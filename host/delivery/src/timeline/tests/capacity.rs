@@ -1,5 +1,6 @@
 //! Tests that resource pressure throttles or suspends delivery without affecting other work.
 
+use forebay_api::{ShardPressure, ShardView};
 use forebay_core::lanes::{PressureLevel, Resource};
 use forebay_core::model::destination_lane::Gate;
 use forebay_store::CancelOutcome;
@@ -44,8 +45,8 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
     let host = harness.start().await;
     let due = harness.emit_one("ok", harness.now()).await;
     let to_cancel = harness.emit_one("ok", harness.now()).await;
-    wait_for_view(&host, |view| view.pending == 2 && view.blocked == Some(BlockReason::Capacity)).await;
-    assert_eq!(view(&host).await.pressure, [(Resource::Descriptors, PressureLevel::Exhausted)]);
+    wait_for_view(&host, |view| view.pending == 2 && view.blocked_by == Some(BlockReason::Capacity)).await;
+    assert_eq!(view(&host).await.pressure, [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Exhausted }]);
     let entry = harness.entry(due).await;
     assert_eq!(host.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
 
@@ -77,10 +78,10 @@ async fn low_descriptors_reduce_concurrency_to_a_quarter() {
     let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
     host.wait_until_active().await;
     let mut sent = harness.emit((0..CLAIMED_MAX * 2).map(|_| harness.message("hold", harness.now())).collect()).await;
-    wait_for_view(&host, |view| view.in_flight > 0 && view.blocked == Some(BlockReason::Capacity)).await;
+    wait_for_view(&host, |view| view.in_flight > 0 && view.blocked_by == Some(BlockReason::Capacity)).await;
     let view = view(&host).await;
     assert_eq!(view.in_flight, (CLAIMED_MAX / 4) as u64, "{view:?}");
-    assert_eq!(view.pressure, [(Resource::Descriptors, PressureLevel::Tight)]);
+    assert_eq!(view.pressure, [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Tight }]);
     harness.receiver.wait_for_hanging(2).await;
     harness.receiver.release();
     sent.sort_unstable();
@@ -99,10 +100,10 @@ async fn unresolved_attempts_stop_claims_at_half_the_limit() {
     let deny = "CREATE TRIGGER deny BEFORE UPDATE ON message WHEN OLD.state = 1 BEGIN SELECT RAISE(ABORT, 'deny'); END";
     database.execute(deny).await;
     let first = harness.emit((0..UNRESOLVED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
-    let is_exhausted = |view: &ShardView| view.pressure == [(Resource::UnrecordedAttempts, PressureLevel::Exhausted)];
+    let is_exhausted = |view: &ShardView| view.pressure == [ShardPressure { resource: Resource::UnrecordedAttempts, level: PressureLevel::Exhausted }];
     wait_for_view(&host, |view| view.in_flight == UNRESOLVED_MAX && is_exhausted(view)).await;
     let second = harness.emit((0..CLAIMED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
-    wait_for_view(&host, |view| view.pending == CLAIMED_MAX as u64 && view.blocked == Some(BlockReason::Capacity))
+    wait_for_view(&host, |view| view.pending == CLAIMED_MAX as u64 && view.blocked_by == Some(BlockReason::Capacity))
         .await;
     assert!(is_exhausted(&view(&host).await));
     for id in &second {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use forebay_api::{RestoredFrom, ShardView};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::message::AfterAttempt;
 use forebay_store::{Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, ShardLease};

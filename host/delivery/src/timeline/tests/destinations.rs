@@ -1,5 +1,6 @@
 //! Tests for creating, updating and removing destinations at runtime.
 
+use forebay_api::RestoredFrom;
 use forebay_core::lanes::BlockReason;
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
 use serde_json::{Value, json};
@@ -37,8 +38,8 @@ impl TestHost {
     /// Returns the name and in-flight count of each of a destination's lanes.
     async fn lanes_to(&self, destination: &str) -> Vec<(String, u32)> {
         let lanes = self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
-        let lanes = lanes.filter(|lane| lane.name.destination.as_str() == destination);
-        let mut lanes: Vec<_> = lanes.map(|lane| (lane.name.to_string(), lane.in_flight_messages)).collect();
+        let lanes = lanes.filter(|lane| lane.destination.as_str() == destination);
+        let mut lanes: Vec<_> = lanes.map(|lane| (lane.lane, lane.in_flight_messages)).collect();
         lanes.sort();
         lanes
     }
@@ -197,8 +198,8 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
     }
     wait_until(async || {
         let lanes = host.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
-        let mut matching = lanes.filter(|lane| lane.name.destination.as_str() == "hold");
-        matching.all(|lane| lane.blocked == Some(BlockReason::Recovering))
+        let mut matching = lanes.filter(|lane| lane.destination.as_str() == "hold");
+        matching.all(|lane| lane.blocked_by == Some(BlockReason::Recovering))
     })
     .await;
     let second = harness.emit_one("hold", harness.now()).await;

@@ -1,5 +1,6 @@
 //! Tests for expiry against a stale index.
 
+use forebay_api::RestoredFrom;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::message::Resolution;
 

@@ -212,9 +212,9 @@ async fn uncertain_head_blocks_lane_until_resolved() {
     harness.barrier().await;
     assert_eq!(harness.entry(ids[1]).await.attempt, 0);
     let (_, lanes) = host.timeline.inspect().await.remove(0);
-    let lane = lanes.iter().find(|lane| lane.name.destination.as_str() == "ordered").unwrap();
+    let lane = lanes.iter().find(|lane| lane.destination.as_str() == "ordered").unwrap();
     assert_eq!(
-        (lane.blocked, lane.eligible_from, lane.pending),
+        (lane.blocked_by, lane.eligible_from, lane.pending),
         (Some(forebay_core::lanes::BlockReason::OrderingHead), None, 2)
     );
     let resolved = harness.store.resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap();

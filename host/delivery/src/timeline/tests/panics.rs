@@ -1,5 +1,6 @@
 //! Tests for cleanup, restart and withdrawal after an actor panic.
 
+use forebay_api::{FaultRecovery, ShardFault};
 use forebay_store::testing::tenant;
 
 use super::*;

@@ -1,5 +1,6 @@
 //! Tests that messages without an in-flight permit stay queued, where gates, circuits and expiry still apply.
 
+use forebay_api::LaneView;
 use forebay_core::model::destination_lane::{Gate, Ordering};
 
 use super::*;
@@ -16,7 +17,7 @@ impl TestHost {
         wait_until(async || {
             let views = self.timeline.inspect().await;
             let lanes = views.iter().flat_map(|(_, lanes)| lanes);
-            let matching: Vec<_> = lanes.filter(|lane| lane.name.destination.as_str() == destination).collect();
+            let matching: Vec<_> = lanes.filter(|lane| lane.destination.as_str() == destination).collect();
             !matching.is_empty() && matching.into_iter().all(&predicate)
         })
         .await;

@@ -22,7 +22,7 @@ pub(super) async fn wait_for_placement(first: &TestHost, second: &TestHost, shar
         env::sleep(Duration::from_millis(5)).await;
         let active_shards = async |host: &TestHost| {
             let views = host.timeline.inspect().await;
-            views.iter().filter(|(shard, _)| shard.blocked.is_none()).count()
+            views.iter().filter(|(shard, _)| shard.blocked_by.is_none()).count()
         };
         [active_shards(first).await, active_shards(second).await] == shard_counts
     })

@@ -1,5 +1,6 @@
 //! Tests that an index is rebuilt without loss when retention deletes feed rows that it has not applied.
 
+use forebay_api::RestoredFrom;
 use forebay_core::model::message::Resolution;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_store::testing::RawConnection;

@@ -1,5 +1,6 @@
 //! Tests that every work class gets its turns while claiming is saturated.
 
+use forebay_api::LaneView;
 use forebay_core::model::destination_lane::Gate;
 use forebay_store::{CancelOutcome, RescheduleOutcome};
 
@@ -130,10 +131,10 @@ async fn inspection_and_gates_span_multiple_turns() {
     harness.set_gate("keyed", None, Gate::Paused).await;
     wait_until(async || {
         let (view, lanes) = host.timeline.inspect().await.pop().unwrap();
-        let names: std::collections::BTreeSet<_> = lanes.iter().map(|lane| format!("{:?}", lane.name)).collect();
+        let names: std::collections::BTreeSet<_> = lanes.iter().map(|lane| &lane.lane).collect();
         assert_eq!((view.lanes, lanes.len(), names.len()), (3_001, 3_001, 3_001), "each lane should be listed once");
-        let is_paused = |lane: &LaneView| lane.gate == Gate::Paused && lane.blocked == Some(BlockReason::LanePaused);
-        lanes.iter().filter(|lane| lane.name.destination.as_str() == "keyed").all(is_paused)
+        let is_paused = |lane: &LaneView| lane.gate == Gate::Paused && lane.blocked_by == Some(BlockReason::LanePaused);
+        lanes.iter().filter(|lane| lane.destination.as_str() == "keyed").all(is_paused)
     })
     .await;
     let (view, _) = host.timeline.inspect().await.pop().unwrap();

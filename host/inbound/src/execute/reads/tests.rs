@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_api::{Run, hex};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
@@ -14,7 +15,6 @@ use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::deadline;
-use forebay_store::WorkItemDetail;
 use forebay_store::testing::pack;
 use forebay_wasm::{DecodedRecords, FlowOutput, Invocation, ReadRequest, ReadResponse, RunOutcome};
 use futures_util::FutureExt;
@@ -227,7 +227,7 @@ async fn run_batch<const N: usize>(
     flow: Arc<dyn Flow>,
     provider: &Arc<MockProvider>,
     bodies: [&str; N],
-) -> (Harness, Vec<WorkItemDetail>) {
+) -> (Harness, Vec<Run>) {
     let harness = Harness::new().await;
     harness.generations.insert(pack(), harness.generation, flow);
     let ids = harness.enqueue(bodies).await;
@@ -243,11 +243,11 @@ async fn run_batch<const N: usize>(
     (harness, items)
 }
 
-fn note(item: &WorkItemDetail) -> &str {
+fn note(item: &Run) -> &str {
     item.note.as_deref().unwrap_or_else(|| panic!("{:?}", item.failure))
 }
 
-fn failure(item: &WorkItemDetail) -> (&'static str, &str) {
+fn failure(item: &Run) -> (&'static str, &str) {
     let failure = item.failure.as_ref().unwrap_or_else(|| panic!("{:?}", item.note));
     (failure.class.as_str(), &failure.message)
 }
@@ -413,17 +413,18 @@ async fn readings_and_output_digest_are_recorded() {
     let item = harness.store.event(items[0].event_id).await.unwrap().unwrap().work_items.remove(0);
     let reading =
         Reading { reader: "records".parse().unwrap(), key: "a".to_owned(), value: Some(Bytes::from_static(b"of a")) };
-    assert_eq!(item.reads, RecordedReads::Retained(vec![reading]));
+    assert_eq!(harness.store.recorded_reads(item.id).await.unwrap(), RecordedReads::Retained(vec![reading]));
     let output = FlowOutput { note: Some("a=of a".to_owned()), ..FlowOutput::EMPTY };
-    assert_eq!(item.output_digest, Some(output.digest()));
-    assert_eq!(items[1].reads, RecordedReads::NONE);
-    assert_eq!(items[2].output_digest, Some(forebay_wasm::ignored_digest("of no interest")));
-    assert_ne!(items[1].output_digest, items[2].output_digest);
+    assert_eq!(item.output_sha256, Some(hex(output.digest())));
+    assert_eq!(items[1].reads, None);
+    assert_eq!(items[2].output_sha256, Some(hex(forebay_wasm::ignored_digest("of no interest"))));
+    assert_ne!(items[1].output_sha256, items[2].output_sha256);
 
     let large = "x".repeat(300 * 1_024);
     let provider = MockProvider::new(move |keys| Reply::Respond(200, format!("{}={large}", keys[0])));
-    let (_harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["a"]).await;
-    assert!(matches!(items[0].reads, RecordedReads::TooLarge { count: 1, bytes: 307_200.. }), "{:?}", items[0].state);
+    let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["a"]).await;
+    let reads = harness.store.recorded_reads(items[0].id).await.unwrap();
+    assert!(matches!(reads, RecordedReads::TooLarge { count: 1, bytes: 307_200.. }), "{:?}", items[0].state);
 }
 
 #[tokio::test]
@@ -448,7 +449,7 @@ async fn resumed_flow_gets_its_recorded_reads() {
     let provider = MockProvider::with_all_records();
     let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["step"]).await;
     assert_eq!(items[0].state, WorkState::Waiting);
-    harness.store.cancel(items[0].steps[0].message, harness.now()).await.unwrap();
+    harness.store.cancel(items[0].steps[0].message_id, harness.now()).await.unwrap();
     // These executors cannot reach the provider.
     let executors = harness.executors(1);
     assert_eq!(harness.claim_into(&executors, 1).await, 1);

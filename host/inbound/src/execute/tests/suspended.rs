@@ -86,7 +86,7 @@ impl TestEnv {
 
     async fn end_step(&self, id: WorkItemId) {
         if let Some(step) = self.harness.detail(id).await.steps.last() {
-            self.harness.store.cancel(step.message, self.harness.now()).await.unwrap();
+            self.harness.store.cancel(step.message_id, self.harness.now()).await.unwrap();
         }
     }
 

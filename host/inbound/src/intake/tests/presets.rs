@@ -187,7 +187,7 @@ async fn assert_acknowledged_and_retrievable(name: &str, text: &str, mut bodies:
     let mut stored = Vec::new();
     for detail in provider.events().await {
         stored.push(detail.event.body);
-        stored.extend(detail.variants.into_iter().map(|variant| variant.body));
+        stored.extend(detail.variants.into_iter().map(|variant| variant.body.data.into()));
     }
     for body in &bodies {
         let expected = match serde_json::from_slice::<Vec<&RawValue>>(body) {

@@ -1,9 +1,10 @@
 //! The audit log, and the lookups that authorization uses.
 
+use forebay_api::AuditEntry;
 use forebay_core::model::ids::AuditId;
 
 use super::*;
-use crate::{AuditEntry, AuditFilter, RowId};
+use crate::{AuditFilter, RowId};
 
 // ACC-2
 #[apply(all_engines)]
@@ -33,7 +34,7 @@ async fn audit_entries_are_updated_listed_and_purged() {
         operation: format!("operation_{n}"),
         path: "/".to_owned(),
         tenant: (n == 1).then(tenant),
-        details: "{}".to_owned(),
+        details: serde_json::Map::from_iter([("number".to_owned(), n.into())]),
         status: None,
     });
     for entry in &entries {

@@ -21,7 +21,7 @@ async fn hand_off_action(fixture: &Fixture) -> (MessageId, WorkItemId) {
     assert_eq!(admit(fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
     assert!(record(fixture, lease, id, 1, AfterAttempt::HandedOff).await);
     let action = fixture.store.message(id).await.unwrap().unwrap().action.unwrap();
-    (id, action.work_item.unwrap())
+    (id, action.run.unwrap())
 }
 
 async fn claim_actions(fixture: &Fixture) -> Vec<ClaimedWorkItem> {
@@ -54,7 +54,7 @@ async fn action_is_handed_off_once_as_its_own_work_type() {
     let detail = fixture.store.message(id).await.unwrap().unwrap();
     assert_eq!(detail.summary.finished_at, Some(NOW));
     let action = detail.action.unwrap();
-    assert_eq!((action.name.as_str(), action.pack, action.work_item), ("remind", pack(), Some(item.id)));
+    assert_eq!((action.name.as_str(), action.pack, action.run), ("remind", pack(), Some(item.id)));
     let input = &fixture.store.load_actions(&[item.id]).await.unwrap()[&item.id];
     assert_eq!((input.id, input.name.as_str(), input.body.as_ref(), input.due_at), (id, "remind", &b"{}"[..], NOW));
     assert!(fixture.store.action_sizes(&[item.id]).await.unwrap()[&item.id] > 0);
@@ -117,7 +117,7 @@ async fn dead_action_is_listed_and_replayed_once() {
     assert_eq!(claimed.iter().map(|item| item.id).collect::<Vec<_>>(), [child]);
     assert_eq!(fixture.store.load_actions(&[child]).await.unwrap()[&child].id, id);
     let message = fixture.store.message(id).await.unwrap().unwrap();
-    assert_eq!(message.action.unwrap().work_item, Some(work_item), "the action still points to the original item");
+    assert_eq!(message.action.unwrap().run, Some(work_item), "the action still points to the original item");
     fixture.assert_counters_match().await;
 }
 

@@ -1,5 +1,6 @@
 //! Compression and splitting of Event bodies.
 
+use forebay_api::Body;
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
@@ -38,8 +39,8 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
             .unwrap();
     }
     let detail = fixture.store.event(ids[0]).await.unwrap().unwrap();
-    assert_eq!((detail.duplicates, detail.variants.len(), detail.variants[0].body_bytes), (2, 1, 7 << 20));
-    assert!(detail.variants[0].body.eq(&bodies[3][..MIB]));
+    assert_eq!((detail.duplicates, detail.variants.len(), detail.variants[0].body.bytes), (2, 1, 7 << 20));
+    assert!(detail.variants[0].body.eq(&Body::from_bytes(&bodies[3])));
 
     fixture.drain().await;
     fixture.deliver("newest", None).await;

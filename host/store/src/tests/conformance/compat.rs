@@ -68,11 +68,11 @@ impl Cutover {
         events.into_iter().map(|event| event.dedup_key).collect()
     }
 
-    async fn claim(&self, only: Option<EventId>) -> Option<LegacyEvent> {
+    async fn claim(&self, only: Option<EventId>) -> Option<LegacyClaim> {
         self.fixture.store.legacy_claim(&pack(), "guarded", only, self.fixture.now()).await.unwrap()
     }
 
-    async fn update(&self, LegacyEvent { summary, .. }: &LegacyEvent, action: LegacyAction) -> LegacyOutcome {
+    async fn update(&self, LegacyClaim { summary, .. }: &LegacyClaim, action: LegacyAction) -> LegacyOutcome {
         let lease = LegacyLease {
             event: summary.id.parse().unwrap(),
             worker: "guarded".to_owned(),

@@ -1,11 +1,12 @@
 //! Destination Lane gates, and operator commands for dead and uncertain messages.
 
+use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 
 use super::publishing::{acquire, admit, record, schedule_message};
 use super::*;
-use crate::{GateChange, GateOrigin, GateRow, RedriveOutcome, Resolution, ResolveOutcome};
+use crate::{GateChange, GateOrigin, RedriveOutcome, Resolution, ResolveOutcome};
 
 const NOW: Timestamp = START;
 
@@ -21,8 +22,9 @@ fn change(destination: &str, tenant: Option<&str>, gate: Gate, origin: GateOrigi
 }
 
 async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<String>)> {
-    let to_tuple =
-        |row: GateRow| (row.destination.to_string(), row.tenant.map(|tenant| tenant.to_string()), row.gate, row.reason);
+    let to_tuple = |row: GateStatus| {
+        (row.destination.to_string(), row.tenant.map(|tenant| tenant.to_string()), row.gate, row.reason)
+    };
     fixture.store.gates().await.unwrap().into_iter().map(to_tuple).collect()
 }
 

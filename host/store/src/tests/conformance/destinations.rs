@@ -1,9 +1,10 @@
 //! Destinations managed at run time.
 
+use forebay_api::PendingMessages;
 use forebay_core::model::destination::API_DESTINATIONS_MAX;
 
 use super::*;
-use crate::{DestinationChange, DestinationRow, PendingCount, RateReservation, ResourceOp, ResourceOutcome};
+use crate::{DestinationChange, DestinationRow, RateReservation, ResourceOp, ResourceOutcome};
 
 async fn change(fixture: &Fixture, name: &str, operation: ResourceOp, expected: Option<u64>) -> ResourceOutcome {
     let change = DestinationChange { name: name.parse().unwrap(), op: operation, expected, now: fixture.now() };
@@ -74,11 +75,11 @@ async fn pending_count_excludes_terminal_messages() {
     let message_to = |name: &str| fixture.message(name, START);
     let ids = fixture.emit(vec![message_to("crm"), message_to("erp"), message_to("crm"), message_to("crm")]).await;
     let pending = async |name: &str| fixture.store.count_pending(&name.parse().unwrap()).await.unwrap();
-    assert_eq!(pending("crm").await, PendingCount { messages: 3, truncated: false });
+    assert_eq!(pending("crm").await, PendingMessages { messages: 3, has_more: false });
     fixture.store.cancel(ids[0], fixture.now()).await.unwrap();
-    assert_eq!(pending("crm").await, PendingCount { messages: 2, truncated: false });
-    assert_eq!(pending("erp").await, PendingCount { messages: 1, truncated: false });
-    assert_eq!(pending("none").await, PendingCount { messages: 0, truncated: false });
+    assert_eq!(pending("crm").await, PendingMessages { messages: 2, has_more: false });
+    assert_eq!(pending("erp").await, PendingMessages { messages: 1, has_more: false });
+    assert_eq!(pending("none").await, PendingMessages { messages: 0, has_more: false });
 }
 
 // CRD-8, TEN-9

@@ -1,5 +1,6 @@
 //! Deletion and erasure of tenants.
 
+use forebay_api::ServiceWindow;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
 use forebay_core::model::message::{AfterAttempt, NewMessage};

@@ -1,5 +1,6 @@
 //! Suspension and resumption of flows, source state and timers.
 
+use forebay_api::DrainOutcome;
 use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
 use forebay_core::model::journal::{Journal, StepContext};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
@@ -126,7 +127,7 @@ async fn flow_resumes_when_its_last_step_ends() {
     assert!(fixture.claim(8).await.is_empty());
     let detail = fixture.store.work_item(item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Waiting, WorkState::Blocked));
-    assert_eq!((detail.steps[0].message_state, detail.steps[3].status), (Some(MessageState::Scheduled), Some(201)));
+    assert_eq!((detail.steps[0].waiting.as_ref().map(|waiting| waiting.state), detail.steps[3].status), (Some(MessageState::Scheduled), Some(201)));
     fixture.assert_counters_match().await;
 
     let query = FlowQuery { outcomes: [0, 3, 4].map(|number| (item.id, number)).into(), ..FlowQuery::default() };
@@ -176,14 +177,14 @@ async fn drained_flow_keeps_its_journal_for_a_replay() {
     for (from, target) in [(GENERATION, DrainTarget::Generation(second)), (second, DrainTarget::DeadLetter)] {
         assert_eq!(fixture.state(item.id).await, WorkState::Waiting);
         let progress = fixture.store.drain_generation(&pack(), from, target, START).await.unwrap();
-        assert_eq!(progress, DrainProgress { rows: 2, remaining: 0 });
+        assert_eq!(progress, DrainOutcome { rows: 2, remaining: 0 });
     }
     assert!(respond(&fixture, lease, steps[0]).await);
     assert_eq!(fixture.state(item.id).await, WorkState::Dead);
     let child = fixture.replay_first(item.id).await;
     assert_eq!(errors(&fixture, child).await, [None, Some(StepErrorKind::Cancelled)]);
     assert_eq!(fixture.store.journal(child).await.unwrap().entries_to_resume().len(), 1);
-    assert!(fixture.store.work_item(child).await.unwrap().unwrap().steps[0].inherited);
+    assert!(fixture.store.work_item(child).await.unwrap().unwrap().steps[0].reused);
     fixture.assert_counters_match().await;
 }
 
@@ -253,7 +254,7 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     assert_eq!(admit(&fixture, lease, first, 1).await, Admission::Stale);
     admit(&fixture, lease, second, 1).await;
     assert!(record(&fixture, lease, second, 1, AfterAttempt::HandedOff).await);
-    let fired = fixture.store.message(second).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+    let fired = fixture.store.message(second).await.unwrap().unwrap().action.unwrap().run.unwrap();
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Blocked, vec![second]));
     fixture.finish_next(change(None)).await;
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Ready, vec![]));
@@ -280,7 +281,7 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
     }
     assert_eq!(fixture.store.record_outcomes(lease, outcomes, fixture.now()).await.unwrap(), [true, true]);
     for (id, expected) in [(early, WorkState::Ready), (late, WorkState::Blocked)] {
-        let fired = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+        let fired = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
         assert_eq!(fixture.state(fired).await, expected);
     }
 }

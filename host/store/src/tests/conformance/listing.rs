@@ -1,5 +1,7 @@
 //! Listing and detail queries used by the admin API.
 
+use forebay_api::EventSummary;
+
 use super::*;
 
 async fn all_events(fixture: &Fixture, filter: &EventFilter, limit: u32) -> Vec<EventSummary> {
@@ -114,7 +116,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
     for limit in [1, 2, 3, 4, 5, 9, 100] {
         let listed = all_events(&fixture, &dead, limit).await;
         assert_eq!(listed.iter().map(|event| event.id).collect::<Vec<_>>(), events, "{limit}");
-        assert!(listed.iter().all(|event| event.work_item_ids.len() == 3), "{limit}: {listed:?}");
+        assert!(listed.iter().all(|event| event.run_ids.len() == 3), "{limit}: {listed:?}");
         let mut listed = all_messages(&fixture, &MessageFilter::default(), limit).await;
         listed.reverse();
         assert_eq!(listed, messages, "{limit}");

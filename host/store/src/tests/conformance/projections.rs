@@ -1,5 +1,6 @@
 //! Source projections: each source has at most one active and one queued generation.
 
+use forebay_api::ProjectionStatus;
 use forebay_core::model::pack::Coalescing;
 
 use super::*;

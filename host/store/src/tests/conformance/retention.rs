@@ -1,5 +1,6 @@
 //! Retention deletes expired terminal rows atomically and keeps live, failed and referenced rows.
 
+use forebay_api::{DeletedRows, RetentionCategoryStatus};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 
@@ -31,7 +32,7 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
 }
 
 fn rows(events: u64, work_items: u64, messages: u64) -> DeletedRows {
-    DeletedRows { events, work_items, messages }
+    DeletedRows { events, runs: work_items, messages }
 }
 
 /// Adds an Event and a message. Retention never deletes the newest rows, so this makes the earlier ones eligible.
@@ -184,7 +185,7 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0), "the action has not been applied");
@@ -226,7 +227,7 @@ async fn action_inherits_queue_class_of_emitter() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().work_item.unwrap();
+    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
     assert_eq!(fixture.store.work_item(apply_item).await.unwrap().unwrap().queue_class, QueueClass::Bulk);
 }
 
@@ -361,8 +362,8 @@ async fn pinned_rows_are_skipped_and_reported() {
     let second = fixture.store.purge(RetentionCategory::Events, &POLICY, first.next, fixture.now()).await.unwrap();
     assert_eq!((second.scanned, second.deleted, second.next), (7, rows(1, 1, 0), None), "second page");
     let status = fixture.store.retention_stats(&POLICY, fixture.now()).await.unwrap();
-    let expected = CategoryStats { expired: u64::from(PURGE_PAGE_MAX) + 6, oldest: Some(START) };
-    assert_eq!((status.events, status.dead_events), (expected, CategoryStats::default()));
+    let expected = RetentionCategoryStatus { overdue: u64::from(PURGE_PAGE_MAX) + 6, oldest: Some(START) };
+    assert_eq!((status.events, status.dead_events), (expected, RetentionCategoryStatus::default()));
     assert_eq!(fixture.store.oldest_finished_at(RetentionCategory::Messages).await.unwrap(), None);
 }
 

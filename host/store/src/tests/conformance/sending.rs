@@ -1,5 +1,6 @@
 //! Messages that are sent directly.
 
+use forebay_api::SendResult;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;
 use futures_util::future::join_all;
@@ -8,7 +9,7 @@ use super::publishing::{admit, outcome};
 use super::retention::{POLICY, run_retention};
 use super::*;
 
-async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SentItem {
+async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SendResult {
     let (tenant, now) = (tenant(), fixture.now());
     let messages = destinations.iter().map(|destination| fixture.message(destination, now)).collect();
     let items = vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages }];
@@ -27,12 +28,12 @@ async fn send_key_lasts_as_long_as_one_of_its_messages() {
     // Retention keeps the newest message.
     send(&fixture, "newer", &["a"]).await;
     while !messages.is_empty() {
-        assert_eq!(send(&fixture, "key", &["c"]).await, SentItem { is_duplicate: true, messages: messages.clone() });
+        assert_eq!(send(&fixture, "key", &["c"]).await, SendResult { duplicate: true, messages: messages.clone() });
         fixture.store.cancel(messages.remove(0).0, fixture.now()).await.unwrap();
         fixture.advance(31 * DAY);
         assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
     }
-    assert!(!send(&fixture, "key", &["c"]).await.is_duplicate);
+    assert!(!send(&fixture, "key", &["c"]).await.duplicate);
 }
 
 // SND-2
@@ -42,7 +43,7 @@ async fn concurrent_sends_share_transactions_and_keys() {
     let fixture = start().await;
     let before = fixture.store.attempts_and_conflicts().0;
     let sent = join_all(["a", "b"].repeat(50).into_iter().map(|key| send(&fixture, key, &["sink"]))).await;
-    assert_eq!(sent.iter().filter(|item| !item.is_duplicate).count(), 2);
+    assert_eq!(sent.iter().filter(|item| !item.duplicate).count(), 2);
     assert!(fixture.store.attempts_and_conflicts().0 - before < 100);
     fixture.assert_counters_match().await;
 }
@@ -59,7 +60,7 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
         let request = SendRequest { tenant: tenant(), items, backlog_max: Some(4), now };
         store.send(request).await.unwrap() != SendOutcome::BacklogFull
     };
-    let id = send(&fixture, "key", &["a"]).await.messages[0].0;
+    let id = send(&fixture, "key", &["a"]).await.messages[0].id;
     fixture.emit((0..4).map(|_| fixture.message("a", now)).collect()).await;
     assert_eq!([is_accepted(3).await, is_accepted(2).await, is_accepted(1).await], [false, true, false]);
     admit(&fixture, lease, id, 1).await;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use forebay_api::ClaimableCounts;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::pack::Coalescing;
 use metrics_exporter_prometheus::PrometheusBuilder;

@@ -1,5 +1,6 @@
 //! Isolation between the writer's classes, connections and requests.
 
+use forebay_api::ServiceWindow;
 use forebay_core::model::message::AfterAttempt;
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;

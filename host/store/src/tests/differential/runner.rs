@@ -1,5 +1,6 @@
 //! Runs a history on one engine and renders results and state for comparison.
 
+use forebay_api::DeletedRows;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::reading::RunRecord;

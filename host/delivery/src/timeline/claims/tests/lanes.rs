@@ -1,5 +1,6 @@
 //! Tests for per-destination claim limits, circuits and gates.
 
+use forebay_api::GateStatus;
 use forebay_core::model::tenant::{Tenant, TenantState};
 
 use super::*;
@@ -159,7 +160,7 @@ fn gates_apply_incrementally_and_to_new_lanes() {
         ..row(number, number.into(), 1, MessageState::Scheduled)
     };
     harness.apply(&[row_to("a", 1), row_to("b", 2)]);
-    let paused = |name: &str| GateRow {
+    let paused = |name: &str| GateStatus {
         destination: name.parse().unwrap(),
         tenant: None,
         gate: Gate::Paused,

@@ -1,8 +1,8 @@
 //! JSON representation of bodies and headers, with credentials redacted.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::event::Header;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,7 +13,8 @@ pub const BODY_DISPLAY_BYTES_MAX: usize = 256 * 1_024;
 const CREDENTIAL_HEADERS: [&str; 4] = ["authorization", "cookie", "proxy-authorization", "set-cookie"];
 
 /// A payload, possibly truncated.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Eq)]
 pub struct Body {
     /// Encoding of `data`.
     pub encoding: Encoding,
@@ -37,17 +38,18 @@ pub enum Encoding {
 }
 
 /// An HTTP header.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Eq)]
 pub struct HeaderValue {
     /// Header name, in lowercase.
     pub name: String,
     /// Header value with invalid UTF-8 replaced, or null if it is a redacted credential.
-    #[schema(required = true)]
     pub value: Option<String>,
 }
 
 impl Body {
-    pub(super) fn from_bytes(bytes: &[u8]) -> Self {
+    /// Encodes up to [`BODY_DISPLAY_BYTES_MAX`] bytes.
+    pub fn from_bytes(bytes: &[u8]) -> Self {
         Self::truncated(bytes, BODY_DISPLAY_BYTES_MAX)
     }
 
@@ -63,7 +65,7 @@ impl Body {
             Err(error) if error.error_len().is_none() && prefix.len() < bytes.len() => {
                 (Encoding::Utf8, String::from_utf8_lossy(&prefix[..error.valid_up_to()]).into_owned())
             }
-            Err(_) => (Encoding::Base64, STANDARD.encode(prefix)),
+            Err(_) => (Encoding::Base64, BASE64.encode(prefix)),
         };
         Self { encoding, data, bytes: bytes.len() as u64, truncated: prefix.len() < bytes.len() }
     }
@@ -75,4 +77,9 @@ impl From<Header> for HeaderValue {
         let value = (!is_credential).then(|| String::from_utf8_lossy(&header.value).into_owned());
         Self { name: header.name, value }
     }
+}
+
+/// Formats a SHA-256 digest in hexadecimal.
+pub fn hex(digest: [u8; 32]) -> String {
+    HEXLOWER.encode(&digest)
 }

@@ -1,9 +1,9 @@
 //! Request and response types for batch operations.
 
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
-use super::ErrorDetail;
+use crate::ErrorDetail;
 
 /// Maximum number of IDs in a [`Batch`].
 pub const BATCH_IDS_MAX: usize = 256;
@@ -17,7 +17,7 @@ pub struct Batch {
 }
 
 /// Result of a batch operation.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct BatchResult {
     /// Number of IDs for which the operation succeeded.
     pub applied: usize,
@@ -26,7 +26,7 @@ pub struct BatchResult {
 }
 
 /// An item to which a batch operation did not apply.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Skipped {
     /// ID from the request.
     pub id: String,

@@ -3,14 +3,16 @@
 use forebay_core::model::destination::Destination;
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::UncertainPolicy;
+use forebay_core::model::names::{CredentialName, DestinationName, SecretName, TenantName, TypePattern};
+use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::time::Timestamp;
+use forebay_core::named_enum;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::rfc3339;
-use forebay_delivery::destinations::DestinationEntry;
-
 /// Response to `GET /api/v1/destinations`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Destinations {
     /// Destinations sorted by name: those from the configuration file, those set through the API, and removed ones that
     /// still have pending messages.
@@ -18,57 +20,62 @@ pub struct Destinations {
 }
 
 /// A destination as seen by this host.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct DestinationStatus {
     /// Destination name.
-    pub name: String,
-    /// Source of the definition: `configuration`, `set` (through the API) or `removed`.
-    pub origin: String,
+    pub name: DestinationName,
+    /// Source of the definition.
+    pub origin: DestinationOrigin,
     /// Current version, or null if the destination was never set through the API.
-    #[schema(required = true)]
     pub version: Option<u64>,
     /// Effective settings, or null if the destination is unusable.
-    #[schema(required = true)]
     pub settings: Option<DestinationSettings>,
     /// Reason why this host does not use the settings stored through the API, if any.
-    #[schema(required = true)]
     pub error: Option<String>,
     /// Tenants for which this host has no usable secret for the destination.
     pub missing_secrets: Vec<MissingSecret>,
     /// Number of unfinished messages. Null in list responses.
-    #[schema(required = true)]
     pub pending: Option<PendingMessages>,
     /// When the destination was first set.
-    #[schema(required = true)]
-    pub created_at: Option<String>,
+    pub created_at: Option<Timestamp>,
     /// When the destination was last changed.
-    #[schema(required = true)]
-    pub changed_at: Option<String>,
+    pub changed_at: Option<Timestamp>,
+}
+
+/// Source of a destination's definition.
+#[apply(named_enum!)]
+pub enum DestinationOrigin {
+    /// This host's configuration file.
+    Configuration,
+    /// The API.
+    Set,
+    /// The destination was removed through the API.
+    Removed,
 }
 
 /// Effective settings of a destination. The keys match `[destinations.NAME]` in the configuration file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DestinationSettings {
     /// Scheme, host and port. The path and query are redacted because they may contain secrets.
     pub url: String,
     /// Name of the signing secret.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret: Option<String>,
+    pub secret: Option<SecretName>,
     /// Message types that the destination receives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub subscribe: Vec<String>,
+    pub subscribe: Vec<TypePattern>,
     /// Name of the credential to send.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential: Option<String>,
+    pub credential: Option<CredentialName>,
     /// Whether a tenant without that credential uses the shared one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow_shared_credential: Option<bool>,
     /// Request rate of each tenant, such as `100/10s`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate_limit: Option<String>,
+    pub rate_limit: Option<RateLimit>,
     /// Request rate of all tenants together.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub total_rate_limit: Option<String>,
+    pub total_rate_limit: Option<RateLimit>,
     /// Timeout for one attempt, in milliseconds.
     pub deadline_ms: u64,
     /// Backoff after the first failed attempt, in milliseconds.
@@ -77,8 +84,8 @@ pub struct DestinationSettings {
     pub retry_max_ms: u64,
     /// Number of failed attempts after which a message is dead.
     pub attempts_max: u32,
-    /// Policy for attempts with an unknown outcome: `retry`, `hold` or `end`.
-    pub uncertain: String,
+    /// Policy for attempts with an unknown outcome.
+    pub uncertain: UncertainPolicy,
     /// HTTP statuses that make a message dead at once.
     pub permanent_statuses: Vec<String>,
     /// Header that carries the idempotency key of a step.
@@ -99,16 +106,17 @@ pub struct DestinationSettings {
 }
 
 /// A secret that is unavailable on this host.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct MissingSecret {
     /// Tenant that needs the secret.
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Reason why the secret is unavailable.
     pub reason: String,
 }
 
 /// Bounded count of a destination's unfinished messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Copy, Default, Eq)]
 pub struct PendingMessages {
     /// Number of messages counted.
     pub messages: u64,
@@ -117,7 +125,7 @@ pub struct PendingMessages {
 }
 
 /// Response to `PUT` and `PATCH`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct DestinationUpdated {
     /// The updated destination.
     pub destination: DestinationStatus,
@@ -126,50 +134,14 @@ pub struct DestinationUpdated {
 }
 
 /// Response to `DELETE`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct DestinationRemoved {
     /// Destination name.
-    pub name: String,
+    pub name: DestinationName,
     /// Version assigned to the removal.
     pub version: u64,
     /// Messages that remain pending until the destination is set again.
     pub pending: PendingMessages,
-}
-
-impl From<DestinationEntry> for DestinationStatus {
-    fn from(entry: DestinationEntry) -> Self {
-        let DestinationEntry {
-            name,
-            destination,
-            configured,
-            stored: stored_row,
-            error,
-            secret_errors: missing_secrets,
-        } = entry;
-        let is_removed = stored_row.as_ref().is_some_and(|row| row.removed);
-        let origin = match (configured, is_removed) {
-            (true, _) => "configuration",
-            (false, true) => "removed",
-            (false, false) => "set",
-        };
-        let overridden = configured && stored_row.is_some() && !is_removed;
-        let overridden = overridden
-            .then(|| "also set through the API, but this host's configuration file takes precedence".to_owned());
-        Self {
-            name: name.to_string(),
-            origin: origin.to_owned(),
-            version: stored_row.as_ref().map(|row| row.version),
-            settings: destination.as_ref().map(DestinationSettings::from),
-            error: error.or(overridden),
-            missing_secrets: missing_secrets
-                .into_iter()
-                .map(|(tenant, reason)| MissingSecret { tenant: tenant.to_string(), reason })
-                .collect(),
-            pending: None,
-            created_at: stored_row.as_ref().map(|row| rfc3339(row.created_at)),
-            changed_at: stored_row.as_ref().map(|row| rfc3339(row.changed_at)),
-        }
-    }
 }
 
 impl From<&Destination> for DestinationSettings {
@@ -180,24 +152,19 @@ impl From<&Destination> for DestinationSettings {
             Ordering::Exact => ("exact", None),
             Ordering::Hashed { domains } => ("hashed", Some(domains)),
         };
-        let uncertain = match destination.uncertain {
-            UncertainPolicy::Retry => "retry",
-            UncertainPolicy::Hold => "hold",
-            UncertainPolicy::End => "end",
-        };
         Self {
             url: redact_url(&destination.url),
-            secret: destination.secret.as_ref().map(ToString::to_string),
-            subscribe: destination.subscribe.iter().map(ToString::to_string).collect(),
-            credential: destination.access.credential.as_ref().map(ToString::to_string),
+            secret: destination.secret.clone(),
+            subscribe: destination.subscribe.clone(),
+            credential: destination.access.credential.clone(),
             allow_shared_credential: destination.access.allow_shared_credential.then_some(true),
-            rate_limit: destination.access.rate_limit.as_ref().map(ToString::to_string),
-            total_rate_limit: destination.access.total_rate_limit.as_ref().map(ToString::to_string),
+            rate_limit: destination.access.rate_limit,
+            total_rate_limit: destination.access.total_rate_limit,
             deadline_ms: millis(destination.deadline),
             retry_initial_ms: millis(destination.retry.initial),
             retry_max_ms: millis(destination.retry.max),
             attempts_max: destination.retry.failures_max,
-            uncertain: uncertain.to_owned(),
+            uncertain: destination.uncertain,
             permanent_statuses: destination.permanent_statuses.iter().map(u16::to_string).collect(),
             idempotency_header: destination.idempotency_header.to_string(),
             in_flight_messages: destination.limits.messages,
@@ -210,14 +177,8 @@ impl From<&Destination> for DestinationSettings {
     }
 }
 
-impl From<forebay_store::PendingCount> for PendingMessages {
-    fn from(pending: forebay_store::PendingCount) -> Self {
-        Self { messages: pending.messages, has_more: pending.truncated }
-    }
-}
-
 /// Returns the scheme, host and port, with any path or query replaced by `…`.
-pub(super) fn redact_url(url: &http::Uri) -> String {
+pub fn redact_url(url: &http::Uri) -> String {
     let authority = url.authority().map_or("", |authority| authority.as_str());
     let suffix = if url.path_and_query().is_none_or(|path| path == "/") { "/" } else { "/…" };
     format!("{}://{authority}{suffix}", url.scheme_str().unwrap_or("https"))

@@ -1,36 +1,35 @@
 //! Request and response types for tenants and their secrets.
 
-use forebay_store::ErasureProgress;
-use forebay_tenants::SecretStatus;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::tenant::TenantState;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::{rfc3339, syntax};
-
 /// A tenant and its settings.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Tenant {
     /// Tenant name.
-    pub name: String,
-    /// `active`, `suspended` or `deleting`.
-    pub state: String,
+    pub name: TenantName,
+    /// Lifecycle state.
+    pub state: TenantState,
     /// Whether the tenant is in this host's configuration file, and so cannot be deleted.
     pub configured: bool,
     /// Scheduling weight.
     pub weight: u32,
     /// The packs whose routes and schedules apply, or null for all.
-    #[schema(required = true)]
-    pub packs: Option<Vec<String>>,
+    pub packs: Option<Vec<PackName>>,
     /// Progress of the deletion, if there is one.
-    #[schema(required = true)]
     pub erasure: Option<Erasure>,
 }
 
 /// Progress of a tenant's deletion.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Copy, Eq)]
 pub struct Erasure {
     /// When the tenant was deleted.
-    pub started_at: String,
+    pub started_at: Timestamp,
     /// Number of events erased so far.
     pub events: u64,
     /// Number of messages erased so far.
@@ -47,8 +46,7 @@ pub struct TenantSettings {
     pub weight: Option<Option<u32>>,
     /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<syntax::Name>>)]
-    pub packs: Option<Option<Vec<String>>>,
+    pub packs: Option<Option<Vec<PackName>>>,
 }
 
 /// Distinguishes a null from an omitted key.
@@ -57,17 +55,16 @@ fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> R
 }
 
 /// A stored secret, without its values.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct StoredSecret {
     /// Secret name.
     pub name: String,
     /// Number of values, or 0 if this host cannot decrypt them.
     pub values: usize,
     /// ID of the key that encrypts them.
-    #[schema(required = true)]
     pub key_id: Option<String>,
     /// When the secret was last changed.
-    pub changed_at: String,
+    pub changed_at: Timestamp,
 }
 
 /// The values of a secret. The API accepts them but never returns them.
@@ -77,16 +74,4 @@ pub struct SecretValues {
     /// Newest first. Each verifies webhooks, and each signs messages.
     #[schema(min_items = 1, max_items = 8)]
     pub values: Vec<String>,
-}
-
-impl From<ErasureProgress> for Erasure {
-    fn from(ErasureProgress { started_at, events, messages }: ErasureProgress) -> Self {
-        Self { started_at: rfc3339(started_at), events, messages }
-    }
-}
-
-impl From<SecretStatus> for StoredSecret {
-    fn from(SecretStatus { name, values, key_id, changed_at }: SecretStatus) -> Self {
-        Self { name, values, key_id, changed_at: rfc3339(changed_at) }
-    }
 }

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use forebay_core::model::event::Header;
-use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::ids::{EventId, MessageId};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::JournalEntry;
+use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{HeaderValue, rfc3339};
-use forebay_supervisor::Recording;
+use super::HeaderValue;
 
 /// Defines an object with optional fields and a body. `#[serde(flatten)]` would not preserve the body's exact text.
 macro_rules! with_body {
@@ -26,10 +28,12 @@ macro_rules! with_body {
             /// A JSON body, used exactly as written.
             #[serde(skip_serializing_if = "Option::is_none")]
             pub body: Option<Box<RawValue>>,
+            /// A text body.
             #[serde(skip_serializing_if = "Option::is_none")]
-            body_text: Option<String>,
+            pub body_text: Option<String>,
+            /// A binary body, in padded base64.
             #[serde(skip_serializing_if = "Option::is_none")]
-            body_base64: Option<String>,
+            pub body_base64: Option<String>,
         }
 
         impl $name {
@@ -38,7 +42,8 @@ macro_rules! with_body {
                 decode(self.body.as_deref(), self.body_text.as_deref(), self.body_base64.as_deref())
             }
 
-            fn with_bytes(bytes: &[u8]) -> Self {
+            /// Creates a value that has only a body.
+            pub fn with_bytes(bytes: &[u8]) -> Self {
                 let (body, body_text, body_base64) = encode(bytes);
                 Self { $($field: None,)* body, body_text, body_base64 }
             }
@@ -56,9 +61,9 @@ pub struct InvalidBody;
 #[serde(default, deny_unknown_fields)]
 pub struct Scenario {
     /// Initial time, in RFC 3339.
-    pub start: Option<String>,
+    pub start: Option<Timestamp>,
     /// Tenant of the events.
-    pub tenant: Option<String>,
+    pub tenant: Option<TenantName>,
     /// Overrides of the pack's settings.
     pub settings: BTreeMap<String, String>,
     /// Initial state by source key.
@@ -106,7 +111,7 @@ with_body! {
         /// Message of the error.
         message: String,
         /// Time at which the flow received it. Such a response is never retried by the host.
-        at: String,
+        at: Timestamp,
         /// Response headers.
         headers: BTreeMap<String, String>,
     }
@@ -117,9 +122,9 @@ with_body! {
 #[serde(deny_unknown_fields)]
 pub struct StoredEvent {
     /// Event ID.
-    pub id: String,
+    pub id: EventId,
     /// Generation that admitted the event.
-    pub generation: u32,
+    pub generation: GenerationNumber,
     /// Attempt number.
     pub attempt: u32,
     /// Dedup key.
@@ -127,58 +132,15 @@ pub struct StoredEvent {
     /// Content type.
     pub content_type: String,
     /// Arrival time, in RFC 3339.
-    pub received_at: String,
+    pub received_at: Timestamp,
     /// Message ID of the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub timer_id: Option<String>,
-}
-
-impl From<Recording> for Scenario {
-    fn from(Recording { event, attempt, timer, state, settings, reads, journal }: Recording) -> Self {
-        let stored = StoredEvent {
-            id: event.id.to_string(),
-            generation: event.generation.0,
-            attempt,
-            dedup_key: event.dedup_key,
-            content_type: event.content_type,
-            received_at: rfc3339(event.received_at),
-            timer_id: timer.as_ref().map(|timer| timer.id.to_string()),
-        };
-        let mut entry = Entry {
-            timer: timer.as_ref().map(|timer| timer.name.clone()),
-            route: Some(event.route.to_string()),
-            source: event.source_key.clone(),
-            stored: Some(stored),
-            headers: Some(header_map(event.headers)),
-            ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
-        };
-        for step in journal {
-            entry
-                .responses
-                .get_or_insert_default()
-                .entry(step.request.destination.to_string())
-                .or_default()
-                .push(step.into());
-        }
-        if let RecordedReads::Retained(readings) = reads {
-            for reading in readings {
-                let records = entry.records.get_or_insert_default().entry(reading.reader.to_string()).or_default();
-                records.insert(reading.key, reading.value.as_deref().map(Content::with_bytes));
-            }
-        }
-        Self {
-            start: Some(rfc3339(timer.map_or(event.received_at, |timer| timer.due_at))),
-            tenant: Some(event.tenant.to_string()),
-            settings: settings.as_deref().cloned().unwrap_or_default(),
-            state: event.source_key.zip(state.as_deref().map(Content::with_bytes)).into_iter().collect(),
-            scenario: vec![entry],
-        }
-    }
+    pub timer_id: Option<MessageId>,
 }
 
 impl From<JournalEntry> for Response {
     fn from(step: JournalEntry) -> Self {
-        let at = Some(rfc3339(step.finished_at));
+        let at = Some(step.finished_at);
         match step.outcome {
             Ok(response) => Self {
                 status: Some(response.status),
@@ -186,18 +148,15 @@ impl From<JournalEntry> for Response {
                 headers: Some(header_map(response.headers)),
                 ..Self::with_bytes(&response.body)
             },
-            Err(error) => Self {
-                error: Some(<&str>::from(error.kind).to_owned()),
-                message: Some(error.message),
-                at,
-                ..Self::default()
-            },
+            Err(error) => {
+                Self { error: Some(error.kind.to_string()), message: Some(error.message), at, ..Self::default() }
+            }
         }
     }
 }
 
 /// Omits credentials, and keeps the first value of a repeated header.
-fn header_map(headers: Vec<Header>) -> BTreeMap<String, String> {
+pub fn header_map(headers: Vec<Header>) -> BTreeMap<String, String> {
     headers.into_iter().rev().map(HeaderValue::from).filter_map(|header| Some((header.name, header.value?))).collect()
 }
 

@@ -3,69 +3,58 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::flow::{SourceId, SourceState};
-use forebay_core::model::{journal, step};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::journal;
+use forebay_core::model::message::MessageState;
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::step::StepError;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
 
-use super::{Body, HeaderValue, rfc3339};
+use crate::{Body, HeaderValue};
 
 /// A request that a flow has awaited.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Step {
     /// Position in the journal, starting at 0.
     pub number: u32,
     /// Destination name.
-    pub destination: String,
+    pub destination: DestinationName,
     /// HTTP method.
     pub method: String,
     /// Path and query, relative to the destination's URL.
     pub path: String,
     /// ID of the latest message that carried the request. Cancelling it resumes the flow with an error.
-    pub message_id: String,
-    /// Whether the step was taken over from the work item that this one replays.
+    pub message_id: MessageId,
+    /// Whether the step was taken over from the run that this one replays.
     pub reused: bool,
     /// Number of responses that the flow has declared retryable.
     pub retries: u32,
     /// HTTP status of the response, or null if there is none.
-    #[schema(required = true)]
     pub status: Option<u16>,
     /// The error that the flow received instead of a response.
-    #[schema(required = true)]
     pub error: Option<StepError>,
     /// When the outcome was recorded.
-    #[schema(required = true)]
-    pub finished_at: Option<String>,
+    pub finished_at: Option<Timestamp>,
     /// Delivery progress, or null if the step has finished.
-    #[schema(required = true)]
     pub waiting: Option<StepProgress>,
 }
 
 /// Delivery progress of an unfinished step.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct StepProgress {
     /// State of the step's message.
-    pub state: String,
+    pub state: MessageState,
     /// Earliest time of the next attempt.
-    pub eligible_at: String,
+    pub eligible_at: Timestamp,
     /// Error of the last attempt.
-    #[schema(required = true)]
     pub last_error: Option<String>,
 }
 
-/// The reason why a step has no response.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct StepError {
-    /// `uncertain`, `failed`, `expired`, `cancelled` or `too_large`.
-    pub kind: String,
-    /// Human-readable description.
-    pub message: String,
-}
-
-/// The recorded inputs of a work item. Bodies are not truncated.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+/// The recorded inputs of a run. Bodies are not truncated.
+#[apply(response!)]
 pub struct Journal {
     /// State of the source as the flow saw it, or null if there was none.
-    #[schema(required = true)]
     pub state: Option<Body>,
     /// The tenant's overrides of the pack's settings, as the flow saw them.
     pub settings: BTreeMap<String, String>,
@@ -74,10 +63,10 @@ pub struct Journal {
 }
 
 /// A step with its complete request and response.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct JournalStep {
     /// Destination name.
-    pub destination: String,
+    pub destination: DestinationName,
     /// HTTP method.
     pub method: String,
     /// Path and query, relative to the destination's URL.
@@ -89,18 +78,15 @@ pub struct JournalStep {
     /// Request body.
     pub body: Body,
     /// The response, or null if the step failed or has not finished.
-    #[schema(required = true)]
     pub response: Option<StepResponse>,
     /// The error that the flow received instead of a response.
-    #[schema(required = true)]
     pub error: Option<StepError>,
     /// When the outcome was recorded.
-    #[schema(required = true)]
-    pub finished_at: Option<String>,
+    pub finished_at: Option<Timestamp>,
 }
 
 /// The response to a step.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct StepResponse {
     /// HTTP status.
     pub status: u16,
@@ -111,63 +97,34 @@ pub struct StepResponse {
 }
 
 /// The state of a source in a listing.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Eq)]
 pub struct StateSummary {
     /// Source key.
     pub key: String,
     /// Size in bytes.
     pub bytes: u64,
     /// When the state was last written.
-    pub updated_at: String,
+    pub updated_at: Timestamp,
     /// When the state expires, or null if it does not.
-    #[schema(required = true)]
-    pub expire_at: Option<String>,
+    pub expire_at: Option<Timestamp>,
 }
 
 /// The state of a source.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct StateDetail {
     /// Tenant name.
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Pack name.
-    pub pack: String,
+    pub pack: PackName,
     /// Source key.
     pub key: String,
     /// When the state was last written.
-    pub updated_at: String,
+    pub updated_at: Timestamp,
     /// When the state expires, or null if it does not.
-    #[schema(required = true)]
-    pub expire_at: Option<String>,
+    pub expire_at: Option<Timestamp>,
     /// The complete document.
     pub value: Body,
-}
-
-impl From<forebay_store::StepSummary> for Step {
-    fn from(step: forebay_store::StepSummary) -> Self {
-        Self {
-            number: step.number,
-            destination: step.destination.to_string(),
-            method: step.method,
-            path: step.path,
-            message_id: step.message.to_string(),
-            reused: step.inherited,
-            retries: step.retries,
-            status: step.status,
-            error: step.error.map(Into::into),
-            finished_at: step.finished_at.map(rfc3339),
-            waiting: step.message_state.zip(step.eligible_at).map(|(state, eligible_at)| StepProgress {
-                state: state.as_str().to_owned(),
-                eligible_at: rfc3339(eligible_at),
-                last_error: step.attempt_error,
-            }),
-        }
-    }
-}
-
-impl From<step::StepError> for StepError {
-    fn from(error: step::StepError) -> Self {
-        Self { kind: <&str>::from(error.kind).to_owned(), message: error.message }
-    }
 }
 
 impl From<journal::Journal> for Journal {
@@ -190,34 +147,28 @@ impl From<journal::Step> for JournalStep {
         });
         let (request, (outcome, finished_at)) = (step.request, step.finished.unzip());
         Self {
-            destination: request.destination.to_string(),
+            destination: request.destination,
             method: request.method.to_string(),
             path: request.path,
             content_type: request.content_type,
             headers: request.headers.into_iter().map(Into::into).collect(),
             body: Body::complete(&request.body),
             response,
-            error: outcome.and_then(Result::err).map(Into::into),
-            finished_at: finished_at.map(rfc3339),
+            error: outcome.and_then(Result::err),
+            finished_at: finished_at,
         }
     }
 }
 
-impl From<forebay_store::StateSummary> for StateSummary {
-    fn from(state: forebay_store::StateSummary) -> Self {
-        let (updated_at, expire_at) = (rfc3339(state.updated_at), state.expire_at.map(rfc3339));
-        Self { key: state.key, bytes: state.bytes, updated_at, expire_at }
-    }
-}
-
 impl StateDetail {
-    pub(crate) fn new(source: &SourceId, state: &SourceState) -> Self {
+    /// Describes the state of `source`.
+    pub fn new(source: &SourceId, state: &SourceState) -> Self {
         Self {
-            tenant: source.tenant.to_string(),
-            pack: source.pack.to_string(),
+            tenant: source.tenant.clone(),
+            pack: source.pack.clone(),
             key: source.key.clone(),
-            updated_at: rfc3339(state.updated_at),
-            expire_at: state.expire_at.map(rfc3339),
+            updated_at: state.updated_at,
+            expire_at: state.expire_at,
             value: Body::complete(&state.value),
         }
     }

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::HEADERS_MAX;
-use forebay_store::SentItem;
+use forebay_core::model::names::{DestinationName, MessageType};
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::convert_whole_floats;
-use super::syntax;
+use crate::convert_whole_floats;
 
 /// Maximum number of messages in a request.
 const SEND_BATCH_MAX: usize = 1_000;
@@ -43,11 +45,10 @@ pub struct SendBatch {
 pub struct SendMessage {
     /// Destination name. If unset, each destination that subscribes to `type` gets a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<syntax::DestinationName>)]
-    pub destination: Option<String>,
+    pub destination: Option<DestinationName>,
     /// Message type, such as `invoice.paid`. Sent as the `forebay-event-type` header.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
-    pub event_type: Option<String>,
+    pub event_type: Option<MessageType>,
     /// Any JSON value but null, delivered byte for byte. The content type defaults to `application/json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
@@ -66,16 +67,14 @@ pub struct SendMessage {
     pub headers: BTreeMap<String, String>,
     /// Due time in RFC 3339 format, at most ten years ahead. Defaults to now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(format = DateTime)]
-    pub due_at: Option<String>,
+    pub due_at: Option<Timestamp>,
     /// Delay in milliseconds from the time of storage. Alternative to `due_at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "whole_number")]
     pub delay_ms: Option<u64>,
     /// Time in RFC 3339 format from which the message is no longer sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(format = DateTime)]
-    pub expire_at: Option<String>,
+    pub expire_at: Option<Timestamp>,
     /// On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordering_key: Option<String>,
@@ -86,14 +85,15 @@ pub struct SendMessage {
 }
 
 /// Response to `POST /api/v1/messages`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct SendResponse {
     /// One result for each message of the request, in order.
     pub items: Vec<SendResult>,
 }
 
 /// Result for one message of a request.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Eq)]
 pub struct SendResult {
     /// Whether the idempotency key was already known. If so, `messages` are the original ones.
     pub duplicate: bool,
@@ -102,17 +102,18 @@ pub struct SendResult {
 }
 
 /// A stored message.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
+#[derive(Eq)]
 pub struct SentMessage {
     /// Message ID (`msg_…`).
-    pub id: String,
+    pub id: MessageId,
     /// Destination name.
-    pub destination: String,
+    pub destination: DestinationName,
 }
 
 impl SendBody {
     /// Parses either form into its messages. An untagged `Deserialize` would lose the raw bodies and the cause of errors.
-    pub(crate) fn parse(json: &[u8]) -> serde_json::Result<Vec<SendMessage>> {
+    pub fn parse(json: &[u8]) -> serde_json::Result<Vec<SendMessage>> {
         /// Counts a batch without allocating.
         #[derive(Deserialize)]
         struct Outline {
@@ -146,12 +147,4 @@ fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64
     let mut value = serde_json::Value::from(Option::<serde_json::Number>::deserialize(deserializer)?);
     convert_whole_floats(&mut value);
     serde_json::from_value(value).map_err(Error::custom)
-}
-
-impl From<SentItem> for SendResult {
-    fn from(item: SentItem) -> Self {
-        let messages =
-            item.messages.iter().map(|(id, name)| SentMessage { id: id.to_string(), destination: name.to_string() });
-        Self { duplicate: item.is_duplicate, messages: messages.collect() }
-    }
 }

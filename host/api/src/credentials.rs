@@ -2,39 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::names::TenantName;
-use forebay_tenants::CredentialStatus;
-pub use forebay_tenants::{ClientAuth, CredentialSpec, OAuth2Spec};
+use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::time::Timestamp;
+use forebay_core::named_enum;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::destinations::redact_url;
-use super::{rfc3339, syntax};
-
 /// The status of a credential. Its contents are never returned.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Credential {
     /// Credential name.
-    pub name: String,
+    pub name: CredentialName,
     /// Owning tenant, or null for a shared credential.
-    #[schema(required = true)]
-    pub tenant: Option<String>,
+    pub tenant: Option<TenantName>,
     /// `bearer`, `basic`, `api_key` or `oauth2`. Null if the credential is unreadable.
-    #[schema(required = true)]
-    pub r#type: Option<String>,
-    /// `ready`, `needs_authorization`, `failing` (token requests are being retried) or `unreadable` (on this host).
-    pub state: String,
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    /// Whether the credential works.
+    pub state: CredentialState,
     /// The latest error.
-    #[schema(required = true)]
     pub error: Option<String>,
     /// When the current access token expires.
-    #[schema(required = true)]
-    pub expires_at: Option<String>,
+    pub expires_at: Option<Timestamp>,
     /// ID of the key that encrypts the credential.
-    #[schema(required = true)]
     pub key_id: Option<String>,
     /// When the credential was last set or refreshed.
-    pub changed_at: String,
+    pub changed_at: Timestamp,
 }
 
 /// Request to start an OAuth2 authorization.
@@ -46,7 +41,7 @@ pub struct BeginAuthorization {
 }
 
 /// An OAuth2 authorization in progress.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Authorization {
     /// URL that the user must open within an hour.
     pub url: String,
@@ -63,7 +58,7 @@ pub struct FinishAuthorization {
 }
 
 /// Progress of a key rotation.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Rekeyed {
     /// ID of the current key.
     pub key_id: String,
@@ -80,27 +75,24 @@ pub struct BindingUpdate {
     /// Base URL.
     pub url: Option<String>,
     /// Name of one of the tenant's credentials.
-    #[schema(value_type = Option<syntax::Name>)]
+    #[schema(value_type = Option<CredentialName>)]
     pub credential: Option<String>,
     /// Request rate, such as `100/10s`.
-    #[schema(value_type = Option<syntax::RateLimit>)]
+    #[schema(value_type = Option<RateLimit>)]
     pub rate_limit: Option<String>,
 }
 
 /// A tenant's overrides for a destination. Null means that the destination's setting applies.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct Binding {
     /// Tenant name.
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Scheme, host and port of the base URL. The rest is redacted.
-    #[schema(required = true)]
     pub url: Option<String>,
     /// Credential name.
-    #[schema(required = true)]
-    pub credential: Option<String>,
+    pub credential: Option<CredentialName>,
     /// Request rate.
-    #[schema(required = true)]
-    pub rate_limit: Option<String>,
+    pub rate_limit: Option<RateLimit>,
 }
 
 /// Changes to a tenant's pack settings.
@@ -112,7 +104,7 @@ pub struct SettingsUpdate {
 }
 
 /// A pack's settings in one tenant.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[apply(response!)]
 pub struct PackSettings {
     /// The `[settings]` of the active generation.
     pub defaults: BTreeMap<String, String>,
@@ -120,28 +112,15 @@ pub struct PackSettings {
     pub overrides: BTreeMap<String, String>,
 }
 
-impl From<CredentialStatus> for Credential {
-    fn from(status: CredentialStatus) -> Self {
-        Self {
-            name: status.id.name.to_string(),
-            tenant: status.id.tenant.as_ref().map(ToString::to_string),
-            r#type: status.kind.map(str::to_owned),
-            state: <&str>::from(status.state).to_owned(),
-            error: status.error,
-            expires_at: status.expires_at.map(rfc3339),
-            key_id: status.key_id,
-            changed_at: rfc3339(status.changed_at),
-        }
-    }
-}
-
-impl Binding {
-    pub(crate) fn new(tenant: &TenantName, binding: Option<&forebay_tenants::Binding>) -> Self {
-        Self {
-            tenant: tenant.to_string(),
-            url: binding.and_then(|binding| binding.url.as_ref()).map(redact_url),
-            credential: binding.and_then(|binding| binding.credential.as_ref()).map(ToString::to_string),
-            rate_limit: binding.and_then(|binding| binding.rate_limit.as_ref()).map(ToString::to_string),
-        }
-    }
+/// Whether a credential works.
+#[apply(named_enum!)]
+pub enum CredentialState {
+    /// No problem is known.
+    Ready,
+    /// A user has to give consent, for the first time or again.
+    NeedsAuthorization,
+    /// The last token request failed, and will be retried.
+    Failing,
+    /// This host cannot decrypt the credential.
+    Unreadable,
 }

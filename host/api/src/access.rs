@@ -1,0 +1,90 @@
+//! Types for API tokens and the audit log.
+
+use forebay_core::model::ids::AuditId;
+use forebay_core::model::names::{TenantName, TokenName};
+use forebay_core::model::role::Role;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+
+/// Response to `GET /api/v1/whoami`.
+#[apply(response!)]
+pub struct Identity {
+    /// `NAME` or `TENANT/NAME` of an API token, `admin.token`, or `(local)` if no token is configured.
+    pub name: String,
+    /// Granted roles.
+    pub roles: Vec<Role>,
+    /// The only tenant that the caller may access, or null for all.
+    pub tenant: Option<TenantName>,
+    /// When the token expires, or null if it does not.
+    pub expires_at: Option<Timestamp>,
+    /// IDs of the operations that the caller may use.
+    pub operations: Vec<String>,
+}
+
+/// Request body of `POST /api/v1/tokens`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewToken {
+    /// A name that is unique within the tenant.
+    pub name: TokenName,
+    /// Roles to grant.
+    #[schema(min_items = 1)]
+    pub roles: Vec<Role>,
+    /// A time in the future. Defaults to the caller's expiry, and cannot be later.
+    pub expires_at: Option<Timestamp>,
+}
+
+/// An API token.
+#[apply(response!)]
+pub struct Token {
+    /// Token name.
+    pub name: TokenName,
+    /// The only tenant that the token may access, or null for all.
+    pub tenant: Option<TenantName>,
+    /// Granted roles.
+    pub roles: Vec<Role>,
+    /// When the token was created.
+    pub created_at: Timestamp,
+    /// Name of the caller that created it.
+    pub created_by: String,
+    /// When the token expires, or null if it does not.
+    pub expires_at: Option<Timestamp>,
+}
+
+/// A new API token.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct CreatedToken {
+    /// Fields shared with list responses.
+    #[serde(flatten)]
+    pub details: Token,
+    /// The bearer token. It cannot be retrieved again, because the host stores only its hash.
+    pub token: String,
+}
+
+/// A request that changed something, or tried to.
+#[apply(response!)]
+#[derive(Eq)]
+pub struct AuditEntry {
+    /// Entry ID (`aud_…`).
+    pub id: AuditId,
+    /// Time of the request.
+    pub at: Timestamp,
+    /// Name of the caller, as in [`Identity`].
+    pub actor: String,
+    /// IP address of the client, or of the proxy in front of the host.
+    pub address: String,
+    /// Operation ID.
+    pub operation: String,
+    /// Request path, without the query.
+    pub path: String,
+    /// Tenant of the caller or of the request's target, if either has one.
+    pub tenant: Option<TenantName>,
+    /// Query parameters and body fields. Values that could be sensitive are replaced by `…`.
+    #[schema(value_type = Object)]
+    pub details: Map<String, Value>,
+    /// HTTP status of the response. Null if the request is running or was interrupted, so it may have taken effect.
+    pub status: Option<u16>,
+}

@@ -1,0 +1,98 @@
+//! The credential that an operator submits. These types hold secrets, so they do not implement `Debug`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Body;
+
+/// A credential. The API accepts it but never returns it.
+#[derive(Clone, Serialize, Deserialize, ToSchema, strum::IntoStaticStr)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+#[strum(serialize_all = "snake_case")]
+pub enum CredentialSpec {
+    /// Sent as `Authorization: Bearer TOKEN`.
+    Bearer {
+        /// The token.
+        token: String,
+    },
+    /// HTTP Basic authentication.
+    Basic {
+        /// User name, without a colon.
+        username: String,
+        /// Password. May be empty.
+        password: String,
+    },
+    /// A key in a header of the provider's choice.
+    ApiKey {
+        /// Header name, such as `x-api-key`.
+        header: String,
+        /// Text before the key, such as `Token `.
+        #[serde(default)]
+        prefix: String,
+        /// The key.
+        key: String,
+    },
+    /// An OAuth2 client, whose access tokens the host fetches and sends as bearer tokens.
+    Oauth2(OAuth2Spec),
+}
+
+/// An OAuth2 client. Without `authorize_url` and `refresh_token`, it uses the client credentials grant.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OAuth2Spec {
+    /// The provider's token endpoint.
+    pub token_url: String,
+    /// The provider's authorization endpoint, with any extra query parameters. Selects the authorization code grant.
+    pub authorize_url: Option<String>,
+    /// Client ID.
+    pub client_id: String,
+    /// Client secret. A public client has none.
+    pub client_secret: Option<String>,
+    /// How the client secret is sent.
+    #[serde(default)]
+    #[schema(inline)]
+    pub client_auth: ClientAuth,
+    /// Scopes to request.
+    #[serde(default)]
+    pub scopes: Vec<String>,
+    /// Extra form fields for the token endpoint, such as `audience`.
+    #[serde(default)]
+    pub token_params: BTreeMap<String, String>,
+    /// A refresh token obtained elsewhere. Nothing else may use it afterwards.
+    pub refresh_token: Option<String>,
+}
+
+/// How an OAuth2 client authenticates at the token endpoint.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientAuth {
+    /// HTTP Basic authentication (`client_secret_basic`).
+    #[default]
+    Basic,
+    /// Form fields (`client_secret_post`).
+    Body,
+}
+
+impl CredentialSpec {
+    /// Returns the OAuth2 client, if this is one.
+    pub fn oauth2(&self) -> Option<&OAuth2Spec> {
+        if let Self::Oauth2(spec) = self { Some(spec) } else { None }
+    }
+}
+
+impl OAuth2Spec {
+    /// Returns `true` if tokens come from a user's grant rather than from the client credentials.
+    pub fn needs_grant(&self) -> bool {
+        self.authorize_url.is_some() || self.refresh_token.is_some()
+    }
+
+    /// Returns `true` if the grant obtained for `previous` stays valid, as when only the client secret is rotated.
+    /// Submitting the same refresh token again must not bring it back, because it may have been spent.
+    pub fn continues(&self, previous: &Self) -> bool {
+        (self.needs_grant() && previous.needs_grant())
+            && (&self.token_url, &self.client_id) == (&previous.token_url, &previous.client_id)
+            && (self.refresh_token.is_none() || self.refresh_token == previous.refresh_token)
+    }
+}

@@ -1,0 +1,108 @@
+//! Response types for events.
+
+use forebay_core::model::anomaly::Anomaly;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use macro_rules_attribute::apply;
+
+use crate::{Body, HeaderValue, MessageSummary, Run};
+
+/// Summary of an event in a list response.
+#[apply(response!)]
+pub struct EventSummary {
+    /// Event ID (`evt_…`).
+    pub id: EventId,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Pack name.
+    pub pack: PackName,
+    /// Route on which the webhook arrived.
+    pub route: RouteName,
+    /// Deduplication key. Deliveries with the same key are the same event.
+    pub dedup_key: String,
+    /// Source key, or null if the route does not define one.
+    pub source_key: Option<String>,
+    /// The provider's name for this kind of event, or null if the route's rule found none.
+    #[serde(rename = "type")]
+    pub event_type: Option<String>,
+    /// Anomalies of the delivery, such as `dedup_key_missing`.
+    pub anomalies: Vec<Anomaly>,
+    /// When the event was admitted.
+    pub received_at: Timestamp,
+    /// Body size in bytes.
+    pub body_bytes: u64,
+    /// State of the event's latest run.
+    pub state: WorkState,
+    /// Number of times that run has been claimed.
+    pub attempt: u32,
+    /// When the event was first replayed, if it was.
+    pub replayed_at: Option<Timestamp>,
+    /// Class of the run's most recent failure.
+    pub failure_class: Option<FailureClass>,
+    /// The latest run or, with `state=dead`, all matching dead runs, including those of actions.
+    pub run_ids: Vec<WorkItemId>,
+    /// Sort key that gives the order in which the events of a source were first queued.
+    pub position: u64,
+}
+
+/// An event, with its runs and messages.
+#[apply(response!)]
+pub struct EventDetail {
+    /// Event ID (`evt_…`).
+    pub id: EventId,
+    /// ID of the delivery's receipt.
+    pub receipt_id: ReceiptId,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Pack name.
+    pub pack: PackName,
+    /// Pack generation that admitted the event. Unrelated to the `generation` field in `messages`.
+    pub generation: GenerationNumber,
+    /// Route on which the webhook arrived.
+    pub route: RouteName,
+    /// Deduplication key. Deliveries with the same key are the same event.
+    pub dedup_key: String,
+    /// Source key, or null if the route does not define one.
+    pub source_key: Option<String>,
+    /// The provider's name for this kind of event, or null if the route's rule found none.
+    #[serde(rename = "type")]
+    pub event_type: Option<String>,
+    /// Anomalies of the delivery, such as `dedup_key_missing`.
+    pub anomalies: Vec<Anomaly>,
+    /// When the event was admitted.
+    pub received_at: Timestamp,
+    /// SHA-256 of the body, in hexadecimal.
+    pub payload_sha256: String,
+    /// Content type of the body; empty if the request had none.
+    pub content_type: String,
+    /// Request headers that the route is configured to store.
+    pub headers: Vec<HeaderValue>,
+    /// Request body.
+    pub body: Body,
+    /// Number of times that the event was delivered again, including variants.
+    pub duplicates: u64,
+    /// Up to 16 redeliveries that differ from the event, oldest first. They are not processed.
+    pub variants: Vec<EventVariant>,
+    /// The original run and the newest 1,000 others, oldest first.
+    pub runs: Vec<Run>,
+    /// Up to 1,000 messages emitted for the event, oldest first.
+    pub messages: Vec<MessageSummary>,
+}
+
+/// A redelivery that differs from its event in body or type.
+#[apply(response!)]
+pub struct EventVariant {
+    /// When the variant first arrived.
+    pub received_at: Timestamp,
+    /// Number of times it arrived.
+    pub count: u64,
+    /// The provider's name for this kind of event, or null if the route's rule found none.
+    #[serde(rename = "type")]
+    pub event_type: Option<String>,
+    /// The variant's body.
+    pub body: Body,
+}

@@ -1,0 +1,120 @@
+//! Request and response types for Destination Lanes and gates.
+
+use forebay_core::lanes::BlockReason;
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::ids::ShardId;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Response to `GET /api/v1/lanes`.
+#[apply(response!)]
+pub struct Lanes {
+    /// Matching lanes of this host's shards, sorted by name and limited to [`LANES_LISTED_MAX`].
+    pub items: Vec<LaneView>,
+    /// Whether the list was truncated.
+    pub has_more: bool,
+    /// All matching gates that are paused or closed, regardless of shard ownership.
+    pub gates: Vec<GateStatus>,
+    /// Shards that this host does not own. Their lanes are not listed.
+    pub remote_shards: Vec<ShardId>,
+}
+
+/// Maximum number of lanes in a response.
+pub const LANES_LISTED_MAX: usize = 1_000;
+
+/// A Destination Lane.
+#[apply(response!)]
+pub struct LaneView {
+    /// Lane name: `tenant/destination`, followed by `#domain` or `:key` for an ordered lane.
+    pub lane: String,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Destination name.
+    pub destination: DestinationName,
+    /// Whether messages are delivered in order, one at a time.
+    pub ordered: bool,
+    /// Shard that contains the lane.
+    pub shard: ShardId,
+    /// Effective gate.
+    pub gate: Gate,
+    /// Circuit breaker state: `closed`, `open`, `half_open` or `ramping`.
+    pub circuit: String,
+    /// Time until which the circuit is open.
+    pub circuit_until: Option<Timestamp>,
+    /// Time until which the destination is throttling requests.
+    pub throttled_until: Option<Timestamp>,
+    /// Number of pending messages, including those not yet due.
+    pub pending: u64,
+    /// Total size of the pending messages, in bytes.
+    pub pending_bytes: u64,
+    /// Number of claimed messages without a recorded outcome.
+    pub in_flight_messages: u32,
+    /// Total size of the in-flight messages, in bytes.
+    pub in_flight_bytes: u64,
+    /// Earliest time at which a pending message becomes eligible.
+    pub eligible_from: Option<Timestamp>,
+    /// Reason why the lane's head is due but not being sent, or null if the lane is not blocked.
+    pub blocked_by: Option<BlockReason>,
+}
+
+/// Response to `GET /api/v1/lanes/gaps`.
+#[apply(response!)]
+pub struct ServiceGaps {
+    /// Up to 100 periods from all hosts, longest gap first.
+    pub items: Vec<ServiceWindow>,
+}
+
+/// The longest time that a ready lane waited for service, during about a minute on one shard.
+#[apply(response!)]
+#[derive(Eq)]
+pub struct ServiceWindow {
+    /// Shard number.
+    pub shard: ShardId,
+    /// Time of the period's first claim.
+    pub started_at: Timestamp,
+    /// Time of the period's last claim.
+    pub ended_at: Timestamp,
+    /// Number of messages that the shard claimed in the period.
+    pub claims: u64,
+    /// Duration of the wait, in milliseconds.
+    pub gap_max_ms: u64,
+    /// Tenant of the lane.
+    pub tenant: TenantName,
+    /// Destination of the lane.
+    pub destination: DestinationName,
+}
+
+/// A paused or closed gate.
+#[apply(response!)]
+#[derive(Eq)]
+pub struct GateStatus {
+    /// Destination name.
+    pub destination: DestinationName,
+    /// Tenant, or null if the gate applies to all tenants.
+    pub tenant: Option<TenantName>,
+    /// Gate state: `paused` or `closed`.
+    pub gate: Gate,
+    /// Reason recorded when the gate was set. A tenant's token sees it only for its own destinations.
+    pub reason: Option<String>,
+    /// When the gate was last changed.
+    pub changed_at: Timestamp,
+}
+
+/// Request and response body of `POST /api/v1/lanes/gate`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetGate {
+    /// Destination name.
+    pub destination: DestinationName,
+    /// Tenant to apply the gate to. Defaults to all tenants.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantName>,
+    /// New state of the gate.
+    pub gate: Gate,
+    /// Free-form reason, displayed with the gate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}

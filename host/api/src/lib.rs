@@ -1,0 +1,137 @@
+//! The JSON requests and responses of the admin API.
+//!
+//! The CLI uses these types, and so do the host's own queries wherever a response needs no conversion. Doc comments
+//! become the descriptions in `docs/reference/openapi.json`.
+//!
+//! Timestamps are RFC 3339 in UTC with millisecond precision. Binary data is UTF-8 text or base64. List responses put
+//! their results in `items`. A *run* is what the host calls a WorkItem.
+
+/// Declares a response object. It always has all of its fields, so the schema also requires those that may be null.
+macro_rules! response {
+    (
+        $(#[$($attribute:tt)*])*
+        pub struct $name:ident { $($(#[$($field_attribute:tt)*])* pub $field:ident: $type:ty,)* }
+    ) => {
+        #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        $(#[$($attribute)*])*
+        pub struct $name {
+            $($(#[$($field_attribute)*])* #[schema(required = true)] pub $field: $type,)*
+        }
+    };
+}
+
+mod access;
+mod batch;
+mod body;
+mod compat;
+mod credential_spec;
+mod credentials;
+mod destinations;
+mod events;
+pub mod fixture;
+mod flows;
+mod history;
+mod lanes;
+mod messages;
+mod packs;
+mod preview;
+mod queue;
+mod rejections;
+mod retention;
+mod routes;
+mod runs;
+mod send;
+mod shards;
+mod stats;
+mod tenants;
+mod verification;
+
+use forebay_core::health::Finding;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+pub use self::access::*;
+pub use self::batch::*;
+pub use self::body::*;
+pub use self::compat::*;
+pub use self::credential_spec::*;
+pub use self::credentials::*;
+pub use self::destinations::*;
+pub use self::events::*;
+pub use self::flows::*;
+pub use self::history::*;
+pub use self::lanes::*;
+pub use self::messages::*;
+pub use self::packs::*;
+pub use self::preview::*;
+pub use self::queue::*;
+pub use self::rejections::*;
+pub use self::retention::*;
+pub use self::routes::*;
+pub use self::runs::*;
+pub use self::send::*;
+pub use self::shards::*;
+pub use self::stats::*;
+pub use self::tenants::*;
+pub use self::verification::*;
+
+/// Response to `GET /healthz`.
+#[apply(response!)]
+pub struct Health {
+    /// Always true, since an unhealthy process does not respond.
+    pub healthy: bool,
+}
+
+/// Response to `GET /readyz`.
+#[apply(response!)]
+pub struct Readiness {
+    /// Whether the host is accepting and processing webhooks.
+    pub ready: bool,
+    /// The problems of the host, the most severe first. It is ready unless one is critical.
+    pub findings: Vec<Finding>,
+}
+
+/// Body of an error response.
+#[apply(response!)]
+pub struct ErrorBody {
+    /// Error details.
+    pub error: ErrorDetail,
+}
+
+/// Details of an API error.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ErrorDetail {
+    /// Machine-readable error code.
+    pub code: String,
+    /// Human-readable description.
+    pub message: String,
+    /// Current state of the resource, if the request conflicts with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+}
+
+/// One page of results, newest first.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct List<T> {
+    /// Results on this page.
+    pub items: Vec<T>,
+    /// Cursor to pass as `after` for the next page, or null on the last page.
+    #[schema(required = true)]
+    pub next: Option<String>,
+}
+
+/// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
+pub fn convert_whole_floats(value: &mut Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values_mut().map(convert_whole_floats).filter(|found| *found).count() > 0,
+        Value::Number(number) if number.is_f64() => {
+            let is_whole = |float: &f64| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float);
+            let Some(float) = number.as_f64().filter(is_whole) else { return false };
+            *number = (float as u64).into();
+            true
+        }
+        _ => false,
+    }
+}

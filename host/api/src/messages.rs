@@ -1,0 +1,151 @@
+//! Request and response types for messages.
+
+use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};
+use forebay_core::model::message::{MessageState, Resolution};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{Body, HeaderValue};
+
+/// Summary of a message in a list response.
+#[apply(response!)]
+pub struct MessageSummary {
+    /// Message ID (`msg_…`).
+    pub id: MessageId,
+    /// ID of the event whose flow emitted the message, or null if it was sent directly.
+    pub event_id: Option<EventId>,
+    /// ID of the run that ran the flow.
+    pub run_id: Option<WorkItemId>,
+    /// The message's own type, or else that of its event.
+    #[serde(rename = "type")]
+    pub event_type: Option<String>,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Delivery adapter: `http` for a destination, or `timer` for an action of the emitting pack.
+    pub adapter: String,
+    /// The destination, or `timer:PACK` for an action.
+    pub destination: DestinationName,
+    /// Current state.
+    pub state: MessageState,
+    /// Starts at 1 and increases with each reschedule or redrive. Unrelated to the pack generation in
+    /// `action.generation`.
+    pub generation: u32,
+    /// Number of attempts in the current `generation`.
+    pub attempt: u32,
+    /// When the message is due.
+    pub due_at: Timestamp,
+    /// Earliest time of the next attempt: `due_at`, or later in `retry_wait`.
+    pub eligible_at: Timestamp,
+    /// Expiry time, after which the message is not sent.
+    pub expire_at: Option<Timestamp>,
+    /// Size of the body and headers, in bytes.
+    pub bytes: u32,
+    /// Sort key that gives the order of the messages in a lane.
+    pub position: u64,
+    /// When the message was created.
+    pub created_at: Timestamp,
+    /// When the message reached a terminal state.
+    pub finished_at: Option<Timestamp>,
+}
+
+/// A message with its payload and delivery status.
+#[apply(response!)]
+pub struct MessageDetail {
+    /// Fields shared with list responses.
+    #[serde(flatten)]
+    pub summary: MessageSummary,
+    /// Key that the receiver can use to detect duplicates, sent as `webhook-id`.
+    pub idempotency_key: String,
+    /// Content type of the body.
+    pub content_type: String,
+    /// Additional request headers.
+    pub headers: Vec<HeaderValue>,
+    /// Request body.
+    pub body: Body,
+    /// Time at which the last attempt was admitted.
+    pub admitted_at: Option<Timestamp>,
+    /// HTTP status of the destination's last response.
+    pub status: Option<u16>,
+    /// Most recent delivery error.
+    pub error: Option<String>,
+    /// Number of attempts with an unknown outcome, across all reschedules. Any of them may have been delivered.
+    pub uncertain_attempts: u32,
+    /// Action details, or null if the message is addressed to a destination.
+    pub action: Option<Action>,
+    /// Finished attempts, oldest first: the first 10 failures, the latest 90, and the success.
+    pub attempts: Vec<Attempt>,
+}
+
+/// An entry of a message's attempt log.
+#[apply(response!)]
+pub struct Attempt {
+    /// Position in the log, starting at 1. Includes throttled attempts and continues after a redrive.
+    pub number: u32,
+    /// When the attempt was admitted.
+    pub started_at: Timestamp,
+    /// Duration in milliseconds, or null if the host stopped during the attempt.
+    pub duration_ms: Option<u64>,
+    /// HTTP status, or null if there was no response.
+    pub status: Option<u16>,
+    /// Error message, or null if the attempt succeeded.
+    pub error: Option<String>,
+    /// First KiB of the response body, with invalid UTF-8 replaced.
+    pub response: String,
+}
+
+/// Deferred work that a pack scheduled for itself.
+#[apply(response!)]
+pub struct Action {
+    /// Action name, as defined by the pack.
+    pub name: String,
+    /// Pack name.
+    pub pack: PackName,
+    /// Pack generation that applies the action. Unrelated to the message's own `generation`.
+    pub generation: GenerationNumber,
+    /// ID of the run that applies the action, or null until the message is handed off.
+    pub run: Option<WorkItemId>,
+}
+
+/// Request body of `POST /api/v1/messages/{id}/reschedule`. Exactly one field must be set.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Reschedule {
+    /// New due time, in RFC 3339 format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub due_at: Option<Timestamp>,
+    /// Delay in milliseconds, relative to the host's current time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay_ms: Option<u64>,
+}
+
+/// Request body of `POST /api/v1/messages/{id}/resolve`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Resolve {
+    /// The decision.
+    #[serde(rename = "as")]
+    pub resolution: Resolution,
+}
+
+/// Response to `GET /api/v1/messages/{id}/why`.
+#[apply(response!)]
+pub struct MessageDiagnosis {
+    /// Message ID.
+    pub message: MessageId,
+    /// Lane name, without the ordering domain.
+    pub lane: String,
+    /// Shard that contains the message.
+    pub shard: ShardId,
+    /// Current state of the message.
+    pub state: MessageState,
+    /// Code of the first applicable blocking reason, or null if the message is not held up by any.
+    pub reason: Option<String>,
+    /// Human-readable explanation.
+    pub explanation: String,
+    /// Suggested action, or null if none is needed.
+    pub advice: Option<String>,
+}

@@ -1,0 +1,108 @@
+//! Request and response types for packs and generations.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::generation::GenerationStage;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Response to `GET /api/v1/packs`.
+#[apply(response!)]
+pub struct Packs {
+    /// Generations grouped by pack, newest first.
+    pub items: Vec<Generation>,
+}
+
+/// A generation of a pack.
+#[apply(response!)]
+pub struct Generation {
+    /// Pack name.
+    pub pack: PackName,
+    /// Generation number.
+    pub generation: GenerationNumber,
+    /// Lifecycle stage.
+    pub stage: GenerationStage,
+    /// Version from the manifest, or null if this host cannot parse the manifest.
+    pub version: Option<String>,
+    /// SHA-256 of the pack file, in hexadecimal.
+    pub sha256: String,
+    /// Size of the WebAssembly component, in bytes.
+    pub component_bytes: u64,
+    /// When the generation was installed.
+    pub installed_at: Timestamp,
+    /// When the generation was last activated.
+    pub activated_at: Option<Timestamp>,
+    /// Counts of the generation's unfinished runs by state, plus actions that are not yet due under the key
+    /// `action`. Zero counts are omitted.
+    pub unfinished: BTreeMap<String, u64>,
+}
+
+/// Response to `POST /api/v1/packs`.
+#[apply(response!)]
+pub struct InstallResponse {
+    /// Pack name.
+    pub pack: PackName,
+    /// Generation number of the installed file.
+    pub generation: GenerationNumber,
+    /// False if the same file was already installed.
+    pub new: bool,
+    /// Result of the activation, if one was requested.
+    pub activation: Option<Activation>,
+}
+
+/// Result of changing a pack's active generation.
+#[apply(response!)]
+#[derive(Eq)]
+pub struct Activation {
+    /// Pack name.
+    pub pack: PackName,
+    /// The active generation, or null if the pack is deactivated.
+    pub active: Option<GenerationNumber>,
+    /// The previously active generation. Equal to `active` if nothing changed.
+    pub previous: Option<GenerationNumber>,
+}
+
+/// Request body of `POST /api/v1/packs/{pack}/activate`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Activate {
+    /// The generation to activate.
+    pub generation: GenerationNumber,
+}
+
+/// Optional request body of `POST /api/v1/packs/{pack}/rollback`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Rollback {
+    /// Generation to roll back to. Defaults to the newest earlier generation that has been active.
+    #[serde(default)]
+    pub to: Option<GenerationNumber>,
+}
+
+/// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `dead_letter` must be set.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Drain {
+    /// The generation to drain.
+    pub generation: GenerationNumber,
+    /// Generation to move the work to.
+    #[serde(default)]
+    pub to: Option<GenerationNumber>,
+    /// Whether to mark the work as dead instead of moving it.
+    #[serde(default)]
+    pub dead_letter: bool,
+}
+
+/// Result of a drain.
+#[apply(response!)]
+#[derive(Copy, Default, Eq)]
+pub struct DrainOutcome {
+    /// Number of runs moved or dead-lettered.
+    pub rows: u64,
+    /// Number of runs still on the generation, because they are running or exceeded the per-request limit.
+    pub remaining: u64,
+}

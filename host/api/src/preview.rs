@@ -1,0 +1,172 @@
+//! Request and response types for previews and flow outcomes. Pack test fixtures use the same outcome format.
+
+use std::ops::AddAssign;
+
+use forebay_core::model::ids::EventId;
+use forebay_core::model::names::{DestinationName, PackName, RouteName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Maximum number of events in one preview or verification.
+pub const PREVIEW_EVENTS_MAX: u32 = 10_000;
+
+/// Request body of `POST /api/v1/packs/{pack}/preview`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PreviewRequest {
+    /// The generation to preview.
+    pub generation: GenerationNumber,
+    /// Number of most recent events to run.
+    #[schema(minimum = 1, maximum = 10000)]
+    pub last: u32,
+    /// Baseline to compare with: `active`, `recorded` or a generation number.
+    #[schema(pattern = "^(active|recorded|[+]?[0-9]+)$")]
+    pub against: String,
+}
+
+/// Result of a preview.
+#[apply(response!)]
+pub struct Preview {
+    /// Pack name.
+    pub pack: PackName,
+    /// Number of events compared.
+    pub events: u64,
+    /// Number of events whose outcomes differ.
+    pub changed: u64,
+    /// Whether the time limit was reached, in which case the result may be partial.
+    pub timed_out: bool,
+    /// Cost of the baseline.
+    pub before: Cost,
+    /// Cost of the previewed generation.
+    pub after: Cost,
+    /// The most recent differences.
+    pub differences: Vec<Difference>,
+}
+
+/// Total cost of running one generation over all events.
+#[apply(response!)]
+#[derive(Copy, Default)]
+pub struct Cost {
+    /// Fuel consumed.
+    pub fuel: u64,
+    /// Wall time, in microseconds.
+    pub time_us: u64,
+    /// Number of failed flows.
+    pub failures: u64,
+}
+
+/// An event for which the baseline and the previewed generation produce different outcomes.
+#[apply(response!)]
+pub struct Difference {
+    /// Event ID.
+    pub event_id: EventId,
+    /// Route on which the event arrived.
+    pub route: RouteName,
+    /// Name of the timer, if the difference is in one that the event set.
+    pub timer: Option<String>,
+    /// Result of the baseline.
+    pub before: Outcome,
+    /// Result of the previewed generation.
+    pub after: Outcome,
+}
+
+/// Outcome of a flow. At most one of `waiting`, `ignored` and `failure` is present.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Outcome {
+    /// Requests that the flow awaited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<RequestedStep>,
+    /// Reason why the flow could not be run to its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
+    /// Reason why the flow ignored the event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignored: Option<String>,
+    /// Error message, if the flow failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// Human-readable note returned by the flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+    /// Emitted messages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub messages: Vec<Message>,
+    /// Timer changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub timers: Vec<Timer>,
+    /// The new state, encoded in the same way as a message body, or `deleted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<serde_json::Value>,
+}
+
+/// A request that a flow awaits.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RequestedStep {
+    /// Destination name.
+    pub destination: DestinationName,
+    /// Method, path and query.
+    pub request: String,
+    /// Headers, each formatted as `name: value`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<String>,
+    /// Request body, encoded in the same way as a message body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<serde_json::Value>,
+    /// Whether the flow handles an uncertain attempt itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub report_uncertain: bool,
+    /// The status or the kind of error that the flow received, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<String>,
+}
+
+/// A change to a timer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = TimerChange)]
+pub struct Timer {
+    /// Timer name.
+    pub name: String,
+    /// `cancelled`, or the due time: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
+    pub due: String,
+    /// Payload, encoded in the same way as a message body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<serde_json::Value>,
+}
+
+/// A message that a flow emits.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = EmittedMessage)]
+pub struct Message {
+    /// Destination name.
+    pub destination: String,
+    /// Due time: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
+    pub due: String,
+    /// Expiry time, after which the message is not sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expire_at: Option<Timestamp>,
+    /// Messages with the same key and destination are delivered in order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordering_key: Option<String>,
+    /// Key that the receiver can use to detect duplicates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idempotency_key: Option<String>,
+    /// Content type of the body.
+    pub content_type: String,
+    /// Additional headers, each formatted as `name: value`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<String>,
+    /// Message body: inline JSON for an object or array, a string for other text, and base64 prefixed with `base64:`
+    /// otherwise.
+    pub body: serde_json::Value,
+}
+
+impl AddAssign for Cost {
+    fn add_assign(&mut self, other: Self) {
+        self.fuel += other.fuel;
+        self.time_us += other.time_us;
+        self.failures += other.failures;
+    }
+}

@@ -1,0 +1,45 @@
+//! Response types for peeking at a pack's queue.
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkType;
+use macro_rules_attribute::apply;
+
+/// Response to `GET /api/v1/packs/{pack}/queue`.
+#[apply(response!)]
+pub struct Queue {
+    /// Lane heads and runs without a lane, in claim order. Ready items are grouped by tenant.
+    pub items: Vec<QueuedRun>,
+    /// Number of runs blocked behind a lane head, including dead heads.
+    pub blocked: u64,
+}
+
+/// A run that is at the head of its lanes or has no lane.
+#[apply(response!)]
+pub struct QueuedRun {
+    /// Run ID.
+    pub id: WorkItemId,
+    /// Event ID.
+    pub event_id: EventId,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Pack generation that runs the run.
+    pub generation: GenerationNumber,
+    /// Work type.
+    pub work_type: WorkType,
+    /// Queue class.
+    pub queue_class: QueueClass,
+    /// Number of times the run has been claimed.
+    pub attempt: u32,
+    /// Number of failures counted against the retry budget.
+    pub failures: u32,
+    /// Queue status: `stale`, `ready`, `due`, `delayed` or `leased`.
+    pub status: String,
+    /// When the status began (`stale`, `due`) or when it will end (`delayed`, `leased`).
+    pub at: Option<Timestamp>,
+    /// Human-readable explanation of the status.
+    pub explanation: String,
+}

@@ -1,0 +1,35 @@
+//! Response types for intake's rejection log.
+
+use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+
+/// Response to `GET /api/v1/rejections`.
+#[apply(response!)]
+pub struct Rejections {
+    /// Log entries, most recent first.
+    pub items: Vec<Rejection>,
+}
+
+/// A rejected request. Further ones with the same route and reason in the next ten seconds are only counted.
+#[apply(response!)]
+pub struct Rejection {
+    /// When the request was rejected.
+    pub at: Timestamp,
+    /// When the last of the counted requests was rejected.
+    pub last_at: Timestamp,
+    /// Number of requests, including this one.
+    pub count: u64,
+    /// Tenant name, or null if the path resembles no route.
+    pub tenant: Option<TenantName>,
+    /// Route name, or null if the path resembles no route.
+    pub route: Option<RouteName>,
+    /// HTTP status of the response.
+    pub status: u16,
+    /// Machine-readable reason, such as `signature_mismatch`.
+    pub reason: String,
+    /// Names of the request's headers. Values are never recorded.
+    pub header_names: Vec<String>,
+    /// The most likely cause and its fix.
+    pub likely_cause: String,
+}

@@ -1,0 +1,88 @@
+//! Response types for runs.
+
+use forebay_core::model::failure::Failure;
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::named_enum;
+use macro_rules_attribute::apply;
+
+use crate::{Reads, Step};
+
+/// A run.
+#[apply(response!)]
+pub struct Run {
+    /// Run ID (`run_…`).
+    pub id: WorkItemId,
+    /// Event ID.
+    pub event_id: EventId,
+    /// Work type.
+    pub work_type: WorkType,
+    /// Tenant name.
+    pub tenant: TenantName,
+    /// Pack name.
+    pub pack: PackName,
+    /// Pack generation that runs the run.
+    pub generation: GenerationNumber,
+    /// Source key of the run's lane, or null if it has none.
+    pub source_key: Option<String>,
+    /// Queue class.
+    pub queue_class: QueueClass,
+    /// Status in a projection, or null if the run is not part of one.
+    pub projection: Option<ProjectionStatus>,
+    /// Current state.
+    pub state: WorkState,
+    /// Number of times the run has been claimed.
+    pub attempt: u32,
+    /// Number of failures counted against the retry budget.
+    pub failures: u32,
+    /// Earliest time of the next claim.
+    pub run_after: Timestamp,
+    /// When the current lease expires. Null unless the state is `processing`.
+    pub lease_until: Option<Timestamp>,
+    /// Note returned by the flow.
+    pub note: Option<String>,
+    /// Whether `prepare` ignored the event.
+    pub ignored: bool,
+    /// Most recent failure.
+    pub failure: Option<Failure>,
+    /// When the run was created.
+    pub created_at: Timestamp,
+    /// When the run reached a terminal state.
+    pub finished_at: Option<Timestamp>,
+    /// ID of the run that this one replays.
+    pub replay_of: Option<WorkItemId>,
+    /// When this run was replayed, if it was.
+    pub replayed_at: Option<Timestamp>,
+    /// SHA-256 of the output in hexadecimal, or null if no digest was recorded.
+    pub output_sha256: Option<String>,
+    /// Reads performed by the last run, or null if there were none.
+    pub reads: Option<Reads>,
+    /// ID of the message whose action this run applies.
+    pub action: Option<MessageId>,
+    /// Steps in the order in which the flow requested them.
+    pub steps: Vec<Step>,
+}
+
+/// Response to `POST /api/v1/runs/{id}/replay`.
+#[apply(response!)]
+pub struct Replay {
+    /// Whether the replay existed before this request.
+    pub already_replayed: bool,
+    /// The run created by the replay.
+    pub run: Run,
+}
+
+/// Status of a run within its source's projection.
+#[apply(named_enum!)]
+pub enum ProjectionStatus {
+    /// Running or about to run.
+    Active,
+    /// Runs after the active run, unless a later one supersedes it.
+    Queued,
+    /// Terminal or superseded.
+    Finished,
+}

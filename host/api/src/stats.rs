@@ -1,0 +1,73 @@
+//! Response types for statistics.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::message::MessageState;
+use forebay_core::model::work_item::WorkState;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use strum::VariantArray;
+use utoipa::openapi::ObjectBuilder;
+use utoipa::{PartialSchema, ToSchema};
+
+/// Response to `GET /api/v1/stats`. Includes a count for every state.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Stats {
+    /// Runs by state.
+    #[schema(schema_with = counts::<WorkState>)]
+    pub runs: BTreeMap<WorkState, u64>,
+    /// Messages by state.
+    #[schema(schema_with = counts::<MessageState>)]
+    pub messages: BTreeMap<MessageState, u64>,
+    /// Work that can be claimed now.
+    pub claimable: ClaimableCounts,
+    /// Present only with `exact=true`, in which case the other counts also come from scanning rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact: Option<ExactCounts>,
+}
+
+/// Work that can be claimed now. Without `exact=true`, `due` and `stale` stop at 10,000.
+#[apply(response!)]
+#[derive(Copy, Default, Eq)]
+pub struct ClaimableCounts {
+    /// Ready lane heads that are waiting for a free executor.
+    pub ready: u64,
+    /// Delayed runs whose delay has elapsed.
+    pub due: u64,
+    /// Runs in `processing` whose lease has expired.
+    pub stale: u64,
+}
+
+/// Statistics that require scanning rows.
+#[apply(response!)]
+pub struct ExactCounts {
+    /// Blocked runs that are queued behind the active item of their projection.
+    pub queued: u64,
+    /// Events that have no run and therefore cannot be claimed.
+    pub uncovered_events: u64,
+    /// Whether the counters matched the row counts in the same snapshot.
+    pub counters_agree: bool,
+}
+
+impl ClaimableCounts {
+    /// Returns the sum of the counts.
+    pub const fn total(self) -> u64 {
+        self.ready + self.due + self.stale
+    }
+
+    /// Returns the count of claimable runs in `state`, or `None` if a run in that state is never claimable.
+    pub fn get_mut(&mut self, state: WorkState) -> Option<&mut u64> {
+        match state {
+            WorkState::Ready => Some(&mut self.ready),
+            WorkState::Delayed => Some(&mut self.due),
+            WorkState::Processing => Some(&mut self.stale),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the schema of an object that has a count for every state.
+fn counts<State: VariantArray + ToString>() -> ObjectBuilder {
+    let states = State::VARIANTS.iter().map(State::to_string);
+    states.fold(ObjectBuilder::new(), |object, state| object.property(&state, u64::schema()).required(state))
+}
