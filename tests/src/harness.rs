@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
-use forebay_api as api;
 use forebay_platform::env::Env;
 use forebay_testkit::deployment::{Deployment, GITHUB_SECRET, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;

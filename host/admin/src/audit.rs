@@ -9,10 +9,11 @@
 use std::net::SocketAddr;
 
 use axum::extract::Query;
+use forebay_api::AuditEntry;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
-use forebay_store::{AuditEntry, Store, StoreError};
+use forebay_store::{Store, StoreError};
 use http::StatusCode;
 use http::request::Parts;
 use serde_json::{Map, Value};
@@ -30,7 +31,6 @@ pub(crate) struct Audit<'a> {
     store: &'a Store,
     operation: &'a Operation,
     entry: AuditEntry,
-    details: Map<String, Value>,
 }
 
 impl<'a> Audit<'a> {
@@ -51,10 +51,10 @@ impl<'a> Audit<'a> {
             operation: operation.id.to_owned(),
             path: parts.uri.path().to_owned(),
             tenant: caller.tenant.clone(),
-            details: String::new(),
+            details: Map::new(),
             status: None,
         };
-        let mut audit = Self { store: &deps.store, operation, entry, details: Map::new() };
+        let mut audit = Self { store: &deps.store, operation, entry };
         let Query(query) = Query::<Map<String, Value>>::try_from_uri(&parts.uri).unwrap_or_default();
         audit.add(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
         Some(audit)
@@ -74,11 +74,7 @@ impl<'a> Audit<'a> {
     /// Records and logs the outcome. A failure to do so must not hide that outcome from the client.
     pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
-        let entry = if status.is_success() {
-            AuditEntry { details: Value::Object(self.details).to_string(), ..self.entry }
-        } else {
-            self.redacted()
-        };
+        let entry = if status.is_success() { self.entry } else { self.redacted() };
         let AuditEntry { id, actor, operation, path, status, .. } = &entry;
         let tenant = entry.tenant.as_ref().map(TenantName::as_str);
         tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
@@ -90,14 +86,16 @@ impl<'a> Audit<'a> {
     fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {
         for (name, value) in fields.into_iter().filter(|(name, _)| name != "tenant") {
             let is_listed = self.operation.audit.unwrap_or_default().contains(&name.as_str());
-            self.details.insert(quotable(&name), if is_listed || value.is_null() { value } else { OMITTED.into() });
+            self.entry
+                .details
+                .insert(quotable(&name), if is_listed || value.is_null() { value } else { OMITTED.into() });
         }
     }
 
     fn redacted(&self) -> AuditEntry {
         let path = self.entry.path.split('/').map(quotable).collect::<Vec<_>>().join("/");
-        let details: Value = self.details.iter().map(|(name, value)| (name, redact(value))).collect();
-        AuditEntry { path, details: details.to_string(), ..self.entry.clone() }
+        let details = self.entry.details.iter().map(|(name, value)| (name.clone(), redact(value))).collect();
+        AuditEntry { path, details, ..self.entry.clone() }
     }
 }
 

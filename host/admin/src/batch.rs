@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use forebay_api::{self as api, BATCH_IDS_MAX};
 use forebay_store::RowId;
 use serde::Deserialize;
 use serde_json::json;
@@ -14,7 +15,6 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::{Content, JsonContent};
 use crate::scope::Caller;
-use crate::wire::{self, BATCH_IDS_MAX};
 
 /// The request body of a batch operation.
 #[derive(Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) struct Batch<Id> {
     /// The IDs that the caller may act on, in order.
     pub(crate) ids: Vec<Id>,
     /// The others, reported as not found.
-    skipped: Vec<wire::Skipped>,
+    skipped: Vec<api::Skipped>,
 }
 
 impl<Id: Display + Copy> Batch<Id> {
@@ -71,8 +71,8 @@ impl<Id: Display + Copy> Batch<Id> {
         self,
         outcomes: Vec<Outcome>,
         check: impl Fn(Id, Outcome) -> Result<T, ApiError>,
-    ) -> wire::BatchResult {
-        let mut result = wire::BatchResult { applied: 0, skipped: self.skipped };
+    ) -> api::BatchResult {
+        let mut result = api::BatchResult { applied: 0, skipped: self.skipped };
         for (id, outcome) in self.ids.into_iter().zip(outcomes) {
             match check(id, outcome) {
                 Ok(_) => result.applied += 1,
@@ -83,6 +83,6 @@ impl<Id: Display + Copy> Batch<Id> {
     }
 }
 
-fn skipped(id: impl Display, error: &ApiError) -> wire::Skipped {
-    wire::Skipped { id: id.to_string(), error: error.detail() }
+fn skipped(id: impl Display, error: &ApiError) -> api::Skipped {
+    api::Skipped { id: id.to_string(), error: error.detail() }
 }

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_delivery::timeline::Timeline;
 use tokio::sync::Mutex;
 
 use crate::deps::{AdminDeps, Services, Stage};
-use crate::wire;
 
 /// How long the result of a store probe is reused.
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub(crate) struct Checks {
 
 impl Checks {
     /// Returns whether the host is ready, and its problems, the most severe first.
-    pub(crate) async fn readiness(&self, deps: &AdminDeps, disclosure: Disclosure) -> wire::Readiness {
+    pub(crate) async fn readiness(&self, deps: &AdminDeps, disclosure: Disclosure) -> api::Readiness {
         let mut findings = self.run(deps, disclosure).await;
         // A secret that only some tenants have may be meant for those alone, so it is no lasting cause for a warning.
         findings.retain(|finding| match finding.name.as_str() {
@@ -49,7 +49,7 @@ impl Checks {
                 .with_remedy("send the admin token to see the reasons");
             findings = Vec::from_iter((!ready).then_some(redacted));
         }
-        wire::Readiness { ready, findings }
+        api::Readiness { ready, findings }
     }
 
     async fn run(&self, deps: &AdminDeps, disclosure: Disclosure) -> Vec<Finding> {
@@ -97,7 +97,7 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
     let mut findings = Vec::new();
     for fault in timeline.active_faults() {
         let shard = fault.shard.0;
-        let detail = wire::ShardFaultStatus::from(fault).describe(shard);
+        let detail = fault.to_string();
         findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
     }
     if timeline.is_stalled() {

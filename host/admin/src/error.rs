@@ -2,9 +2,11 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use forebay_api::{ErrorBody, ErrorDetail};
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::message::{MessageState, TooLate};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::intake::SendRejection;
 use forebay_store::StoreError;
@@ -12,7 +14,6 @@ use forebay_tenants::TenantError;
 use http::{HeaderValue, StatusCode, header};
 
 use crate::error_codes::{self, Code};
-use crate::wire::{ErrorBody, ErrorDetail};
 use forebay_supervisor::RolloutError;
 
 /// Error returned by an admin API handler.
@@ -71,7 +72,7 @@ pub(crate) enum ApiError {
     NotDead(MessageState),
     /// The message has expired.
     #[error("the message expired at {0} and cannot be redriven")]
-    Expired(String),
+    Expired(Timestamp),
     /// Only an uncertain message can be resolved.
     #[error("the message is {} and has no uncertain attempt to resolve", .0.as_str())]
     NotUncertain(MessageState),
@@ -94,7 +95,7 @@ pub(crate) enum ApiError {
     ClaimUnavailable(String),
     /// The Event was replayed in place under the legacy protocol, so its WorkItems cannot be replayed.
     #[error("the event was replayed under the legacy protocol at {0}, so its runs cannot be replayed again")]
-    LegacyReplay(String),
+    LegacyReplay(Timestamp),
     /// A legacy worker does not hold the Event that it tried to update.
     #[error("this worker does not hold the event: stop working on it")]
     LeaseLost,

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Extension, FromRequest, FromRequestParts, RawPathParams, Request, State};
 use axum::response::{IntoResponse, Response};
+use forebay_api::{self as api, convert_whole_floats};
 use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::PageRequest;
@@ -31,7 +32,6 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::operation::{Content, Describe, JsonContent, Operation};
 use crate::scope::Caller;
-use crate::wire::{self, convert_whole_floats};
 
 /// Maximum size of a request body, except for pack uploads and sends.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1_024;
@@ -303,7 +303,7 @@ impl Describe for PackUpload {
 }
 
 /// A response with one page of a list.
-pub(crate) struct Paged<T>(pub(crate) wire::List<T>);
+pub(crate) struct Paged<T>(pub(crate) api::List<T>);
 
 impl<T: Serialize> IntoResponse for Paged<T> {
     fn into_response(self) -> Response {
@@ -316,7 +316,7 @@ impl<T: ToSchema> Describe for Paged<T> {
         // All lists have the same schema name, so they cannot be components.
         let mut components = vec![(T::name().into_owned(), T::schema())];
         T::schemas(&mut components);
-        let schema = json!(wire::List::<T>::schema());
+        let schema = json!(api::List::<T>::schema());
         operation.responses.push((StatusCode::OK, Content::Json { schema, components }));
     }
 }

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 
+use forebay_api as api;
 use forebay_core::model::verification::Verification;
 use forebay_inbound::intake::{RouteEntry, RouteSecret, RouteTable};
 use forebay_platform::secrets::Secrets;
 
-use crate::{console, wire};
+use crate::console;
 
 /// The intake listener's address and routes.
 pub struct IntakeRoutes {
@@ -27,7 +28,7 @@ impl IntakeRoutes {
         secret.check(&self.secrets, self.public_url.as_deref()).err()
     }
 
-    pub(crate) fn describe(&self, entry: &RouteEntry) -> wire::Route {
+    pub(crate) fn describe(&self, entry: &RouteEntry) -> api::Route {
         let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
         let verification = match entry.route.verification {
             Verification::Plain => "plain",
@@ -35,13 +36,13 @@ impl IntakeRoutes {
             Verification::Basic { .. } => "basic",
             Verification::Signature { .. } => "signature",
         };
-        wire::Route {
-            name: entry.route.path.to_string(),
+        api::Route {
+            name: entry.route.path.clone(),
             url: format!("{base}/in/{}/{}", entry.tenant, entry.route.path),
-            pack: entry.pack.to_string(),
-            generation: entry.generation.0,
+            pack: entry.pack.clone(),
+            generation: entry.generation,
             verification: verification.to_owned(),
-            secret: entry.route.verification.secret().map(ToString::to_string),
+            secret: entry.route.verification.secret().cloned(),
             problem: RouteSecret::for_route(entry).find_map(|secret| self.problem(&secret)),
         }
     }

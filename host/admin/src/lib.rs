@@ -19,7 +19,7 @@
 //! - Connections, concurrent requests, request duration and page sizes are bounded, so admin traffic cannot starve
 //!   intake or delivery.
 //! - The probes respond under any load, even while other clients hold idle connections (see `listener`).
-//! - JSON types are defined in [`wire`], separately from the domain model.
+//! - JSON types are defined in [`forebay_api`].
 
 mod access;
 mod audit;
@@ -39,7 +39,6 @@ mod operation;
 mod scope;
 #[cfg(test)]
 mod tests;
-pub mod wire;
 
 use std::sync::Arc;
 
@@ -50,11 +49,9 @@ pub use console::url as console_url;
 pub use deps::{AdminDeps, Services, Stage};
 use forebay_platform::listener::{ConnectionMetrics, Listener};
 use forebay_platform::secrets::Secret;
-pub use forebay_supervisor::PREVIEW_EVENTS_MAX;
 pub use intake_routes::IntakeRoutes;
 use operation::Class;
 use tokio_util::sync::CancellationToken;
-pub use wire::BODY_DISPLAY_BYTES_MAX;
 
 /// Configuration for the admin listener.
 #[derive(Debug, Clone)]

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forebay_api::ErrorBody;
 use serde_json::{Map, Value, json};
 
 use crate::error_codes::{COMMON_ERRORS, Code};
 use crate::operation::{Class, Content, JsonContent, Operation};
 use crate::scope::{Role, Scope};
-use crate::wire::ErrorBody;
 
 const API_DESCRIPTION: &str = "\
 Admin API of a Forebay host: health checks, metrics, and the operations used by the web console and the CLI.

@@ -7,11 +7,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::extract::{FromRequestParts, RawPathParams};
+use forebay_api::Token;
 use forebay_core::model::names::{DestinationName, TenantName};
 pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
-use forebay_tenants::Token;
 use http::Uri;
 use http::request::Parts;
 

@@ -1,5 +1,6 @@
 //! Request and response types for messages.
 
+use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};
 use forebay_core::model::message::{MessageState, Resolution};
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
@@ -143,7 +144,7 @@ pub struct MessageDiagnosis {
     /// Current state of the message.
     pub state: MessageState,
     /// Code of the first applicable blocking reason, or null if the message is not held up by any.
-    pub reason: Option<String>,
+    pub reason: Option<BlockReason>,
     /// Human-readable explanation.
     pub explanation: String,
     /// Suggested action, or null if none is needed.

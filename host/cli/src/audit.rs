@@ -1,11 +1,11 @@
 //! `forebay audit`: lists the audit log.
 
 use clap::Args;
-use forebay_admin::wire::AuditEntry;
+use forebay_api::AuditEntry;
 
 use super::client::HostArguments;
 use super::exit::CliError;
-use super::output::{NONE, Table};
+use super::output::{NONE, Table, display_or};
 use super::search;
 
 const HELP: &str = "\
@@ -48,8 +48,8 @@ fn table(entries: &[AuditEntry]) -> String {
             &entry.actor,
             &entry.operation,
             &entry.status.map_or(NONE.to_owned(), |status| status.to_string()),
-            entry.tenant.as_deref().unwrap_or(NONE),
-            entry.path.trim_start_matches("/api/v1/"),
+            &display_or(&entry.tenant, NONE),
+            &entry.path.trim_start_matches("/api/v1/"),
             &details.join(" "),
         ]);
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
@@ -80,10 +80,10 @@ impl<'a> Bulk<'a> {
         if options.generation.is_some() && filter.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }
-        let work_items = |wire::EventSummary { position, work_item_ids, .. }| {
-            work_item_ids.into_iter().map(move |id| Target { position, id })
+        let runs = |api::EventSummary { position, run_ids, .. }| {
+            run_ids.into_iter().map(move |id| Target { position, id: id.to_string() })
         };
-        let mut targets = self.select(filter.into_query(), work_items).await?;
+        let mut targets = self.select(filter.into_query(), runs).await?;
         if let Some(newest) = resume.map(|id| id.to_string()) {
             targets.retain(|target| target.id <= newest);
         }
@@ -103,15 +103,12 @@ impl<'a> Bulk<'a> {
 
     /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
-        const UNFINISHED: [&str; 4] = ["scheduled", "retry_wait", "publishing", "uncertain"];
         if let Some(state) = &filter.state {
             check_state(state, &["scheduled", "retry_wait"])?;
         }
         // One search per state would miss a message that changes state in between.
-        let unfinished = |message: wire::MessageSummary| {
-            UNFINISHED
-                .contains(&message.state.as_str())
-                .then_some(Target { position: message.position, id: message.id })
+        let unfinished = |message: api::MessageSummary| {
+            (!message.state.is_terminal()).then(|| Target { position: message.position, id: message.id.to_string() })
         };
         let targets = self.select(filter.into_query(), unfinished).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
@@ -147,15 +144,15 @@ impl<'a> Bulk<'a> {
         if self.dry_run {
             return self.print(&report, &format!("{matched} {noun} would be {verb}\n"));
         }
-        for batch in targets.chunks(wire::BATCH_IDS_MAX) {
+        for batch in targets.chunks(api::BATCH_IDS_MAX) {
             progress(&format!("{} of {matched} {verb}", report.applied));
-            let batch = wire::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
+            let batch = api::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
             let response = self.client.post_json(path, &batch).await.inspect_err(|_| {
                 note(&format!("stopped after {} of {matched}", report.applied));
             })?;
-            let result: wire::BatchResult = response.json()?;
+            let result: api::BatchResult = response.json()?;
             report.applied += result.applied;
-            for wire::Skipped { id, error } in result.skipped {
+            for api::Skipped { id, error } in result.skipped {
                 // Show one example of each error.
                 let count = report.skipped.entry(error.code).or_default();
                 if *count == 0 {
@@ -177,8 +174,8 @@ impl<'a> Bulk<'a> {
     }
 }
 
-fn message_target(message: wire::MessageSummary) -> [Target; 1] {
-    [Target { position: message.position, id: message.id }]
+fn message_target(message: api::MessageSummary) -> [Target; 1] {
+    [Target { position: message.position, id: message.id.to_string() }]
 }
 
 fn check_state(state: &str, allowed: &[&str]) -> Result<(), CliError> {

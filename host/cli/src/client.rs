@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use forebay_admin::wire::{ErrorBody, List};
+use forebay_api::{ErrorBody, List};
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use reqwest::Certificate;

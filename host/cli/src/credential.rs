@@ -5,12 +5,12 @@ mod authorize;
 use std::io::{self, IsTerminal, Read};
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire::{ClientAuth, Credential, CredentialSpec, OAuth2Spec, Rekeyed};
+use forebay_api::{ClientAuth, Credential, CredentialSpec, CredentialState, OAuth2Spec, Rekeyed};
 use forebay_core::model::names::{CredentialName, TenantName};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, format_fields, print, print_json};
+use crate::output::{NONE, Table, display_or, format_fields, optional, print, print_json};
 
 pub(super) const HELP: &str = "\
 A destination sends the credential that its `credential` key names. Each tenant has its own.
@@ -207,26 +207,27 @@ async fn rekey(host: &HostArguments) -> Result<(), CliError> {
 
 fn credential_table(credentials: &[Credential]) -> String {
     let mut table = Table::new(["TENANT", "CREDENTIAL", "TYPE", "STATE", "KEY", "ERROR"]);
-    for Credential { tenant, name, r#type, state, key_id, error, .. } in credentials {
-        let [kind, key_id, error] = [r#type, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
-        table.row([tenant.as_deref().unwrap_or("(shared)"), name, kind, state, key_id, error]);
+    for Credential { tenant, name, kind, state, key_id, error, .. } in credentials {
+        let [kind, key_id, error] = [kind, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
+        table.row([&display_or(&tenant, "(shared)"), &name, &kind, &state, &key_id, &error]);
     }
     table.render()
 }
 
 fn format_credential(credential: Credential) -> String {
-    let Credential { name, tenant, r#type, state, error, expires_at, key_id, changed_at } = credential;
+    let Credential { name, tenant, kind, state, error, expires_at, key_id, changed_at } = credential;
     let owner = tenant.as_ref().map_or_else(|| "--shared".to_owned(), |name| format!("--tenant {name}"));
-    let next = (state == "needs_authorization").then(|| format!("forebay credential authorize {name} {owner}"));
+    let next =
+        (state == CredentialState::NeedsAuthorization).then(|| format!("forebay credential authorize {name} {owner}"));
     format_fields(&[
         ("credential", Some(&name)),
-        ("tenant", Some(tenant.as_deref().unwrap_or("(shared)"))),
-        ("type", r#type.as_deref()),
+        ("tenant", Some(&display_or(&tenant, "(shared)"))),
+        ("type", optional(&kind)),
         ("state", Some(&state)),
-        ("error", error.as_deref()),
-        ("token expires", expires_at.as_deref()),
-        ("key", key_id.as_deref()),
+        ("error", optional(&error)),
+        ("token expires", optional(&expires_at)),
+        ("key", optional(&key_id)),
         ("changed", Some(&changed_at)),
-        ("next step", next.as_deref()),
+        ("next step", optional(&next)),
     ])
 }

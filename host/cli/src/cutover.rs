@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use forebay_admin::wire;
-use forebay_core::compat::CutoverStep;
+use forebay_api as api;
+use forebay_core::compat::{CutoverStep, ExecutionMode};
 use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments};
@@ -51,10 +51,9 @@ pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Res
     let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/cutover"));
     let response = loop {
         let Some(step) = step else { break client.get(&path).await? };
-        let response =
-            client.post_json(&path, &wire::CutoverRequest { step: step.to_string(), lease_ms: lease }).await?;
-        let status: wire::Cutover = response.json()?;
-        if step != CutoverStep::Backfill || status.next_step != step.to_string() {
+        let response = client.post_json(&path, &api::CutoverRequest { step, lease_ms: lease }).await?;
+        let status: api::Cutover = response.json()?;
+        if step != CutoverStep::Backfill || status.next_step != step {
             break response;
         }
         writeln!(io::stderr(), "{} events left to backfill", status.uncovered)?;
@@ -62,7 +61,7 @@ pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Res
     response.print(&host, |status| format_status(&pack, &status))
 }
 
-fn format_status(pack: &PackName, status: &wire::Cutover) -> String {
+fn format_status(pack: &PackName, status: &api::Cutover) -> String {
     let mut table = Table::new(["OWNER", "STATE", "EVENTS"]);
     for (owner, state, count) in [
         ("nobody yet", "waiting", status.waiting),
@@ -70,11 +69,11 @@ fn format_status(pack: &PackName, status: &wire::Cutover) -> String {
         ("legacy workers", "finished", status.legacy_finished),
         ("pack", "transferred", status.transferred),
     ] {
-        table.row([owner, state, &count.to_string()]);
+        table.row([&owner, &state, &count]);
     }
-    let wire::Cutover { mode, lease_ms, uncovered, next_step, blockers, .. } = status;
+    let api::Cutover { mode, lease_ms, uncovered, next_step, blockers, .. } = status;
     let mut text = format!("{pack} is in {mode} mode; legacy leases last {} s\n{}", lease_ms / 1_000, table.render());
-    if mode == "native" {
+    if *mode == ExecutionMode::Native {
         return text + "no cutover is in progress\n";
     }
     text += &format!("events without a run: {uncovered}\nnext: forebay cutover {pack} {next_step}\n");

@@ -1,9 +1,9 @@
 //! `forebay destination`: inspects, sets and deletes destinations at runtime.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use clap::{Args, Subcommand, ValueEnum};
-use forebay_admin::wire::{
+use forebay_api::{
     Binding, BindingUpdate, DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
 };
 use forebay_config::parse_destination_value;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, plural, print, print_json, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join, optional, plural, print, print_json, sanitize};
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -190,8 +190,7 @@ async fn bind(args: BindArguments) -> Result<(), CliError> {
 fn binding_table(bindings: &[Binding]) -> String {
     let mut table = Table::new(["TENANT", "URL", "CREDENTIAL", "RATE LIMIT"]);
     for Binding { tenant, url, credential, rate_limit } in bindings {
-        let [url, credential, rate_limit] = [url, credential, rate_limit].map(|cell| cell.as_deref().unwrap_or(NONE));
-        table.row([tenant, url, credential, rate_limit]);
+        table.row([&tenant, &display_or(url, NONE), &display_or(credential, NONE), &display_or(rate_limit, NONE)]);
     }
     table.render()
 }
@@ -205,15 +204,14 @@ fn destination_table(destinations: &[DestinationStatus]) -> String {
     let mut table = Table::new(["DESTINATION", "ORIGIN", "VERSION", "URL", "ORDERING", "IN FLIGHT", "WEIGHT"]);
     for destination in destinations {
         let settings = destination.settings.as_ref();
-        let or_none = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
         table.row([
             &destination.name,
             &destination.origin,
-            &or_none(destination.version.map(|version| version.to_string())),
-            &or_none(settings.map(|settings| settings.url.clone())),
-            &or_none(settings.map(|settings| settings.ordering.clone())),
-            &or_none(settings.map(|settings| settings.in_flight_messages.to_string())),
-            &or_none(settings.map(|settings| settings.weight.to_string())),
+            &display_or(&destination.version, NONE),
+            &display_or(&settings.map(|settings| &settings.url), NONE),
+            &display_or(&settings.map(|settings| &settings.ordering), NONE),
+            &display_or(&settings.map(|settings| &settings.in_flight_messages), NONE),
+            &display_or(&settings.map(|settings| &settings.weight), NONE),
         ]);
     }
     let problems: String = destinations.iter().map(format_problems).collect();
@@ -260,41 +258,45 @@ fn format_pending(pending: PendingMessages) -> String {
 }
 
 fn format_destination(destination: &DestinationStatus) -> String {
-    let mut pairs = vec![
-        ("destination", Some(destination.name.clone())),
-        ("origin", Some(destination.origin.clone())),
-        ("version", destination.version.map(|version| version.to_string())),
+    let settings = destination.settings.as_ref();
+    let subscribe = settings.map(|settings| join(&settings.subscribe, ", ")).filter(|list| !list.is_empty());
+    let permanent_statuses =
+        settings.map(|settings| settings.permanent_statuses.join(", ")).filter(|list| !list.is_empty());
+    let pending = destination.pending.map(format_pending);
+    let mut pairs: Vec<(_, Option<&dyn Display>)> = vec![
+        ("destination", Some(&destination.name)),
+        ("origin", Some(&destination.origin)),
+        ("version", optional(&destination.version)),
     ];
-    if let Some(settings) = &destination.settings {
-        pairs.extend([
-            ("url", Some(settings.url.clone())),
-            ("subscribe", Some(settings.subscribe.join(", ")).filter(|list| !list.is_empty())),
-            ("secret", settings.secret.clone()),
-            ("credential", settings.credential.clone()),
-            ("allow_shared_credential", settings.allow_shared_credential.map(|allowed| allowed.to_string())),
-            ("rate_limit", settings.rate_limit.clone()),
-            ("total_rate_limit", settings.total_rate_limit.clone()),
-            ("deadline_ms", Some(settings.deadline_ms.to_string())),
-            ("retry_initial_ms", Some(settings.retry_initial_ms.to_string())),
-            ("retry_max_ms", Some(settings.retry_max_ms.to_string())),
-            ("attempts_max", Some(settings.attempts_max.to_string())),
-            ("uncertain", Some(settings.uncertain.clone())),
-            ("idempotency_header", Some(settings.idempotency_header.clone())),
-            ("permanent_statuses", Some(settings.permanent_statuses.join(", ")).filter(|list| !list.is_empty())),
-            ("in_flight_messages", Some(settings.in_flight_messages.to_string())),
-            ("in_flight_mib", Some(settings.in_flight_mib.to_string())),
-            ("ordering", Some(settings.ordering.clone())),
-            ("ordering_domains", settings.ordering_domains.map(|domains| domains.to_string())),
-            ("partitions", Some(settings.partitions.to_string())),
-            ("weight", Some(settings.weight.to_string())),
+    if let Some(settings) = settings {
+        pairs.extend_from_slice(&[
+            ("url", Some(&settings.url)),
+            ("subscribe", optional(&subscribe)),
+            ("secret", optional(&settings.secret)),
+            ("credential", optional(&settings.credential)),
+            ("allow_shared_credential", optional(&settings.allow_shared_credential)),
+            ("rate_limit", optional(&settings.rate_limit)),
+            ("total_rate_limit", optional(&settings.total_rate_limit)),
+            ("deadline_ms", Some(&settings.deadline_ms)),
+            ("retry_initial_ms", Some(&settings.retry_initial_ms)),
+            ("retry_max_ms", Some(&settings.retry_max_ms)),
+            ("attempts_max", Some(&settings.attempts_max)),
+            ("uncertain", Some(&settings.uncertain)),
+            ("idempotency_header", Some(&settings.idempotency_header)),
+            ("permanent_statuses", optional(&permanent_statuses)),
+            ("in_flight_messages", Some(&settings.in_flight_messages)),
+            ("in_flight_mib", Some(&settings.in_flight_mib)),
+            ("ordering", Some(&settings.ordering)),
+            ("ordering_domains", optional(&settings.ordering_domains)),
+            ("partitions", Some(&settings.partitions)),
+            ("weight", Some(&settings.weight)),
         ]);
     }
-    pairs.extend([
-        ("pending", destination.pending.map(format_pending)),
-        ("created", destination.created_at.clone()),
-        ("changed", destination.changed_at.clone()),
+    pairs.extend_from_slice(&[
+        ("pending", optional(&pending)),
+        ("created", optional(&destination.created_at)),
+        ("changed", optional(&destination.changed_at)),
     ]);
-    let pairs: Vec<_> = pairs.iter().map(|(name, value)| (*name, value.as_deref())).collect();
     format_fields(&pairs) + &format_problems(destination)
 }
 

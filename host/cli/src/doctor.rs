@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forebay_admin::wire::Readiness;
+use forebay_api::Readiness;
 use forebay_core::health::{Finding, Severity};
 use forebay_server::{Config, LaunchOptions, Sources, checks};
 use forebay_store::DATABASE_LOCK_CHECK;

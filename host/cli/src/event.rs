@@ -7,14 +7,17 @@ use std::fmt::Write;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
+use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
 use super::bulk::{Bulk, ReplayOptions};
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::message::message_table;
-use super::output::{NONE, Table, format_fields, format_generation, format_headers_and_body};
+use super::output::{
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional,
+};
 use super::run::format_run;
 use super::search::{self, EventFilter};
 
@@ -153,28 +156,28 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 
 async fn prioritize(PrioritizeArguments { id, host }: PrioritizeArguments) -> Result<(), CliError> {
     let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/run")).await?;
-    response.print(&host, |item: wire::WorkItem| format_run(&item))
+    response.print(&host, |item: api::Run| format_run(&item))
 }
 
 async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let id = match target {
-        ReplayTarget::Run(id) => id.to_string(),
+        ReplayTarget::Run(id) => id,
         ReplayTarget::Event(id) => {
-            let event: wire::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
+            let event: api::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
             let missing =
                 || CliError::NotFound(format!("event {id} has no run yet: `forebay doctor` lists such events"));
-            event.work_items.into_iter().rfind(|run| run.replayed_at.is_none()).ok_or_else(missing)?.id
+            event.runs.into_iter().rfind(|run| run.replayed_at.is_none()).ok_or_else(missing)?.id
         }
     };
     let response = client.post(options.query(&format!("/api/v1/work-items/{id}/replay")).as_str()).await?;
-    response.print(host, |wire::Replay { already_replayed, work_item }: wire::Replay| {
+    response.print(host, |api::Replay { already_replayed, run }: api::Replay| {
         let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
-        format!("{outcome}\n{}", format_run(&work_item))
+        format!("{outcome}\n{}", format_run(&run))
     })
 }
 
-fn event_table(events: &[wire::EventSummary]) -> String {
+fn event_table(events: &[api::EventSummary]) -> String {
     let mut table = Table::new([
         "EVENT",
         "RECEIVED",
@@ -195,29 +198,29 @@ fn event_table(events: &[wire::EventSummary]) -> String {
             &event.received_at,
             &event.tenant,
             &event.route,
-            event.event_type.as_deref().unwrap_or(NONE),
+            &display_or(&event.event_type, NONE),
             &event.state,
-            event.failure_class.as_deref().unwrap_or(NONE),
-            if event.replayed_at.is_some() { "yes" } else { NONE },
-            &event.attempt.to_string(),
-            &event.body_bytes.to_string(),
+            &display_or(&event.failure_class, NONE),
+            &if event.replayed_at.is_some() { "yes" } else { NONE },
+            &event.attempt,
+            &event.body_bytes,
             &event.dedup_key,
-            format_anomalies(&event.anomalies).as_deref().unwrap_or(NONE),
+            &display_or(&format_anomalies(&event.anomalies), NONE),
         ]);
     }
     table.render()
 }
 
-fn format_anomalies(names: &[String]) -> Option<String> {
-    (!names.is_empty()).then(|| names.join(","))
+fn format_anomalies(anomalies: &[Anomaly]) -> Option<String> {
+    (!anomalies.is_empty()).then(|| join(anomalies, ","))
 }
 
 async fn show(id: EventId, host: &HostArguments) -> Result<(), CliError> {
     let response = Client::new(host)?.get(&format!("/api/v1/events/{id}")).await?;
-    response.print(host, |event: wire::EventDetail| format_event(&event))
+    response.print(host, |event: api::EventDetail| format_event(&event))
 }
 
-fn format_event(event: &wire::EventDetail) -> String {
+fn format_event(event: &api::EventDetail) -> String {
     let mut text = format_fields(&[
         ("event", Some(&event.id)),
         ("receipt", Some(&event.receipt_id)),
@@ -225,15 +228,15 @@ fn format_event(event: &wire::EventDetail) -> String {
         ("tenant", Some(&event.tenant)),
         ("pack", Some(&format_generation(&event.pack, event.generation))),
         ("route", Some(&event.route)),
-        ("type", event.event_type.as_deref()),
+        ("type", optional(&event.event_type)),
         ("dedup key", Some(&event.dedup_key)),
-        ("duplicates", Some(&event.duplicates.to_string())),
-        ("anomalies", format_anomalies(&event.anomalies).as_deref()),
-        ("source", event.source_key.as_deref()),
+        ("duplicates", Some(&event.duplicates)),
+        ("anomalies", optional(&format_anomalies(&event.anomalies))),
+        ("source", optional(&event.source_key)),
         ("content-type", Some(&event.content_type)),
         ("sha256", Some(&event.payload_sha256)),
     ]);
-    for item in &event.work_items {
+    for item in &event.runs {
         let _ = write!(text, "\n{}", format_run(item));
     }
     if !event.messages.is_empty() {
@@ -243,8 +246,8 @@ fn format_event(event: &wire::EventDetail) -> String {
     for variant in &event.variants {
         let fields = format_fields(&[
             ("variant", Some(&variant.received_at)),
-            ("type", variant.event_type.as_deref()),
-            ("requests", Some(&variant.count.to_string())),
+            ("type", optional(&variant.event_type)),
+            ("requests", Some(&variant.count)),
         ]);
         let _ = write!(text, "\n{fields}{}", format_headers_and_body(&[], &variant.body));
     }

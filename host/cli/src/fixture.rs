@@ -11,10 +11,9 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use forebay_admin::wire::fixture::{Entry, Response, Scenario};
+use forebay_api::fixture::{Entry, Response, Scenario};
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::{Manifest, Route};
-use forebay_core::model::time::Timestamp;
 use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -133,9 +132,4 @@ fn header_list(headers: &HeaderMap) -> Vec<Header> {
         .iter()
         .map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() })
         .collect()
-}
-
-fn parse_time(text: &str) -> anyhow::Result<Timestamp> {
-    let time: jiff::Timestamp = text.parse().with_context(|| format!("`{text}` is not an RFC 3339 time"))?;
-    Ok(Timestamp::from_millis(time.as_millisecond()))
 }

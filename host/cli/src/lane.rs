@@ -3,13 +3,15 @@
 use std::fmt::Write;
 use std::str::FromStr;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
+use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, plural, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, optional, plural, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -94,8 +96,8 @@ pub(super) struct SetArguments {
     /// TENANT/DESTINATION, or DESTINATION for all tenants
     lane: LaneSelector,
     /// New state of the lane's gate
-    #[arg(value_parser = ["open", "paused", "closed"])]
-    gate: String,
+    #[arg(value_parser = PossibleValuesParser::new(Gate::ALL.map(Gate::as_str)).try_map(|name| name.parse::<Gate>()))]
+    gate: Gate,
     /// Reason to display in `forebay lane show`
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
@@ -108,11 +110,11 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show(ShowArguments { lane: Some(lane), host, .. }) => show(lane, &host).await,
         Command::Show(ShowArguments { gaps: true, hours, host, .. }) => {
             let query = Query::new("/api/v1/lanes/gaps").param("hours", Some(hours));
-            Client::new(&host)?.get(query.as_str()).await?.print(&host, |gaps: wire::ServiceGaps| gap_table(&gaps))
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |gaps: api::ServiceGaps| gap_table(&gaps))
         }
         Command::Show(ShowArguments { tenant, destination, degraded, host, .. }) => {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));
-            Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: wire::Lanes| lane_table(&lanes))
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: api::Lanes| lane_table(&lanes))
         }
         Command::Set(args) => set_gate(args).await,
     }
@@ -122,34 +124,34 @@ fn query(tenant: Option<TenantName>, destination: Option<DestinationName>) -> Qu
     Query::new("/api/v1/lanes").param("tenant", tenant).param("destination", destination)
 }
 
-fn lane_table(lanes: &wire::Lanes) -> String {
+fn lane_table(lanes: &api::Lanes) -> String {
     let mut table =
         Table::new(["LANE", "SHARD", "GATE", "CIRCUIT", "PENDING", "IN FLIGHT", "ELIGIBLE FROM", "BLOCKED"]);
     for lane in &lanes.items {
         table.row([
             &lane.lane,
-            &lane.shard.to_string(),
+            &lane.shard.0,
             &lane.gate,
             &lane.circuit,
-            &lane.pending.to_string(),
-            &lane.in_flight_messages.to_string(),
-            lane.eligible_from.as_deref().unwrap_or(NONE),
-            lane.blocked_by.as_deref().unwrap_or(NONE),
+            &lane.pending,
+            &lane.in_flight_messages,
+            &display_or(&lane.eligible_from, NONE),
+            &display_or(&lane.blocked_by, NONE),
         ]);
     }
     table.render() + &footer(lanes)
 }
 
-fn gap_table(gaps: &wire::ServiceGaps) -> String {
+fn gap_table(gaps: &api::ServiceGaps) -> String {
     let mut table = Table::new(["LONGEST GAP", "LANE", "SHARD", "FROM", "TO", "CLAIMS"]);
     for gap in &gaps.items {
         table.row([
-            &format!("{} ms", gap.gap_ms),
+            &format!("{} ms", gap.gap_max_ms),
             &lane_name(Some(&gap.tenant), &gap.destination),
-            &gap.shard.to_string(),
+            &gap.shard.0,
             &gap.started_at,
             &gap.ended_at,
-            &gap.claims.to_string(),
+            &gap.claims,
         ]);
     }
     table.render()
@@ -159,48 +161,48 @@ async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError
     let name = target.destination.clone();
     let query = query(target.tenant, Some(target.destination));
     let response = Client::new(host)?.get(query.as_str()).await?;
-    let lanes: wire::Lanes = response.json()?;
+    let lanes: api::Lanes = response.json()?;
     if !host.json && lanes.items.is_empty() && lanes.gates.is_empty() && lanes.remote_shards.is_empty() {
         let reason = format!("no lanes for destination {name} on this host: no messages have been emitted to it");
         return Err(CliError::NotFound(reason));
     }
-    response.print(host, |lanes: wire::Lanes| {
+    response.print(host, |lanes: api::Lanes| {
         let text: String = lanes.items.iter().map(format_lane).collect();
         text + &footer(&lanes)
     })
 }
 
-fn format_lane(lane: &wire::Lane) -> String {
+fn format_lane(lane: &api::LaneView) -> String {
     let text = format_fields(&[
         ("lane", Some(&lane.lane)),
-        ("shard", Some(&lane.shard.to_string())),
-        ("ordered", Some(if lane.ordered { "yes" } else { "no" })),
+        ("shard", Some(&lane.shard.0)),
+        ("ordered", Some(&if lane.ordered { "yes" } else { "no" })),
         ("gate", Some(&lane.gate)),
         ("circuit", Some(&lane.circuit)),
-        ("circuit open until", lane.circuit_until.as_deref()),
-        ("throttled until", lane.throttled_until.as_deref()),
+        ("circuit open until", optional(&lane.circuit_until)),
+        ("throttled until", optional(&lane.throttled_until)),
         ("pending", Some(&format!("{}, {} bytes", plural(lane.pending, "message"), lane.pending_bytes))),
         ("in flight", Some(&format!("{}, {} bytes", plural(lane.in_flight_messages, "message"), lane.in_flight_bytes))),
-        ("eligible from", lane.eligible_from.as_deref()),
-        ("blocked", lane.blocked_by.as_deref()),
+        ("eligible from", optional(&lane.eligible_from)),
+        ("blocked", optional(&lane.blocked_by)),
     ]);
     text + "\n"
 }
 
 /// Formats the gates that are not open, and notes about lanes missing from the listing.
-fn footer(lanes: &wire::Lanes) -> String {
+fn footer(lanes: &api::Lanes) -> String {
     let mut text = String::new();
     if lanes.has_more {
         text.push_str("\nmore lanes exist: filter with --tenant or --destination\n");
     }
     for gate in &lanes.gates {
-        let name = lane_name(gate.tenant.as_deref(), &gate.destination);
+        let name = lane_name(gate.tenant.as_ref(), &gate.destination);
         let reason = gate.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         let line = format!("{name} is {} since {}{reason}", gate.gate, gate.changed_at);
         let _ = writeln!(text, "{}", sanitize(&line));
     }
     if !lanes.remote_shards.is_empty() {
-        let shards: Vec<String> = lanes.remote_shards.iter().map(u16::to_string).collect();
+        let shards: Vec<String> = lanes.remote_shards.iter().map(|shard| shard.0.to_string()).collect();
         let _ = writeln!(text, "not shown: lanes on shards {}, which other hosts own", shards.join(", "));
     }
     text
@@ -208,15 +210,14 @@ fn footer(lanes: &wire::Lanes) -> String {
 
 async fn set_gate(args: SetArguments) -> Result<(), CliError> {
     let SetArguments { lane: LaneSelector { tenant, destination }, gate, reason, host } = args;
-    let (tenant, destination) = (tenant.as_ref().map(TenantName::to_string), destination.to_string());
-    let request = wire::SetGate { destination, tenant, gate, reason };
+    let request = api::SetGate { destination, tenant, gate, reason };
     let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
-    response.print(&host, |result: wire::SetGate| {
-        format!("{} is {}\n", lane_name(result.tenant.as_deref(), &result.destination), result.gate)
+    response.print(&host, |result: api::SetGate| {
+        format!("{} is {}\n", lane_name(result.tenant.as_ref(), &result.destination), result.gate)
     })
 }
 
 /// Formats `TENANT/DESTINATION`, or `DESTINATION` for all tenants.
-fn lane_name(tenant: Option<&str>, destination: &str) -> String {
-    tenant.map_or_else(|| destination.to_owned(), |tenant| format!("{tenant}/{destination}"))
+fn lane_name(tenant: Option<&TenantName>, destination: &DestinationName) -> String {
+    tenant.map_or_else(|| destination.to_string(), |tenant| format!("{tenant}/{destination}"))
 }

@@ -2,17 +2,21 @@
 
 mod send;
 
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::MessageState;
+use forebay_core::model::time::Timestamp;
 use forebay_store::Resolution;
 
 use super::bulk::Bulk;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, format_generation, format_headers_and_body, plural};
+use super::output::{
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
+};
 use super::search::{self, MessageFilter};
 use super::time::{parse_delay_ms, parse_time};
 
@@ -117,8 +121,8 @@ pub(super) struct ResolveArguments {
     #[arg(value_name = "ID")]
     id: MessageId,
     /// Outcome to record
-    #[arg(long = "as", value_name = "OUTCOME", value_parser = PossibleValuesParser::new(Resolution::ALL.map(Resolution::as_str)))]
-    resolution: String,
+    #[arg(long = "as", value_name = "OUTCOME", value_parser = PossibleValuesParser::new(Resolution::ALL.map(Resolution::as_str)).try_map(|name| name.parse::<Resolution>()))]
+    resolution: Resolution,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -161,7 +165,7 @@ pub(super) struct RescheduleArguments {
 struct DueTime {
     /// New due time (RFC 3339)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    at: Option<jiff::Timestamp>,
+    at: Option<Timestamp>,
     /// Delay from now, measured by the host's clock
     #[arg(long = "in", value_name = "DURATION", value_parser = parse_delay_ms)]
     delay_ms: Option<u64>,
@@ -185,14 +189,14 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             response.print(&host, format_message)
         }
         Command::Reschedule(RescheduleArguments { id, due, host }) => {
-            let request = wire::Reschedule { due_at: due.at.map(|at| at.to_string()), delay_ms: due.delay_ms };
+            let request = api::Reschedule { due_at: due.at, delay_ms: due.delay_ms };
             let response =
                 Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/reschedule"), &request).await?;
             response.print(&host, format_message)
         }
         Command::Why(TargetArguments { id, host }) => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}/why")).await?;
-            response.print(&host, |diagnosis: wire::MessageDiagnosis| format_diagnosis(&diagnosis))
+            response.print(&host, |diagnosis: api::MessageDiagnosis| format_diagnosis(&diagnosis))
         }
         Command::Redrive(SelectionArguments { id: Some(id), host, .. }) => {
             let response = Client::new(&host)?.post(&format!("/api/v1/messages/{id}/redrive")).await?;
@@ -202,27 +206,27 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             Bulk::new(&host, dry_run)?.redrive(filter).await
         }
         Command::Resolve(ResolveArguments { id, resolution, host }) => {
-            let request = wire::Resolve { resolution };
+            let request = api::Resolve { resolution };
             let response = Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/resolve"), &request).await?;
             response.print(&host, format_message)
         }
     }
 }
 
-fn format_diagnosis(diagnosis: &wire::MessageDiagnosis) -> String {
+fn format_diagnosis(diagnosis: &api::MessageDiagnosis) -> String {
     format_fields(&[
         ("message", Some(&diagnosis.message)),
         ("lane", Some(&diagnosis.lane)),
-        ("shard", Some(&diagnosis.shard.to_string())),
+        ("shard", Some(&diagnosis.shard.0)),
         ("state", Some(&diagnosis.state)),
-        ("reason", diagnosis.reason.as_deref()),
+        ("reason", optional(&diagnosis.reason)),
         ("why", Some(&diagnosis.explanation)),
-        ("advice", diagnosis.advice.as_deref()),
+        ("advice", optional(&diagnosis.advice)),
     ])
 }
 
 /// Formats messages as a table.
-pub(super) fn message_table(messages: &[wire::MessageSummary]) -> String {
+pub(super) fn message_table(messages: &[api::MessageSummary]) -> String {
     let mut table = Table::new(["MESSAGE", "DUE", "TENANT", "DESTINATION", "STATE", "ATTEMPT", "TYPE", "FINISHED"]);
     for message in messages {
         table.row([
@@ -231,21 +235,21 @@ pub(super) fn message_table(messages: &[wire::MessageSummary]) -> String {
             &message.tenant,
             &message.destination,
             &message.state,
-            &message.attempt.to_string(),
-            message.event_type.as_deref().unwrap_or(NONE),
-            message.finished_at.as_deref().unwrap_or(NONE),
+            &message.attempt,
+            &display_or(&message.event_type, NONE),
+            &display_or(&message.finished_at, NONE),
         ]);
     }
     table.render()
 }
 
 /// Returns the next attempt time of a pending message, if it differs from the due time.
-fn next_attempt(message: &wire::MessageSummary) -> Option<&str> {
-    let is_pending = matches!(message.state.as_str(), "scheduled" | "retry_wait");
-    (is_pending && message.eligible_at != message.due_at).then_some(message.eligible_at.as_str())
+fn next_attempt(message: &api::MessageSummary) -> Option<Timestamp> {
+    let is_pending = matches!(message.state, MessageState::Scheduled | MessageState::RetryWait);
+    (is_pending && message.eligible_at != message.due_at).then_some(message.eligible_at)
 }
 
-fn format_attempts(attempts: &[wire::Attempt]) -> String {
+fn format_attempts(attempts: &[api::Attempt]) -> String {
     if attempts.is_empty() {
         return String::new();
     }
@@ -253,45 +257,45 @@ fn format_attempts(attempts: &[wire::Attempt]) -> String {
     for attempt in attempts {
         let status = attempt.status.map(|status| format!("HTTP {status}"));
         table.row([
-            &attempt.number.to_string(),
+            &attempt.number,
             &attempt.started_at,
-            attempt.duration_ms.map(|millis| format!("{millis} ms")).as_deref().unwrap_or(NONE),
-            status.as_deref().or(attempt.error.as_deref()).unwrap_or(NONE),
+            &display_or(&attempt.duration_ms.map(|millis| format!("{millis} ms")), NONE),
+            &status.as_deref().or(attempt.error.as_deref()).unwrap_or(NONE),
             &attempt.response,
         ]);
     }
     format!("\n{}", table.render())
 }
 
-fn format_message(message: wire::MessageDetail) -> String {
+fn format_message(message: api::MessageDetail) -> String {
     let summary = &message.summary;
     let action = message.action.as_ref();
     let uncertain = format!("{} with an unknown outcome", plural(message.uncertain_attempts, "attempt"));
     let mut text = format_fields(&[
         ("message", Some(&summary.id)),
-        ("type", summary.event_type.as_deref()),
-        ("event", summary.event_id.as_deref()),
-        ("run", summary.work_item_id.as_deref()),
+        ("type", optional(&summary.event_type)),
+        ("event", optional(&summary.event_id)),
+        ("run", optional(&summary.run_id)),
         ("tenant", Some(&summary.tenant)),
         ("destination", Some(&summary.destination)),
         ("adapter", Some(&summary.adapter)),
-        ("action", action.map(|action| action.name.as_str())),
-        ("pack", action.map(|action| format_generation(&action.pack, action.generation)).as_deref()),
-        ("handed off as", action.and_then(|action| action.work_item.as_deref())),
+        ("action", optional(&action.map(|action| action.name.as_str()))),
+        ("pack", optional(&action.map(|action| format_generation(&action.pack, action.generation)))),
+        ("handed off as", optional(&action.and_then(|action| action.run))),
         ("state", Some(&summary.state)),
-        ("generation", Some(&summary.generation.to_string())),
-        ("attempt", Some(&summary.attempt.to_string())),
+        ("generation", Some(&summary.generation)),
+        ("attempt", Some(&summary.attempt)),
         ("due", Some(&summary.due_at)),
-        ("next attempt", next_attempt(summary)),
-        ("expires", summary.expire_at.as_deref()),
-        ("admitted", message.admitted_at.as_deref()),
-        ("last status", message.status.map(|status| status.to_string()).as_deref()),
-        ("last error", message.error.as_deref()),
-        ("uncertain", (message.uncertain_attempts > 0).then_some(&uncertain)),
+        ("next attempt", optional(&next_attempt(summary))),
+        ("expires", optional(&summary.expire_at)),
+        ("admitted", optional(&message.admitted_at)),
+        ("last status", optional(&message.status)),
+        ("last error", optional(&message.error)),
+        ("uncertain", optional(&(message.uncertain_attempts > 0).then_some(&uncertain))),
         ("created", Some(&summary.created_at)),
-        ("finished", summary.finished_at.as_deref()),
+        ("finished", optional(&summary.finished_at)),
         ("idempotency key", Some(&message.idempotency_key)),
-        ("content-type", Some(message.content_type.as_str()).filter(|text| !text.is_empty())),
+        ("content-type", optional(&Some(message.content_type.as_str()).filter(|text| !text.is_empty()))),
     ]);
     text.push_str(&format_attempts(&message.attempts));
     text.push_str(&format_headers_and_body(&message.headers, &message.body));

@@ -1,9 +1,11 @@
 //! Human-readable output. Control characters are replaced, so that untrusted text cannot inject terminal escapes.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::io::{self, Write as _};
 
-use forebay_admin::wire;
+use forebay_api as api;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
 
 /// Length at which table cells are truncated.
 const CELL_CHARS_MAX: usize = 60;
@@ -38,8 +40,8 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         Self { rows: vec![header.map(str::to_owned)] }
     }
 
-    pub(super) fn row(&mut self, cells: [&str; COLUMNS]) {
-        self.rows.push(cells.map(|cell| truncate(&sanitize(cell))));
+    pub(super) fn row(&mut self, cells: [&dyn Display; COLUMNS]) {
+        self.rows.push(cells.map(|cell| truncate(&sanitize(&cell.to_string()))));
     }
 
     pub(super) fn render(&self) -> String {
@@ -63,19 +65,19 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
 }
 
 /// Formats aligned name-value pairs, one per line, skipping those without a value.
-pub(super) fn format_fields(pairs: &[(&str, Option<&str>)]) -> String {
+pub(super) fn format_fields(pairs: &[(&str, Option<&dyn Display>)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let mut text = String::new();
     for (name, value) in pairs {
         if let Some(value) = value {
-            let _ = writeln!(text, "{name:<width$}  {}", sanitize(value));
+            let _ = writeln!(text, "{name:<width$}  {}", sanitize(&value.to_string()));
         }
     }
     text
 }
 
 /// Formats headers and a body, which the host may have redacted or truncated.
-pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire::Body) -> String {
+pub(super) fn format_headers_and_body(headers: &[api::HeaderValue], body: &api::Body) -> String {
     let mut text = String::from("\n");
     for header in headers {
         let value = header.value.as_deref().unwrap_or("(redacted)");
@@ -86,8 +88,8 @@ pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire
     }
     let _ = writeln!(text, "{}", sanitize_multiline(&body.data));
     let encoding = match body.encoding {
-        wire::Encoding::Utf8 => "",
-        wire::Encoding::Base64 => ", shown in base64",
+        api::Encoding::Utf8 => "",
+        api::Encoding::Base64 => ", shown in base64",
     };
     let truncated = if body.truncated { ", truncated" } else { "" };
     let _ = writeln!(text, "({}{encoding}{truncated})", plural(body.bytes, "byte"));
@@ -95,7 +97,7 @@ pub(super) fn format_headers_and_body(headers: &[wire::HeaderValue], body: &wire
 }
 
 /// Formats a generation as `orders@3`.
-pub(super) fn format_generation(pack: &str, number: u32) -> String {
+pub(super) fn format_generation(pack: &PackName, number: GenerationNumber) -> String {
     format!("{pack}@{number}")
 }
 
@@ -120,4 +122,19 @@ fn truncate(text: &str) -> String {
         return text.to_owned();
     }
     text.chars().take(CELL_CHARS_MAX - 1).chain(std::iter::once('…')).collect()
+}
+
+/// Converts a value that may be absent for [`format_fields`].
+pub(super) fn optional<T: Display>(value: &Option<T>) -> Option<&dyn Display> {
+    value.as_ref().map(|value| value as _)
+}
+
+/// Formats a value, or returns `absent` if there is none.
+pub(super) fn display_or(value: &Option<impl Display>, absent: &str) -> String {
+    value.as_ref().map_or_else(|| absent.to_owned(), ToString::to_string)
+}
+
+/// Formats values with `separator` between them.
+pub(super) fn join(values: &[impl Display], separator: &str) -> String {
+    values.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator)
 }

@@ -1,12 +1,12 @@
 //! `forebay routes`: lists the URLs at which a tenant receives webhooks, or the webhooks that were rejected.
 
 use clap::Args;
-use forebay_admin::wire::{Rejection, Rejections, Routes};
+use forebay_api::{Rejection, Rejections, Routes};
 use forebay_core::model::names::{RouteName, TenantName};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, optional, sanitize};
 
 const HELP: &str = "\
 URLs start with `intake.public_url`, or else with the listener's address.
@@ -54,7 +54,7 @@ fn format_routes(Routes { items, .. }: Routes) -> String {
     let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
     let mut problems = String::new();
     for route in &items {
-        table.row([&route.url, &route.pack, &route.verification, route.secret.as_deref().unwrap_or(NONE)]);
+        table.row([&route.url, &route.pack, &route.verification, &display_or(&route.secret, NONE)]);
         problems.extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
     }
     table.render() + &problems
@@ -70,7 +70,7 @@ fn format_rejections(Rejections { items }: Rejections) -> String {
 fn format_rejection(entry: Rejection) -> String {
     let route = entry.tenant.zip(entry.route).map(|(tenant, route)| format!("{tenant}/{route}"));
     format_fields(&[
-        ("route", route.as_deref()),
+        ("route", optional(&route)),
         ("response", Some(&format!("{} {}", entry.status, entry.reason))),
         ("requests", Some(&format!("{}, last at {}", entry.count, entry.last_at))),
         ("headers", Some(&entry.header_names.join(", "))),

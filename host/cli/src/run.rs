@@ -1,13 +1,13 @@
 //! `forebay run`: inspects a pack's queue and its runs, and skips dead runs.
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, format_generation, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, format_generation, optional, sanitize};
 
 pub(super) const HELP: &str = "\
 A run is one execution of a flow for an event or a timer. To repeat one, use `forebay event replay`.
@@ -72,16 +72,16 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-fn format_queue(pack: &PackName, queue: &wire::Queue) -> String {
+fn format_queue(pack: &PackName, queue: &api::Queue) -> String {
     let mut table = Table::new(["RUN", "GENERATION", "CLASS", "STATUS", "AT", "ATTEMPT", "WHY"]);
     for item in &queue.items {
         table.row([
             &item.id,
-            &format_generation(pack.as_str(), item.generation),
+            &format_generation(pack, item.generation),
             &item.queue_class,
             &item.status,
-            item.at.as_deref().unwrap_or(NONE),
-            &item.attempt.to_string(),
+            &display_or(&item.at, NONE),
+            &item.attempt,
             &item.explanation,
         ]);
     }
@@ -89,11 +89,11 @@ fn format_queue(pack: &PackName, queue: &wire::Queue) -> String {
 }
 
 /// Formats the records that a run read, with their sizes.
-fn format_reads(reads: &wire::Reads) -> String {
+fn format_reads(reads: &api::Reads) -> String {
     if !reads.recorded {
         return format!("{} records, too large to store", reads.count);
     }
-    let record = |record: &wire::ReadRecord| match &record.value {
+    let record = |record: &api::ReadRecord| match &record.value {
         Some(value) => format!("{} {} ({} bytes)", record.reader, record.key, value.bytes),
         None => format!("{} {} (none)", record.reader, record.key),
     };
@@ -101,7 +101,7 @@ fn format_reads(reads: &wire::Reads) -> String {
 }
 
 /// Formats a run as name-value pairs.
-pub(super) fn format_run(item: &wire::WorkItem) -> String {
+pub(super) fn format_run(item: &api::Run) -> String {
     let failure = item.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
     let fields = format_fields(&[
         ("run", Some(&item.id)),
@@ -109,39 +109,39 @@ pub(super) fn format_run(item: &wire::WorkItem) -> String {
         ("type", Some(&item.work_type)),
         ("tenant", Some(&item.tenant)),
         ("pack", Some(&format_generation(&item.pack, item.generation))),
-        ("source", item.source_key.as_deref()),
+        ("source", optional(&item.source_key)),
         ("class", Some(&item.queue_class)),
-        ("projection", item.projection.as_deref()),
+        ("projection", optional(&item.projection)),
         ("state", Some(&item.state)),
-        ("attempt", Some(&item.attempt.to_string())),
-        ("failures", Some(&item.failures.to_string())),
+        ("attempt", Some(&item.attempt)),
+        ("failures", Some(&item.failures)),
         ("run after", Some(&item.run_after)),
-        ("leased until", item.lease_until.as_deref()),
-        ("note", item.note.as_deref()),
-        ("ignored", item.ignored.then_some("yes")),
-        ("last failure", failure.as_deref()),
+        ("leased until", optional(&item.lease_until)),
+        ("note", optional(&item.note)),
+        ("ignored", optional(&item.ignored.then_some("yes"))),
+        ("last failure", optional(&failure)),
         ("created", Some(&item.created_at)),
-        ("finished", item.finished_at.as_deref()),
-        ("replay of", item.replay_of.as_deref()),
-        ("replayed", item.replayed_at.as_deref()),
-        ("output", item.output_sha256.as_deref()),
-        ("read", item.reads.as_ref().map(format_reads).as_deref()),
+        ("finished", optional(&item.finished_at)),
+        ("replay of", optional(&item.replay_of)),
+        ("replayed", optional(&item.replayed_at)),
+        ("output", optional(&item.output_sha256)),
+        ("read", optional(&item.reads.as_ref().map(format_reads))),
     ]);
     fields + &item.steps.iter().map(format_step).collect::<String>()
 }
 
 /// Formats a step's request and, on a second line, its result or what it is waiting for.
-fn format_step(step: &wire::Step) -> String {
+fn format_step(step: &api::Step) -> String {
     let result = match (step.status, &step.error, &step.waiting) {
         (Some(status), ..) => format!("HTTP {status}"),
         (_, Some(error), _) => format!("{}: {}", error.kind, error.message),
-        (.., Some(wire::StepProgress { state, eligible_at, last_error })) => {
+        (.., Some(api::StepProgress { state, eligible_at, last_error })) => {
             let error = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
             format!("waiting: {state}, due {eligible_at}{error}; see `forebay message why {}`", step.message_id)
         }
         (None, None, None) => "no outcome".to_owned(),
     };
-    let wire::Step { number, destination, method, path, .. } = step;
+    let api::Step { number, destination, method, path, .. } = step;
     let reused = if step.reused { " (from the previous run)" } else { "" };
     format!("step {number:<3} {method} {destination} {}{reused}\n         {}\n", sanitize(path), sanitize(&result))
 }

@@ -2,13 +2,13 @@
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use forebay_admin::wire::List;
+use forebay_api::List;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

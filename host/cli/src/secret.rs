@@ -1,13 +1,13 @@
 //! `forebay secret`: stores a tenant's secrets. They are never taken as arguments.
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire::{SecretValues, StoredSecret};
+use forebay_api::{SecretValues, StoredSecret};
 use forebay_core::model::names::{SecretName, TenantName};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::credential::read_secret;
 use crate::exit::CliError;
-use crate::output::{NONE, Table, print, print_json};
+use crate::output::{NONE, Table, display_or, print, print_json};
 
 pub(super) const HELP: &str = "\
 Stored secrets are encrypted, cannot be read back, and take precedence over files of the same name.
@@ -71,7 +71,7 @@ fn secret_table(secrets: &[StoredSecret]) -> String {
     let mut table = Table::new(["SECRET", "VALUES", "KEY", "CHANGED"]);
     for StoredSecret { name, values, key_id, changed_at } in secrets {
         let values = if *values == 0 { "unreadable".to_owned() } else { values.to_string() };
-        table.row([name, &values, key_id.as_deref().unwrap_or(NONE), changed_at]);
+        table.row([&name, &values, &display_or(&key_id, NONE), &changed_at]);
     }
     table.render()
 }

@@ -1,7 +1,7 @@
 //! `forebay shard`: checkpoints Delay Shards and changes their number.
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_store::{SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};
@@ -67,7 +67,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 
 async fn checkpoint(CheckpointArguments { shard, host }: CheckpointArguments) -> Result<(), CliError> {
     let response = Client::new(&host)?.post(&format!("/api/v1/shards/{shard}/checkpoint")).await?;
-    response.print(&host, |response: wire::CheckpointResponse| match response.checkpoint {
+    response.print(&host, |response: api::CheckpointResponse| match response.checkpoint {
         Some(checkpoint) => {
             format!("checkpointed shard {shard}: {} bytes at feed sequence {}\n", checkpoint.bytes, checkpoint.applied)
         }

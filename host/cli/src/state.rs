@@ -1,12 +1,12 @@
 //! `forebay state`: inspects and deletes what packs remember about their sources.
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::names::{PackName, TenantName};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, format_fields, format_headers_and_body};
+use super::output::{NONE, Table, display_or, format_fields, format_headers_and_body, optional};
 use super::search;
 
 pub(super) const HELP: &str = "\
@@ -81,26 +81,21 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-fn state_table(states: &[wire::StateSummary]) -> String {
+fn state_table(states: &[api::StateSummary]) -> String {
     let mut table = Table::new(["SOURCE", "BYTES", "UPDATED", "EXPIRES"]);
     for state in states {
-        table.row([
-            &state.key,
-            &state.bytes.to_string(),
-            &state.updated_at,
-            state.expire_at.as_deref().unwrap_or(NONE),
-        ]);
+        table.row([&state.key, &state.bytes, &state.updated_at, &display_or(&state.expire_at, NONE)]);
     }
     table.render()
 }
 
-fn format_state(state: &wire::StateDetail) -> String {
+fn format_state(state: &api::StateDetail) -> String {
     let fields = format_fields(&[
         ("tenant", Some(&state.tenant)),
         ("pack", Some(&state.pack)),
         ("source", Some(&state.key)),
         ("updated", Some(&state.updated_at)),
-        ("expires", state.expire_at.as_deref()),
+        ("expires", optional(&state.expire_at)),
     ]);
     fields + &format_headers_and_body(&[], &state.value)
 }

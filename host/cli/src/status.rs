@@ -4,7 +4,7 @@ mod retention;
 mod shards;
 
 use clap::{Args, ValueEnum};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments, Query};
@@ -67,7 +67,7 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
         Some(Report::LastDay) => history("day").await,
         Some(Report::LastWeek) => history("week").await,
         Some(Report::Shards) => {
-            client.get("/api/v1/shards").await?.print(&host, |list: wire::Shards| shards::shard_table(&list.items))
+            client.get("/api/v1/shards").await?.print(&host, |list: api::Shards| shards::shard_table(&list.items))
         }
         Some(Report::Retention) => {
             client.get("/api/v1/retention").await?.print(&host, |status| retention::format_retention(&status))
@@ -75,7 +75,7 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
     }
 }
 
-fn format_history(history: &wire::History) -> String {
+fn format_history(history: &api::History) -> String {
     let mut table = Table::new([
         "FROM",
         "ACCEPTED",
@@ -86,16 +86,16 @@ fn format_history(history: &wire::History) -> String {
         "FAILED ATTEMPTS",
         "DELIVERY P95",
     ]);
-    let intervals = history.items.iter().map(|traffic| (traffic.started_at.as_str(), traffic));
-    for (from, traffic) in intervals.chain([("total", &history.total)]) {
+    let intervals = history.items.iter().map(|traffic| (traffic.started_at.to_string(), traffic));
+    for (from, traffic) in intervals.chain([("total".to_owned(), &history.total)]) {
         table.row([
-            from,
-            &traffic.accepted.to_string(),
-            &traffic.rejected.to_string(),
-            &traffic.processed.to_string(),
-            &traffic.failed_runs.to_string(),
-            &traffic.delivered.to_string(),
-            &traffic.failed_attempts.to_string(),
+            &from,
+            &traffic.accepted,
+            &traffic.rejected,
+            &traffic.processed,
+            &traffic.failed_runs,
+            &traffic.delivered,
+            &traffic.failed_attempts,
             &traffic
                 .delivery_latency
                 .as_ref()
@@ -105,37 +105,23 @@ fn format_history(history: &wire::History) -> String {
     table.render()
 }
 
-fn format_stats(stats: &wire::Stats) -> String {
-    let wire::Stats { work_items, messages, claimable, exact } = stats;
+fn format_stats(stats: &api::Stats) -> String {
+    let api::Stats { runs, messages, claimable, exact } = stats;
     let mut table = Table::new(["KIND", "STATE", "COUNT"]);
-    for (kind, state, count) in [
-        ("runs", "ready", work_items.ready),
-        ("runs", "delayed", work_items.delayed),
-        ("runs", "blocked", work_items.blocked),
-        ("runs", "processing", work_items.processing),
-        ("runs", "waiting", work_items.waiting),
-        ("runs", "done", work_items.done),
-        ("runs", "dead", work_items.dead),
-        ("messages", "scheduled", messages.scheduled),
-        ("messages", "publishing", messages.publishing),
-        ("messages", "retry_wait", messages.retry_wait),
-        ("messages", "uncertain", messages.uncertain),
-        ("messages", "published", messages.published),
-        ("messages", "cancelled", messages.cancelled),
-        ("messages", "expired", messages.expired),
-        ("messages", "dead", messages.dead),
-        ("messages", "handed_off", messages.handed_off),
-        ("claimable", "ready", claimable.ready),
-        ("claimable", "due", claimable.due),
-        ("claimable", "stale", claimable.stale),
-    ] {
-        table.row([kind, state, &count.to_string()]);
+    for (state, count) in runs {
+        table.row([&"runs", &state, &count]);
+    }
+    for (state, count) in messages {
+        table.row([&"messages", &state, &count]);
+    }
+    for (state, count) in [("ready", claimable.ready), ("due", claimable.due), ("stale", claimable.stale)] {
+        table.row([&"claimable", &state, &count]);
     }
     let Some(exact) = exact else { return table.render() };
     for (kind, state, count) in
         [("projections", "queued", exact.queued), ("events", "uncovered", exact.uncovered_events)]
     {
-        table.row([kind, state, &count.to_string()]);
+        table.row([&kind, &state, &count]);
     }
     let summary = if exact.counters_agree {
         "counters match the row counts"

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use forebay_admin::wire::{Erasure, Tenant, TenantSettings};
-use forebay_core::model::names::TenantName;
+use forebay_api::{Erasure, Tenant, TenantSettings};
+use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_platform::env;
 
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, format_fields, print, print_json};
+use crate::output::{NONE, Table, format_fields, join, optional, print, print_json};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -96,9 +96,10 @@ impl Target {
 }
 
 impl SetArguments {
-    fn settings(&self) -> TenantSettings {
-        let packs = self.packs.as_ref().map(|names| Some(names.split_terminator(',').map(str::to_owned).collect()));
-        TenantSettings { weight: self.weight.map(Some), packs: packs.or(self.all_packs.then_some(None)) }
+    fn settings(&self) -> Result<TenantSettings, ParseNameError> {
+        let packs: Option<Vec<_>> =
+            self.packs.as_ref().map(|names| names.split_terminator(',').map(str::parse).collect()).transpose()?;
+        Ok(TenantSettings { weight: self.weight.map(Some), packs: packs.map(Some).or(self.all_packs.then_some(None)) })
     }
 }
 
@@ -125,7 +126,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 async fn set(args: &SetArguments) -> Result<ApiResponse, CliError> {
-    let (target, settings) = (&args.target, args.settings());
+    let (target, settings) = (&args.target, args.settings().map_err(|error| CliError::Usage(error.to_string()))?);
     let client = target.client()?;
     let response = match target.find().await? {
         Some(Tenant { name, state, .. }) if args.new => {
@@ -158,7 +159,7 @@ async fn follow_erasure(target: &Target) -> Result<(), CliError> {
 fn tenant_table(tenants: &[Tenant]) -> String {
     let mut table = Table::new(["TENANT", "STATE", "ORIGIN", "WEIGHT", "PACKS"]);
     for tenant in tenants {
-        table.row([&tenant.name, &tenant.state, origin(tenant), &tenant.weight.to_string(), &format_packs(tenant)]);
+        table.row([&tenant.name, &tenant.state, &origin(tenant), &tenant.weight, &format_packs(tenant)]);
     }
     table.render()
 }
@@ -167,11 +168,11 @@ fn format_tenant(tenant: &Tenant) -> String {
     format_fields(&[
         ("tenant", Some(&tenant.name)),
         ("state", Some(&tenant.state)),
-        ("origin", Some(origin(tenant))),
-        ("weight", Some(&tenant.weight.to_string())),
+        ("origin", Some(&origin(tenant))),
+        ("weight", Some(&tenant.weight)),
         ("packs", Some(&format_packs(tenant))),
-        ("deleted", tenant.erasure.as_ref().map(|erasure| erasure.started_at.as_str())),
-        ("erased", tenant.erasure.as_ref().map(format_erasure).as_deref()),
+        ("deleted", optional(&tenant.erasure.as_ref().map(|erasure| erasure.started_at))),
+        ("erased", optional(&tenant.erasure.as_ref().map(format_erasure))),
     ])
 }
 
@@ -183,7 +184,7 @@ fn format_packs(tenant: &Tenant) -> String {
     match tenant.packs.as_deref() {
         None => "(all)".to_owned(),
         Some([]) => NONE.to_owned(),
-        Some(packs) => packs.join(", "),
+        Some(packs) => join(packs, ", "),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Parsers for time and duration arguments.
 
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::{Span, SpanRelativeTo};
 
 /// Parses a duration such as `90s`, `2h 30m` or `1d` into milliseconds. A day is 24 hours.
 pub(super) fn parse_delay_ms(text: &str) -> Result<u64, String> {
@@ -21,7 +22,7 @@ pub(super) fn parse_time(text: &str) -> Result<Timestamp, String> {
 pub(super) fn parse_time_or_age(text: &str) -> Result<Timestamp, String> {
     let from_age = || {
         let millis = Env::system().now().as_millis().checked_sub_unsigned(parse_delay_ms(text).ok()?)?;
-        Timestamp::from_millisecond(millis).ok()
+        Some(Timestamp::from_millis(millis))
     };
     text.parse()
         .ok()

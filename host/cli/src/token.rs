@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_platform::env::Env;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{Table, format_fields, print, print_json, sanitize};
+use super::output::{Table, display_or, format_fields, join, print, print_json, sanitize};
 use super::time::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
@@ -42,8 +42,8 @@ pub(super) enum Command {
         target: Target,
         /// Roles to grant, separated by commas
         #[arg(long = "role", value_name = "ROLE", required = true, value_delimiter = ',')]
-        #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)))]
-        roles: Vec<String>,
+        #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|name| name.parse::<Role>()))]
+        roles: Vec<Role>,
         /// Lifetime, such as 12h or 90d; by default, the token lasts as long as yours
         #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms)]
         expires_in: Option<u64>,
@@ -81,34 +81,33 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     let tokens = Query::new("/api/v1/tokens");
     match command {
         Command::Create { target: Target { name, tenant, host }, roles, expires_in } => {
-            let expires_at =
-                expires_in.map(|millis| wire::rfc3339(Env::system().now() + Duration::from_millis(millis)));
-            let request = wire::NewToken { name: name.to_string(), roles, expires_at };
+            let expires_at = expires_in.map(|millis| Env::system().now() + Duration::from_millis(millis));
+            let request = api::NewToken { name, roles, expires_at };
             let response = Client::new(&host)?.post_json(tokens.param("tenant", tenant).as_str(), &request).await?;
-            response.print(&host, |created: wire::Token| sanitize(&created.token.unwrap_or_default()) + "\n")
+            response.print(&host, |created: api::CreatedToken| sanitize(&created.token) + "\n")
         }
         Command::Show { current: true, host, .. } => {
             Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity)
         }
         Command::Show { tenant, host, .. } => {
-            let list = Client::new(&host)?.get_all::<wire::Token>(tokens.param("tenant", tenant)).await?;
+            let list = Client::new(&host)?.get_all::<api::Token>(tokens.param("tenant", tenant)).await?;
             Ok(if host.json { print_json(&list) } else { print(&table(&list.items)) }?)
         }
         Command::Delete(Target { name, tenant, host }) => {
             let query = Query::new(format!("/api/v1/tokens/{name}")).param("tenant", tenant);
-            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: wire::Token| format!("deleted {name}\n"))
+            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: api::Token| format!("deleted {name}\n"))
         }
     }
 }
 
-fn table(tokens: &[wire::Token]) -> String {
+fn table(tokens: &[api::Token]) -> String {
     let mut table = Table::new(["TENANT", "NAME", "ROLES", "EXPIRES", "CREATED", "CREATED BY"]);
     for token in tokens {
         table.row([
-            token.tenant.as_deref().unwrap_or("(all)"),
+            &display_or(&token.tenant, "(all)"),
             &token.name,
-            &token.roles.join(","),
-            token.expires_at.as_deref().unwrap_or("never"),
+            &join(&token.roles, ","),
+            &display_or(&token.expires_at, "never"),
             &token.created_at,
             &token.created_by,
         ]);
@@ -116,11 +115,11 @@ fn table(tokens: &[wire::Token]) -> String {
     table.render()
 }
 
-fn format_identity(identity: wire::Identity) -> String {
+fn format_identity(identity: api::Identity) -> String {
     format_fields(&[
         ("name", Some(&identity.name)),
-        ("roles", Some(&identity.roles.join(","))),
-        ("tenant", Some(identity.tenant.as_deref().unwrap_or("(all)"))),
-        ("expires", Some(identity.expires_at.as_deref().unwrap_or("never"))),
+        ("roles", Some(&join(&identity.roles, ","))),
+        ("tenant", Some(&display_or(&identity.tenant, "(all)"))),
+        ("expires", Some(&display_or(&identity.expires_at, "never"))),
     ])
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_api::Stats;
+use forebay_core::model::message::MessageState;
+use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
 use forebay_testkit::github::{Webhook, push_body};
@@ -142,17 +144,22 @@ async fn wait_for_recovery(demo: &Demo, before: &Stats) -> anyhow::Result<usize>
         let stats = demo.get_json::<Stats>("/api/v1/stats").await?;
         let elapsed = demo.env.clock.monotonic() - started_at;
         ensure!(
-            stats.work_items.dead == 0 && stats.messages.dead == 0,
-            "unexpected dead work items or messages: {stats:?}"
+            stats.runs[&WorkState::Dead] == 0 && stats.messages[&MessageState::Dead] == 0,
+            "unexpected dead runs or messages: {stats:?}"
         );
-        let done = stats.work_items.done - before.work_items.done == DELIVERY_COUNT as u64;
-        let pending = stats.messages.publishing + stats.messages.retry_wait + stats.messages.uncertain;
-        if done && pending == 0 && stats.messages.scheduled <= before.messages.scheduled {
+        let done = stats.runs[&WorkState::Done] - before.runs[&WorkState::Done] == DELIVERY_COUNT as u64;
+        let pending = stats.messages[&MessageState::Publishing]
+            + stats.messages[&MessageState::RetryWait]
+            + stats.messages[&MessageState::Uncertain];
+        if done && pending == 0 && stats.messages[&MessageState::Scheduled] <= before.messages[&MessageState::Scheduled]
+        {
             print::line(format_args!(
                 "{DELIVERY_COUNT} Events, {DELIVERY_COUNT} done, 0 dead, {} s after the restart",
                 elapsed.as_secs()
             ));
-            return Ok(usize::try_from(stats.messages.published - before.messages.published)?);
+            return Ok(usize::try_from(
+                stats.messages[&MessageState::Published] - before.messages[&MessageState::Published],
+            )?);
         }
         ensure!(
             elapsed < SETTLE_TIMEOUT,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use forebay_core::model::work_item::WorkState;
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::receiver::{Receiver, Reply};
 use http::{HeaderMap, StatusCode};
@@ -86,7 +87,7 @@ pub(super) async fn run(demo: &Demo, forge: &mut Forge, host: HostProcess) -> an
     forge.expect(Call::ListFiles, "GET   /pulls/43/files").await?;
     forge.expect(Call::EditComment, "PATCH /issues/comments/1").await?;
     let event = wait_until_settled(demo, &pushed).await?;
-    ensure!(event.work_items[0].state == "done" && forge.calls.is_empty(), "{event:?}");
+    ensure!(event.runs[0].state == WorkState::Done && forge.calls.is_empty(), "{event:?}");
     print::line("one comment, and no step was sent twice");
     Ok(host)
 }

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::Parser;
 use forebay_api as api;
+use forebay_core::model::ids::MessageId;
 use forebay_platform::env::Env;
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::Webhook;
@@ -159,7 +160,7 @@ impl Demo {
         self.get_json(&format!("/api/v1/events/{id}")).await
     }
 
-    async fn message(&self, id: &str) -> anyhow::Result<api::MessageDetail> {
+    async fn message(&self, id: MessageId) -> anyhow::Result<api::MessageDetail> {
         self.get_json(&format!("/api/v1/messages/{id}")).await
     }
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use forebay_api::{EventDetail, MessageSummary, WorkItem};
+use forebay_api::{EventDetail, MessageSummary, Run};
+use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
 use forebay_testkit::deployment::DESTINATION_SECRET;
 
@@ -18,9 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn run(demo: &Demo, admitted: &[AdmittedWebhook]) -> anyhow::Result<()> {
     for (index, entry) in admitted.iter().enumerate() {
         let event = wait_until_settled(demo, &entry.event).await?;
-        let admitted_at = parse_time(&event.received_at)?;
-        let work_item = event.work_items.first().context("event has no work item")?;
-        show_work_item(index + 1, entry, work_item, admitted_at)?;
+        let admitted_at = event.received_at;
+        let run = event.runs.first().context("event has no run")?;
+        show_run(index + 1, entry, run, admitted_at)?;
         for message in &event.messages {
             show_message(demo, message, admitted_at).await?;
         }
@@ -33,9 +35,9 @@ pub(super) async fn wait_until_settled(demo: &Demo, id: &str) -> anyhow::Result<
     let deadline = demo.env.clock.monotonic() + SETTLE_TIMEOUT;
     loop {
         let event = demo.event(id).await?;
-        let now = demo.env.now().to_string();
+        let now = demo.env.now();
         let due = |message: &MessageSummary| message.due_at <= now;
-        let done = event.work_items.iter().all(|item| item.finished_at.is_some());
+        let done = event.runs.iter().all(|item| item.finished_at.is_some());
         if done && event.messages.iter().all(|message| message.finished_at.is_some() || !due(message)) {
             return Ok(event);
         }
@@ -50,14 +52,9 @@ pub(super) async fn wait_until_settled(demo: &Demo, id: &str) -> anyhow::Result<
     }
 }
 
-fn show_work_item(
-    number: usize,
-    entry: &AdmittedWebhook,
-    item: &WorkItem,
-    admitted_at: Timestamp,
-) -> anyhow::Result<()> {
-    ensure!(item.state == "done", "{}: {item:?}", entry.scripted.description);
-    let finished_at = parse_time(item.finished_at.as_deref().context("finished work item has no `finished_at`")?)?;
+fn show_run(number: usize, entry: &AdmittedWebhook, item: &Run, admitted_at: Timestamp) -> anyhow::Result<()> {
+    ensure!(item.state == WorkState::Done, "{}: {item:?}", entry.scripted.description);
+    let finished_at = item.finished_at.context("finished run has no `finished_at`")?;
     let status = if item.ignored { "ignored" } else { "done" };
     print::line(format_args!(
         "{number:>3}  {:<13} {:<22} admitted {}  claimed {}x  {status} {:>8}   {}",
@@ -72,30 +69,24 @@ fn show_work_item(
 }
 
 async fn show_message(demo: &Demo, message: &MessageSummary, admitted_at: Timestamp) -> anyhow::Result<()> {
-    let since = |time: &str| parse_time(time).map(|time| print::offset(time.since(admitted_at)));
-    let Some(finished_at) = &message.finished_at else {
-        print::line(format_args!("       to {}, scheduled, due {}", message.destination, since(&message.due_at)?));
+    let since = |time: Timestamp| print::offset(time.since(admitted_at));
+    let Some(finished_at) = message.finished_at else {
+        print::line(format_args!("       to {}, scheduled, due {}", message.destination, since(message.due_at)));
         return Ok(());
     };
-    ensure!(message.state == "published", "{message:?}");
-    let detail = demo.message(&message.id).await?;
+    ensure!(message.state == MessageState::Published, "{message:?}");
+    let detail = demo.message(message.id).await?;
     let attempts = demo.sink.attempts(&detail.idempotency_key);
     let received = attempts.first().with_context(|| format!("{} never arrived", message.id))?;
     ensure!(received.is_signed_with(DESTINATION_SECRET), "{} has an invalid signature", message.id);
     print::line(format_args!(
         "       to {}: admitted {}, received {}, published {}, signature valid",
         message.destination,
-        since(detail.admitted_at.as_deref().context("published message has no `admitted_at`")?)?,
+        since(detail.admitted_at.context("published message has no `admitted_at`")?),
         print::offset(received.received_at.since(admitted_at)),
-        since(finished_at)?,
+        since(finished_at),
     ));
     Ok(())
-}
-
-/// Parses an RFC 3339 timestamp from the admin API.
-pub(super) fn parse_time(text: &str) -> anyhow::Result<Timestamp> {
-    let time: jiff::Timestamp = text.parse().with_context(|| format!("invalid timestamp `{text}`"))?;
-    Ok(Timestamp::from_millis(time.as_millisecond()))
 }
 
 /// Formats the time of day in UTC.

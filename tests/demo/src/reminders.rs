@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::MessageState;
 use forebay_platform::env;
 use forebay_testkit::http::{self as testkit_http, HttpResponse};
 use http::StatusCode;
 use serde_json::json;
 
-use super::outcome::parse_time;
 use super::{AdmittedWebhook, Demo, print};
 
 /// New delay of the first reminder.
@@ -22,11 +23,11 @@ pub(super) async fn run(demo: &Demo, admitted: &[AdmittedWebhook]) -> anyhow::Re
     let mut reminders = Vec::new();
     for entry in admitted.iter().filter(|entry| entry.scripted.delivery.event == "pull_request") {
         let event = demo.event(&entry.event).await?;
-        let scheduled = event.messages.into_iter().find(|message| message.state == "scheduled");
+        let scheduled = event.messages.into_iter().find(|message| message.state == MessageState::Scheduled);
         reminders
             .push(scheduled.with_context(|| format!("{}: no reminder was scheduled", entry.scripted.description))?.id);
     }
-    let [first, second] = &reminders[..] else { bail!("expected two reminders: {reminders:?}") };
+    let [first, second] = reminders[..] else { bail!("expected two reminders: {reminders:?}") };
 
     let cancelled = post(demo, second, "cancel", json!({})).await?;
     ensure!(cancelled.status == StatusCode::OK, "cancel: {cancelled:?}");
@@ -45,9 +46,9 @@ pub(super) async fn run(demo: &Demo, admitted: &[AdmittedWebhook]) -> anyhow::Re
     Ok(())
 }
 
-async fn wait_for_delivery(demo: &Demo, id: &str) -> anyhow::Result<()> {
+async fn wait_for_delivery(demo: &Demo, id: MessageId) -> anyhow::Result<()> {
     let message = demo.message(id).await?;
-    let due_at = parse_time(&message.summary.due_at)?;
+    let due_at = message.summary.due_at;
     let deadline = demo.env.clock.monotonic() + DELAY + DELIVERY_TIMEOUT;
     let received = loop {
         if let Some(received) = demo.sink.attempts(&message.idempotency_key).pop() {
@@ -64,6 +65,6 @@ async fn wait_for_delivery(demo: &Demo, id: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn post(demo: &Demo, id: &str, command: &str, body: serde_json::Value) -> anyhow::Result<HttpResponse> {
+async fn post(demo: &Demo, id: MessageId, command: &str, body: serde_json::Value) -> anyhow::Result<HttpResponse> {
     testkit_http::post(demo.deployment.host.admin, &format!("/api/v1/messages/{id}/{command}"), &body).await
 }

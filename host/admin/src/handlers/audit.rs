@@ -1,6 +1,7 @@
 //! Reading the audit log.
 
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_store::AuditFilter;
@@ -10,7 +11,6 @@ use utoipa::IntoParams;
 use crate::error::ApiError;
 use crate::extract::{Deps, Page, Paged, Period, Query};
 use crate::operation::{Operation, get};
-use crate::wire;
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![get("/api/v1/audit", "list_audit", list).summary("Lists the audit log of all hosts, newest first")]
@@ -32,7 +32,7 @@ async fn list(
     Query(Filter { tenant, actor, operation }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<AuditId>>,
-) -> Result<Paged<wire::AuditEntry>, ApiError> {
+) -> Result<Paged<api::AuditEntry>, ApiError> {
     let (since, until) = period.bounds()?;
     let filter = AuditFilter { tenant, actor, operation, since, until };
     Ok(Paged(deps.store.list_audit(&filter, page.into()).await?.into()))

@@ -2,14 +2,15 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_tenants::Binding;
 
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, put};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -37,21 +38,21 @@ async fn list(
     State(deps): Deps,
     Path(name): Path<Name>,
     Query(page): Query<Page<String>>,
-) -> Result<Paged<wire::Binding>, ApiError> {
+) -> Result<Paged<api::Binding>, ApiError> {
     let name = parse_shared(name)?;
     let services = deps.synced_services().await?;
     let mut bound = services.resources().bound_tenants(&name, &page.listing(None));
     let next = page.cut(&mut bound, |tenant| format!("{tenant}/{name}"));
-    let binding = |tenant| Ok(wire::Binding::new(tenant, services.resources().binding(tenant, &name)?.as_deref()));
-    Ok(Paged(wire::List { items: bound.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
+    let binding = |tenant| Ok(describe(tenant, services.resources().binding(tenant, &name)?.as_deref()));
+    Ok(Paged(api::List { items: bound.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
 }
 
 async fn bind(
     State(deps): Deps,
     Path(name): Path<Name>,
     Path(tenant): Path<TenantName, 1>,
-    JsonBody(wire::BindingUpdate { url, credential, rate_limit }): JsonBody<wire::BindingUpdate>,
-) -> Reply<wire::Binding> {
+    JsonBody(api::BindingUpdate { url, credential, rate_limit }): JsonBody<api::BindingUpdate>,
+) -> Reply<api::Binding> {
     let name = parse_shared(name)?;
     let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
     let services = deps.synced_services().await?;
@@ -71,11 +72,20 @@ async fn bind(
         services.resources().unbind(&tenant, &name).await?;
         return Err(error);
     }
-    Ok(Json(wire::Binding::new(&tenant, Some(&binding))))
+    Ok(Json(describe(&tenant, Some(&binding))))
 }
 
-async fn unbind(State(deps): Deps, Path(name): Path<Name>, Path(tenant): Path<TenantName, 1>) -> Reply<wire::Binding> {
+async fn unbind(State(deps): Deps, Path(name): Path<Name>, Path(tenant): Path<TenantName, 1>) -> Reply<api::Binding> {
     let name = parse_shared(name)?;
     deps.synced_services().await?.resources().unbind(&tenant, &name).await?;
-    Ok(Json(wire::Binding::new(&tenant, None)))
+    Ok(Json(describe(&tenant, None)))
+}
+
+fn describe(tenant: &TenantName, binding: Option<&Binding>) -> api::Binding {
+    api::Binding {
+        tenant: tenant.clone(),
+        url: binding.and_then(|binding| binding.url.as_ref()).map(api::redact_url),
+        credential: binding.and_then(|binding| binding.credential.clone()),
+        rate_limit: binding.and_then(|binding| binding.rate_limit),
+    }
 }

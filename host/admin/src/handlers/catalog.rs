@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use forebay_core::model::names::TenantName;
+use forebay_api as api;
 use http::StatusCode;
 
+use crate::openapi;
 use crate::operation::{Content, Operation, get};
-use crate::scope::{Caller, Role};
-use crate::{openapi, wire};
+use crate::scope::Caller;
 
 type Operations = Extension<Arc<[Arc<Operation>]>>;
 
@@ -29,13 +29,13 @@ async fn document(Extension(operations): Operations) -> Response {
     Json(openapi::document(&operations)).into_response()
 }
 
-async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<wire::Identity> {
+async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::Identity> {
     let allowed = operations.iter().filter(|operation| caller.check(operation.role, operation.scope).is_ok());
-    Json(wire::Identity {
+    Json(api::Identity {
         operations: allowed.map(|operation| operation.id.to_owned()).collect(),
-        roles: caller.roles.iter().map(Role::to_string).collect(),
-        tenant: caller.tenant.as_ref().map(TenantName::to_string),
-        expires_at: caller.expires_at.map(wire::rfc3339),
+        roles: caller.roles.clone(),
+        tenant: caller.tenant.clone(),
+        expires_at: caller.expires_at,
         name: caller.name,
     })
 }

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
+use forebay_api as api;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::url;
 use forebay_delivery::publish::Publisher;
@@ -13,10 +14,10 @@ use utoipa::{IntoParams, PartialSchema};
 
 use crate::deps::Services;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply, TenantFilter};
 use crate::operation::{Content, Describe, JsonContent, Operation, delete, get, post, put};
 use crate::scope::{Caller, Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -53,16 +54,16 @@ pub(super) fn operations() -> Vec<Operation> {
 
 /// A credential in a request body.
 #[derive(Deserialize)]
-struct Spec(wire::CredentialSpec);
+struct Spec(api::CredentialSpec);
 
 impl JsonContent for Spec {
     /// Corrects the derived schema, in which some variants allow unknown fields and the OAuth2 variant forbids its own
     /// tag.
     fn content() -> Content {
-        let mut schema = json!(wire::CredentialSpec::schema());
+        let mut schema = json!(api::CredentialSpec::schema());
         for variant in schema["oneOf"].as_array_mut().into_iter().flatten() {
             if let Some(tag) = variant.pointer("/allOf/1/properties/type").cloned() {
-                *variant = json!(forebay_tenants::OAuth2Spec::schema());
+                *variant = json!(api::OAuth2Spec::schema());
                 variant["properties"]["type"] = tag;
                 variant["required"].as_array_mut().expect("OAuth2 has required fields").push("type".into());
             }
@@ -108,22 +109,22 @@ impl Describe for Target {
     }
 }
 
-fn status(services: &Services, id: &CredentialId) -> Reply<wire::Credential> {
-    Ok(Json(services.tenants().credentials().status(id)?.into()))
+fn status(services: &Services, id: &CredentialId) -> Reply<api::Credential> {
+    Ok(Json(services.tenants().credentials().status(id)?))
 }
 
 async fn list(
     State(deps): Deps,
     Query(TenantFilter { tenant }): Query<TenantFilter>,
     Query(page): Query<Page<String>>,
-) -> Result<Paged<wire::Credential>, ApiError> {
+) -> Result<Paged<api::Credential>, ApiError> {
     let services = deps.synced_services().await?;
     let mut ids = services.tenants().credentials().ids(&page.listing(tenant));
     let next = page.cut(&mut ids, |id| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.name));
-    Ok(Paged(wire::List { items: ids.iter().filter_map(|id| Some(status(&services, id).ok()?.0)).collect(), next }))
+    Ok(Paged(api::List { items: ids.iter().filter_map(|id| Some(status(&services, id).ok()?.0)).collect(), next }))
 }
 
-async fn show(State(deps): Deps, Target(id): Target) -> Reply<wire::Credential> {
+async fn show(State(deps): Deps, Target(id): Target) -> Reply<api::Credential> {
     status(&*deps.synced_services().await?, &id)
 }
 
@@ -132,10 +133,10 @@ async fn set(
     caller: Caller,
     Target(id): Target,
     JsonBody(Spec(spec)): JsonBody<Spec>,
-) -> Reply<wire::Credential> {
+) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
     id.tenant.iter().try_for_each(|tenant| services.check_tenant(tenant))?;
-    if let wire::CredentialSpec::Oauth2(client) = &spec {
+    if let api::CredentialSpec::Oauth2(client) = &spec {
         let is_trusted = id.tenant.iter().all(|name| services.resources().tenants().is_configured(name));
         if is_trusted {
             // The token requests of such a tenant may reach `publish.allow_networks`.
@@ -150,7 +151,7 @@ async fn set(
     status(&services, &id)
 }
 
-async fn remove(State(deps): Deps, Target(id): Target) -> Reply<wire::Credential> {
+async fn remove(State(deps): Deps, Target(id): Target) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
     let removed = status(&services, &id)?;
     services.tenants().credentials().remove(&id).await?;
@@ -160,10 +161,10 @@ async fn remove(State(deps): Deps, Target(id): Target) -> Reply<wire::Credential
 async fn begin_authorization(
     State(deps): Deps,
     Target(id): Target,
-    JsonBody(wire::BeginAuthorization { redirect_uri }): JsonBody<wire::BeginAuthorization>,
-) -> Reply<wire::Authorization> {
+    JsonBody(api::BeginAuthorization { redirect_uri }): JsonBody<api::BeginAuthorization>,
+) -> Reply<api::Authorization> {
     let services = deps.synced_services().await?;
-    Ok(Json(wire::Authorization {
+    Ok(Json(api::Authorization {
         url: services.tenants().credentials().begin_authorization(&id, &redirect_uri).await?,
     }))
 }
@@ -171,14 +172,13 @@ async fn begin_authorization(
 async fn finish_authorization(
     State(deps): Deps,
     Target(id): Target,
-    JsonBody(wire::FinishAuthorization { code, state }): JsonBody<wire::FinishAuthorization>,
-) -> Reply<wire::Credential> {
+    JsonBody(api::FinishAuthorization { code, state }): JsonBody<api::FinishAuthorization>,
+) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
     services.tenants().credentials().finish_authorization(&id, &code, &state).await?;
     status(&services, &id)
 }
 
-async fn rekey(State(deps): Deps) -> Reply<wire::Rekeyed> {
-    let progress = deps.synced_services().await?.tenants().rekey().await?;
-    Ok(Json(wire::Rekeyed { key_id: progress.key_id, rekeyed: progress.rekeyed, remaining: progress.remaining }))
+async fn rekey(State(deps): Deps) -> Reply<api::Rekeyed> {
+    Ok(Json(deps.synced_services().await?.tenants().rekey().await?))
 }

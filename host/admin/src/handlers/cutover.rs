@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_store::{LegacyAction, LegacyLease, LegacyOutcome, LegacyScan};
@@ -13,10 +14,10 @@ use utoipa::IntoParams;
 
 use super::packs::PACK_TIMEOUT;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Limit, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 const LEASE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
 const WORKER_BYTES: RangeInclusive<usize> = 1..=255;
@@ -47,7 +48,7 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<wire::Cutover> {
+async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Cutover> {
     deps.check_installed(&pack).await?;
     Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?.into()))
 }
@@ -55,11 +56,9 @@ async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<wire::Cu
 async fn step(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::CutoverRequest>,
-) -> Reply<wire::Cutover> {
-    let wire::CutoverRequest { step, lease_ms } = request;
-    let step =
-        step.parse().map_err(|_| ApiError::invalid("`step` must be start, backfill, drain, finish or rollback"))?;
+    JsonBody(request): JsonBody<api::CutoverRequest>,
+) -> Reply<api::Cutover> {
+    let api::CutoverRequest { step, lease_ms } = request;
     if lease_ms.is_some_and(|lease_ms| !LEASE_MS.contains(&lease_ms)) {
         return Err(ApiError::invalid("the lease must be between 1 second and 1 day"));
     }
@@ -81,50 +80,45 @@ struct Filter {
     limit: Limit,
 }
 
-async fn list(
-    State(deps): Deps,
-    Path(pack): Path<PackName>,
-    Query(filter): Query<Filter>,
-) -> Reply<wire::LegacyEvents> {
+async fn list(State(deps): Deps, Path(pack): Path<PackName>, Query(filter): Query<Filter>) -> Reply<api::LegacyEvents> {
     let scan = if filter.claimable { LegacyScan::Peek } else { LegacyScan::List };
     deps.check_installed(&pack).await?;
-    let events = deps.store.legacy_events(&pack, scan, filter.limit.0, deps.env.now()).await?;
-    Ok(Json(wire::LegacyEvents { items: events.into_iter().map(Into::into).collect() }))
+    let items = deps.store.legacy_events(&pack, scan, filter.limit.0, deps.env.now()).await?;
+    Ok(Json(api::LegacyEvents { items }))
 }
 
 async fn claim(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::LegacyClaimRequest>,
-) -> Reply<wire::LegacyClaim> {
-    let wire::LegacyClaimRequest { worker, event } = request;
-    let only = event.map(|id| id.parse()).transpose().map_err(|_| ApiError::invalid("`event` must be an event ID"))?;
+    JsonBody(request): JsonBody<api::LegacyClaimRequest>,
+) -> Reply<api::LegacyClaim> {
+    let api::LegacyClaimRequest { worker, event } = request;
     if !WORKER_BYTES.contains(&worker.len()) {
         return Err(ApiError::Unprocessable("`worker` must be 1 to 255 bytes long".to_owned()));
     }
     deps.check_installed(&pack).await?;
-    let claimed = deps.store.legacy_claim(&pack, &worker, only, deps.env.now()).await?;
-    Ok(Json(wire::LegacyClaim { claimed: claimed.map(Into::into) }))
+    let claimed = deps.store.legacy_claim(&pack, &worker, event, deps.env.now()).await?;
+    Ok(Json(api::LegacyClaim { claimed: claimed.map(Into::into) }))
 }
 
 async fn update(
     State(deps): Deps,
     Path(event): Path<EventId>,
-    JsonBody(request): JsonBody<wire::LegacyUpdate>,
-) -> Reply<wire::LegacyClaim> {
-    let wire::LegacyUpdate { worker, attempts, action, error, delay_ms } = request;
+    JsonBody(request): JsonBody<api::LegacyUpdate>,
+) -> Reply<api::LegacyClaim> {
+    let api::LegacyUpdate { worker, attempts, action, error, delay_ms } = request;
     let action = match action {
-        wire::LegacyAction::Heartbeat => LegacyAction::Heartbeat,
-        wire::LegacyAction::Release => LegacyAction::Release,
-        wire::LegacyAction::Retry => LegacyAction::Retry(error, Duration::from_millis(delay_ms.into())),
-        wire::LegacyAction::Fail => LegacyAction::Fail(error),
-        wire::LegacyAction::Skip => LegacyAction::Skip,
-        wire::LegacyAction::Complete => LegacyAction::Complete,
-        wire::LegacyAction::Handoff => LegacyAction::Handoff,
+        api::LegacyAction::Heartbeat => LegacyAction::Heartbeat,
+        api::LegacyAction::Release => LegacyAction::Release,
+        api::LegacyAction::Retry => LegacyAction::Retry(error, Duration::from_millis(delay_ms.into())),
+        api::LegacyAction::Fail => LegacyAction::Fail(error),
+        api::LegacyAction::Skip => LegacyAction::Skip,
+        api::LegacyAction::Complete => LegacyAction::Complete,
+        api::LegacyAction::Handoff => LegacyAction::Handoff,
     };
     match deps.store.legacy_update(LegacyLease { event, worker, attempts }, action, deps.env.now()).await? {
         LegacyOutcome::Applied(successor) => {
-            Ok(Json(wire::LegacyClaim { claimed: successor.map(|event| (*event).into()) }))
+            Ok(Json(api::LegacyClaim { claimed: successor.map(|event| (*event).into()) }))
         }
         LegacyOutcome::LeaseLost => Err(ApiError::LeaseLost),
     }

@@ -4,13 +4,13 @@ use std::sync::LazyLock;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api::{self as api, convert_whole_floats};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
 use forebay_delivery::publish::Publisher;
 use forebay_store::{
-    DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, PendingCount, ResourceOp,
-    ResourceOutcome,
+    DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
 };
 use forebay_tenants::BINDING_KIND;
 use serde::Deserialize;
@@ -23,7 +23,6 @@ use crate::error_codes::{self as codes, Code};
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Content, JsonContent, Operation, delete, get, patch, put};
 use crate::scope::{Role, Scope};
-use crate::wire::{self, convert_whole_floats};
 
 type Document = Map<String, Value>;
 
@@ -94,16 +93,16 @@ struct Owner {
     tenant: Option<TenantName>,
 }
 
-async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<wire::Destinations> {
+async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Destinations> {
     let entries = deps.services()?.destinations.entries(tenant.as_ref()).await?;
-    let items = entries.into_iter().map(wire::DestinationStatus::from).collect();
-    Ok(Json(wire::Destinations { items }))
+    let items = entries.into_iter().map(api::DestinationStatus::from).collect();
+    Ok(Json(api::Destinations { items }))
 }
 
-async fn show(State(deps): Deps, Path(name): Path<DestinationName>) -> Reply<wire::DestinationStatus> {
+async fn show(State(deps): Deps, Path(name): Path<DestinationName>) -> Reply<api::DestinationStatus> {
     let entry = find(&deps.services()?.destinations, &name).await?.ok_or_else(|| not_found(&name))?;
     let pending = deps.store.count_pending(&name).await?;
-    Ok(Json(wire::DestinationStatus { pending: Some(pending.into()), ..wire::DestinationStatus::from(entry) }))
+    Ok(Json(api::DestinationStatus { pending: Some(pending), ..api::DestinationStatus::from(entry) }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -121,7 +120,7 @@ async fn replace(
     Path(name): Path<DestinationName>,
     Query(options): Query<SetOptions>,
     JsonBody(Settings(document)): JsonBody<Settings>,
-) -> Reply<wire::DestinationUpdated> {
+) -> Reply<api::DestinationUpdated> {
     set(&deps, name, options, |_| document).await
 }
 
@@ -130,7 +129,7 @@ async fn modify(
     Path(name): Path<DestinationName>,
     Query(options): Query<SetOptions>,
     JsonBody(Changes(update)): JsonBody<Changes>,
-) -> Reply<wire::DestinationUpdated> {
+) -> Reply<api::DestinationUpdated> {
     set(&deps, name, options, |mut document| {
         for (key, value) in update {
             match value {
@@ -151,7 +150,7 @@ async fn set(
     name: DestinationName,
     SetOptions { version, reorder }: SetOptions,
     update: impl FnOnce(Document) -> Document,
-) -> Reply<wire::DestinationUpdated> {
+) -> Reply<api::DestinationUpdated> {
     let Services { destinations: registry, publisher, .. } = &*deps.services()?;
     if registry.is_configured(&name) {
         return Err(ApiError::Configured(name.to_string()));
@@ -174,7 +173,7 @@ async fn set(
         && registry.ordering(row) != destination.ordering
     {
         let pending = deps.store.count_pending(&name).await?;
-        if pending.messages > 0 || pending.truncated {
+        if pending.messages > 0 || pending.has_more {
             return Err(ApiError::MessagesPending(format!(
                 "{} for `{name}`, and changing `ordering` would affect their delivery order: wait for them to finish, or pass \
                  reorder=true (--reorder) to rebuild the indexes of their shards",
@@ -185,7 +184,7 @@ async fn set(
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
     change(deps, &name, ResourceOp::Set(document), expected).await?;
     let entry = find(registry, &name).await?.ok_or_else(|| not_found(&name))?;
-    Ok(Json(wire::DestinationUpdated { destination: entry.into(), notes }))
+    Ok(Json(api::DestinationUpdated { destination: entry.into(), notes }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -209,14 +208,14 @@ async fn remove(
     State(deps): Deps,
     Path(name): Path<DestinationName>,
     Query(options): Query<RemoveOptions>,
-) -> Reply<wire::DestinationRemoved> {
+) -> Reply<api::DestinationRemoved> {
     let registry = &deps.services()?.destinations;
     let configured = registry.is_configured(&name);
     let row = find_row(registry, &name).await?;
     let row = row.ok_or_else(|| if configured { ApiError::Configured(name.to_string()) } else { not_found(&name) })?;
     let pending = deps.store.count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
-    let has_pending = !configured && (pending.messages > 0 || pending.truncated);
+    let has_pending = !configured && (pending.messages > 0 || pending.has_more);
     let operation = match (has_pending, row.removed) {
         (false, _) if configured || name.is_owned() => ResourceOp::Purge,
         (false, _) => ResourceOp::PurgeWith(BINDING_KIND),
@@ -239,7 +238,7 @@ async fn remove(
             .set_gate(GateChange { destination, tenant: None, gate: Gate::Open, reason: None, origin, now })
             .await?;
     }
-    Ok(Json(wire::DestinationRemoved { name: name.to_string(), version, pending: pending.into() }))
+    Ok(Json(api::DestinationRemoved { name, version, pending }))
 }
 
 async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<Option<DestinationEntry>, ApiError> {
@@ -281,13 +280,13 @@ fn not_found(name: &DestinationName) -> ApiError {
 }
 
 /// Formats a count of pending messages, for example `3 messages are pending`.
-fn describe_pending(pending: PendingCount) -> String {
+fn describe_pending(pending: api::PendingMessages) -> String {
     match pending {
-        PendingCount { messages: PENDING_COUNT_MAX.., .. } => {
+        api::PendingMessages { messages: PENDING_COUNT_MAX.., .. } => {
             format!("more than {PENDING_COUNT_MAX} messages are pending")
         }
-        PendingCount { messages, truncated: true } => format!("at least {messages} messages are pending"),
-        PendingCount { messages: 1, .. } => "1 message is pending".to_owned(),
-        PendingCount { messages, .. } => format!("{messages} messages are pending"),
+        api::PendingMessages { messages, has_more: true } => format!("at least {messages} messages are pending"),
+        api::PendingMessages { messages: 1, .. } => "1 message is pending".to_owned(),
+        api::PendingMessages { messages, .. } => format!("{messages} messages are pending"),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forebay_api as api;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
@@ -10,7 +11,6 @@ use forebay_store::{MessageDetail, ShardId};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::wire;
 
 /// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ struct Diagnosis {
     advice: Option<String>,
 }
 
-pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result<wire::MessageDiagnosis, ApiError> {
+pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result<api::MessageDiagnosis, ApiError> {
     let entry = &detail.summary.entry;
     let id = entry.id;
     let shard = deps.store.message_shard(id).await?;
@@ -38,12 +38,12 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
             " The outcome of an earlier attempt is unknown, so it cannot be cancelled or rescheduled.";
         diagnosis.advice = Some(resolve_advice(id));
     }
-    Ok(wire::MessageDiagnosis {
-        message: id.to_string(),
+    Ok(api::MessageDiagnosis {
+        message: id,
         lane: format!("{}/{}", entry.tenant, entry.destination),
-        shard: shard.0,
-        state: entry.state.as_str().to_owned(),
-        reason: diagnosis.reason.map(|reason| reason.as_str().to_owned()),
+        shard,
+        state: entry.state,
+        reason: diagnosis.reason,
         explanation: diagnosis.explanation,
         advice: diagnosis.advice,
     })
@@ -52,7 +52,7 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
 async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Result<Diagnosis, ApiError> {
     let entry = &detail.summary.entry;
     if entry.state == MessageState::Scheduled && entry.due_at > deps.env.now() {
-        let explanation = format!("The message is not due until {}.", wire::rfc3339(entry.due_at));
+        let explanation = format!("The message is not due until {}.", entry.due_at);
         let advice = Some(format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
@@ -211,7 +211,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             format!("The host probes the destination and resumes delivery when it recovers. {show_lane}"),
         ),
         BlockReason::RetryBackoff => (
-            format!("The last attempt failed. The next attempt is at {}.", wire::rfc3339(entry.eligible_at)),
+            format!("The last attempt failed. The next attempt is at {}.", entry.eligible_at),
             format!("To retry now: forebay message reschedule {} --in 0s", entry.id),
         ),
         BlockReason::Throttled => {

@@ -2,20 +2,21 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api::{self as api, PREVIEW_EVENTS_MAX};
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_store::RowId;
-use forebay_supervisor::{PREVIEW_EVENTS_MAX, PreviewBaseline};
+use forebay_supervisor::PreviewBaseline;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::packs::{PACK_TIMEOUT, ROLLOUT_ERRORS};
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
 use crate::operation::{Operation, post};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -47,17 +48,13 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn preview_generation(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::PreviewRequest>,
-) -> Reply<wire::Preview> {
-    let (number, against) = (GenerationNumber(request.generation), parse_baseline(&request.against)?);
+    JsonBody(request): JsonBody<api::PreviewRequest>,
+) -> Reply<api::Preview> {
+    let (number, against) = (request.generation, parse_baseline(&request.against)?);
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     Ok(Json(
-        supervisor
-            .previewer()
-            .preview_generation(&pack, number, against, check_last(request.last)?, &permit)
-            .await?
-            .into(),
+        supervisor.previewer().preview_generation(&pack, number, against, check_last(request.last)?, &permit).await?,
     ))
 }
 
@@ -78,31 +75,29 @@ async fn preview_file(
     State(deps): Deps,
     Query(options): Query<PreviewOptions>,
     upload: PackUpload,
-) -> Reply<wire::Preview> {
+) -> Reply<api::Preview> {
     let against = parse_baseline(options.against.as_deref().unwrap_or("active"))?;
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     let file = upload.read(&deps, &permit).await?;
-    Ok(Json(supervisor.previewer().preview_file(file, against, options.last.0, &permit).await?.into()))
+    Ok(Json(supervisor.previewer().preview_file(file, against, options.last.0, &permit).await?))
 }
 
-async fn verify(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::Verification> {
+async fn verify(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Verification> {
     match deps.services()?.supervisor.verifier().verify_event(id).await? {
-        Some(verification) => Ok(Json(verification.into())),
+        Some(verification) => Ok(Json(verification)),
         None => Err(deps.not_found(RowId::Event(id))),
     }
 }
 
-async fn verify_last(State(deps): Deps, JsonBody(request): JsonBody<wire::VerifyRequest>) -> Reply<wire::Verification> {
-    let pack = request.pack.as_deref().map(str::parse::<PackName>).transpose();
-    let pack = pack.map_err(|error| ApiError::Invalid(format!("`pack`: {error}")))?;
+async fn verify_last(State(deps): Deps, JsonBody(request): JsonBody<api::VerifyRequest>) -> Reply<api::Verification> {
     let supervisor = &deps.services()?.supervisor;
-    if let Some(pack) = &pack {
+    if let Some(pack) = &request.pack {
         deps.check_installed(pack).await?;
     }
     // A bulk verification is as expensive as a preview, so they share the same permit.
     let permit = supervisor.rollouts().try_acquire_upload()?;
-    Ok(Json(supervisor.verifier().verify_last(pack, check_last(request.last)?, &permit).await?.into()))
+    Ok(Json(supervisor.verifier().verify_last(request.pack, check_last(request.last)?, &permit).await?))
 }
 
 /// Checks the number of events to preview or verify.

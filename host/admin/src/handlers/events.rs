@@ -3,12 +3,13 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use forebay_api as api;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_inbound::claim::ManualClaimResult;
-use forebay_store::{EventDetail, EventFilter, RowId, WorkItemDetail};
+use forebay_store::{EventDetail, EventFilter, RowId};
 use forebay_supervisor::Recording;
 use http::StatusCode;
 use serde::Deserialize;
@@ -16,10 +17,10 @@ use utoipa::IntoParams;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Content, Operation, get, post};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -70,13 +71,13 @@ async fn list(
     Query(Filter { tenant, pack, route, event_type, key, state, failure }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<EventId>>,
-) -> Result<Paged<wire::EventSummary>, ApiError> {
+) -> Result<Paged<api::EventSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let filter = EventFilter { tenant, pack, route, since, until, event_type, key, state, failure };
     Ok(Paged(deps.store.list_events(&filter, page.into()).await?.into()))
 }
 
-async fn show(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::EventDetail> {
+async fn show(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::EventDetail> {
     Ok(Json(find(&deps, id).await?.into()))
 }
 
@@ -88,7 +89,7 @@ async fn find(deps: &AdminDeps, id: EventId) -> Result<EventDetail, ApiError> {
 #[into_params(parameter_in = Query)]
 struct FixtureOptions {
     /// The run to export. Defaults to the latest that is not a timer.
-    work_item: Option<WorkItemId>,
+    run: Option<WorkItemId>,
 }
 
 async fn export_fixture(
@@ -99,16 +100,15 @@ async fn export_fixture(
     let services = deps.services()?;
     let detail = find(&deps, id).await?;
     let no_run = || ApiError::NotFound { resource: format!("such a run of event {id}") };
-    let is_wanted = |item: &&WorkItemDetail| {
-        options.work_item.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id)
-    };
+    let is_wanted =
+        |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
-    Ok(Json(wire::fixture::Scenario::from(recording.ok_or_else(no_run)?)).into_response())
+    Ok(Json(api::fixture::Scenario::from(recording.ok_or_else(no_run)?)).into_response())
 }
 
-async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::WorkItem> {
+async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {
     let target = unfinished_work_item(&deps, id).await?;
     if target.state == WorkState::Blocked {
         return Err(not_claimable(&target));
@@ -116,7 +116,7 @@ async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::Wor
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
     let item = reload_work_item(&deps, &target).await?;
     match result {
-        Some(ManualClaimResult::Claimed) => Ok(Json(item.into())),
+        Some(ManualClaimResult::Claimed) => Ok(Json(item)),
         Some(ManualClaimResult::NotClaimable) => Err(not_claimable(&item)),
         Some(ManualClaimResult::Denied(reason)) => Err(ApiError::ClaimUnavailable(format!(
             "the claim limiter of pack `{}` denied the claim ({reason})",
@@ -131,26 +131,26 @@ async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<wire::Wor
 }
 
 /// Returns the Event's latest WorkItem, or an error if it is missing or terminal.
-async fn unfinished_work_item(deps: &AdminDeps, id: EventId) -> Result<WorkItemDetail, ApiError> {
+async fn unfinished_work_item(deps: &AdminDeps, id: EventId) -> Result<api::Run, ApiError> {
     let Some(last) = find(deps, id).await?.work_items.pop() else {
         return Err(ApiError::NotFound { resource: format!("run of event {id} (see `forebay doctor`)") });
     };
     if last.state.is_terminal() { Err(not_claimable(&last)) } else { Ok(last) }
 }
 
-async fn reload_work_item(deps: &AdminDeps, item: &WorkItemDetail) -> Result<WorkItemDetail, ApiError> {
+async fn reload_work_item(deps: &AdminDeps, item: &api::Run) -> Result<api::Run, ApiError> {
     let current = deps.store.work_item(item.id).await?;
     current.ok_or_else(|| deps.not_found(RowId::WorkItem(item.id)))
 }
 
-fn not_claimable(item: &WorkItemDetail) -> ApiError {
+fn not_claimable(item: &api::Run) -> ApiError {
     let reason = match item.state {
         WorkState::Blocked => "an earlier run blocks its lane".to_owned(),
         WorkState::Delayed => {
-            format!("its last attempt failed and will be retried at {}", wire::rfc3339(item.run_after))
+            format!("its last attempt failed and will be retried at {}", item.run_after)
         }
         WorkState::Processing => match item.lease_until {
-            Some(until) => format!("it is already running, with a lease until {}", wire::rfc3339(until)),
+            Some(until) => format!("it is already running, with a lease until {until}"),
             None => "it is already running".to_owned(),
         },
         WorkState::Waiting => "it is waiting for a step; see `forebay event show`".to_owned(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
+use forebay_api as api;
 use forebay_store::Stats;
 use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -15,7 +16,6 @@ use crate::checks::{Checks, Disclosure};
 use crate::extract::Deps;
 use crate::operation::{Content, JsonContent, Operation, get};
 use crate::scope::{Caller, Role, Scope};
-use crate::wire;
 
 /// Timeout for the store queries that these endpoints make.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,8 +47,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .public()
             .summary("Checks whether the host is ready to accept and process webhooks")
             .description("The findings require a token that may read all tenants.")
-            .response(StatusCode::OK, wire::Readiness::content())
-            .response(StatusCode::SERVICE_UNAVAILABLE, wire::Readiness::content()),
+            .response(StatusCode::OK, api::Readiness::content())
+            .response(StatusCode::SERVICE_UNAVAILABLE, api::Readiness::content()),
         get("/metrics", "metrics", metrics)
             .requires(Role::Read, Scope::Host)
             .summary("Returns the host's metrics in the Prometheus text format")
@@ -57,8 +57,8 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 /// Liveness probe. Always succeeds.
-async fn healthz() -> Json<wire::Health> {
-    Json(wire::Health { healthy: true })
+async fn healthz() -> Json<api::Health> {
+    Json(api::Health { healthy: true })
 }
 
 /// Readiness probe. Succeeds if the host is accepting and processing webhooks.

@@ -2,20 +2,20 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api::{self as api, GateStatus, LaneView};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_delivery::timeline::LaneView;
-use forebay_store::{GateChange, GateOrigin, GateRow};
+use forebay_store::{GateChange, GateOrigin, ShardId};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::{error_codes as codes, wire};
 
 /// Circuit state of a healthy lane.
 const CIRCUIT_CLOSED: &str = "closed";
@@ -45,34 +45,35 @@ struct Filter {
     degraded: bool,
 }
 
-async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -> Reply<wire::Lanes> {
+async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -> Reply<api::Lanes> {
     let Filter { tenant, destination, degraded: degraded_only } = filter;
     let snapshots = match deps.services() {
         Ok(services) => services.timeline.inspect().await,
         Err(_) => Vec::new(),
     };
-    let local_shards: Vec<u16> = snapshots.iter().map(|(shard, _)| shard.shard.0).collect();
-    let remote_shards = (0..deps.store.shard_count()).filter(|shard| !local_shards.contains(shard)).collect();
+    let local_shards: Vec<_> = snapshots.iter().map(|(view, _)| view.shard).collect();
+    let remote_shards =
+        (0..deps.store.shard_count()).map(ShardId).filter(|shard| !local_shards.contains(shard)).collect();
     let matches_filter = |lane_tenant: &TenantName, lane_destination: &DestinationName| {
         tenant.as_ref().is_none_or(|tenant| tenant == lane_tenant)
             && destination.as_ref().is_none_or(|destination| destination == lane_destination)
     };
     let lanes = snapshots.into_iter().flat_map(|(_, lanes)| lanes);
-    let lanes = lanes.filter(|lane| matches_filter(&lane.name.tenant, &lane.name.destination));
+    let lanes = lanes.filter(|lane| matches_filter(&lane.tenant, &lane.destination));
     let mut lanes: Vec<_> = lanes.filter(|lane| !degraded_only || is_degraded(lane)).collect();
-    lanes.sort_by(|a, b| a.name.cmp(&b.name));
-    let has_more = lanes.len() > wire::LANES_LISTED_MAX;
-    lanes.truncate(wire::LANES_LISTED_MAX);
-    let items = lanes.into_iter().map(wire::Lane::from).collect();
+    lanes.sort_by(|a, b| (&a.tenant, &a.destination, &a.lane).cmp(&(&b.tenant, &b.destination, &b.lane)));
+    let has_more = lanes.len() > api::LANES_LISTED_MAX;
+    lanes.truncate(api::LANES_LISTED_MAX);
     let gates = deps.store.gates().await?.into_iter().filter(|gate| {
         destination.as_ref().is_none_or(|destination| *destination == gate.destination)
             && tenant.as_ref().is_none_or(|tenant| {
                 gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
             })
     });
-    let redact = |gate: GateRow| GateRow { reason: gate.reason.filter(|_| caller.manages(&gate.destination)), ..gate };
-    let gates = gates.map(redact).map(wire::GateStatus::from).collect();
-    Ok(Json(wire::Lanes { items, has_more, gates, remote_shards }))
+    let redact =
+        |gate: GateStatus| GateStatus { reason: gate.reason.filter(|_| caller.manages(&gate.destination)), ..gate };
+    let gates = gates.map(redact).collect();
+    Ok(Json(api::Lanes { items: lanes, has_more, gates, remote_shards }))
 }
 
 /// Returns `true` if the lane's gate is not open, its circuit is not closed, or it is throttled.
@@ -83,19 +84,16 @@ fn is_degraded(lane: &LaneView) -> bool {
 async fn set_gate(
     State(deps): Deps,
     caller: Caller,
-    JsonBody(mut request): JsonBody<wire::SetGate>,
-) -> Reply<wire::SetGate> {
-    let destination: DestinationName = parse("destination", &request.destination)?;
-    let tenant: Option<TenantName> = request.tenant.as_deref().map(|text| parse("tenant", text)).transpose()?;
-    let tenant = caller.resolve_tenant(tenant)?;
-    request.tenant = tenant.as_ref().map(TenantName::to_string);
+    JsonBody(mut request): JsonBody<api::SetGate>,
+) -> Reply<api::SetGate> {
+    request.tenant = caller.resolve_tenant(request.tenant)?;
+    let (destination, tenant) = (request.destination.clone(), request.tenant.clone());
     caller.resolve_tenant(destination.owner())?;
     if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
         // Every host reads all gates, so a tenant must not be able to invent any number of them.
         deps.check_installed(&pack).await?;
     }
-    let gate = Gate::ALL.into_iter().find(|gate| gate.as_str() == request.gate);
-    let gate = gate.ok_or_else(|| ApiError::Invalid("`gate` must be one of open, paused, closed".to_owned()))?;
+    let gate = request.gate;
     check_target(&deps, &destination, tenant.as_ref(), gate).await?;
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
@@ -117,7 +115,7 @@ async fn check_target(
     let Ok(services) = deps.services() else { return Ok(()) };
     let has_pending = async || {
         let pending = deps.store.count_pending(destination).await?;
-        Ok::<bool, ApiError>(pending.messages > 0 || pending.truncated)
+        Ok::<bool, ApiError>(pending.messages > 0 || pending.has_more)
     };
     let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending().await? {
         format!("destination `{destination}`")
@@ -127,17 +125,9 @@ async fn check_target(
         return Ok(());
     };
     let matches_target =
-        |row: &GateRow| row.destination == *destination && (tenant.is_none() || row.tenant.as_ref() == tenant);
+        |row: &GateStatus| row.destination == *destination && (tenant.is_none() || row.tenant.as_ref() == tenant);
     if gate == Gate::Open && deps.store.gates().await?.iter().any(matches_target) {
         return Ok(());
     }
     Err(ApiError::NotFound { resource: missing_resource })
-}
-
-fn parse<T>(name: &str, text: &str) -> Result<T, ApiError>
-where
-    T: std::str::FromStr,
-    T::Err: std::fmt::Display,
-{
-    text.parse().map_err(|error: T::Err| ApiError::Invalid(format!("`{name}`: {error}")))
 }

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
-    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, Resolution, ResolveOutcome, RowId,
+    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, ResolveOutcome, RowId,
 };
 use futures_util::future::try_join_all;
 use serde::Deserialize;
@@ -19,10 +20,10 @@ use super::diagnosis::diagnose;
 use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Class, Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::{error_codes as codes, wire};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
@@ -102,7 +103,7 @@ async fn list(
     Query(Filter { tenant, destination, event_id, event_type, key, state, failure }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<MessageId>>,
-) -> Result<Paged<wire::MessageSummary>, ApiError> {
+) -> Result<Paged<api::MessageSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let failure = failure.map(|text| text.parse()).transpose();
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
@@ -110,15 +111,15 @@ async fn list(
     Ok(Paged(deps.store.list_messages(&filter, page.into()).await?.into()))
 }
 
-async fn why(State(deps): Deps, Path(id): Path<MessageId>) -> Reply<wire::MessageDiagnosis> {
+async fn why(State(deps): Deps, Path(id): Path<MessageId>) -> Reply<api::MessageDiagnosis> {
     Ok(Json(diagnose(&deps, &find(&deps, id).await?).await?))
 }
 
-async fn show(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+async fn show(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     detail(&deps, &caller, id).await
 }
 
-async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
     detail(&deps, &caller, id).await
@@ -128,7 +129,7 @@ async fn cancel_batch(
     State(deps): Deps,
     caller: Caller,
     JsonBody(ids): JsonBody<Ids<MessageId>>,
-) -> Reply<wire::BatchResult> {
+) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     // Concurrent requests share a commit.
     let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.cancel(*id, deps.env.now()))).await?;
@@ -147,11 +148,11 @@ async fn reschedule(
     State(deps): Deps,
     caller: Caller,
     Path(id): Path<MessageId>,
-    JsonBody(request): JsonBody<wire::Reschedule>,
-) -> Reply<wire::MessageDetail> {
+    JsonBody(request): JsonBody<api::Reschedule>,
+) -> Reply<api::MessageDetail> {
     let now = deps.env.now();
-    let wire::Reschedule { due_at, delay_ms } = request;
-    let due = parse_due(due_at.as_deref(), delay_ms, now).map_err(ApiError::Unprocessable)?;
+    let api::Reschedule { due_at, delay_ms } = request;
+    let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
     let result = match due.ok_or_else(|| ApiError::Unprocessable(ONE_DUE_TIME.to_owned()))? {
         Due::At(due_at) => deps.store.reschedule(id, due_at).await?,
         Due::After(delay) => deps.store.delay(id, delay, now).await?,
@@ -164,7 +165,7 @@ async fn reschedule(
     detail(&deps, &caller, id).await
 }
 
-async fn redrive(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<wire::MessageDetail> {
+async fn redrive(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     let results = deps.store.redrive(vec![id], deps.env.now()).await?;
     check_redrive(&deps, id, results.first().copied().unwrap_or(RedriveOutcome::NotFound))?;
     detail(&deps, &caller, id).await
@@ -174,7 +175,7 @@ async fn redrive_batch(
     State(deps): Deps,
     caller: Caller,
     JsonBody(ids): JsonBody<Ids<MessageId>>,
-) -> Reply<wire::BatchResult> {
+) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
@@ -184,7 +185,7 @@ fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Re
     match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
         RedriveOutcome::NotDead(state) => Err(ApiError::NotDead(state)),
-        RedriveOutcome::Expired(at) => Err(ApiError::Expired(wire::rfc3339(at))),
+        RedriveOutcome::Expired(at) => Err(ApiError::Expired(at)),
         RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
     }
 }
@@ -193,12 +194,9 @@ async fn resolve(
     State(deps): Deps,
     caller: Caller,
     Path(id): Path<MessageId>,
-    JsonBody(request): JsonBody<wire::Resolve>,
-) -> Reply<wire::MessageDetail> {
-    let resolution = Resolution::ALL.into_iter().find(|resolution| resolution.as_str() == request.resolution);
-    let resolution =
-        resolution.ok_or_else(|| ApiError::Invalid("`as` must be one of retry, published, dead".to_owned()))?;
-    match deps.store.resolve(id, resolution, deps.env.now()).await? {
+    JsonBody(request): JsonBody<api::Resolve>,
+) -> Reply<api::MessageDetail> {
+    match deps.store.resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
         ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
@@ -214,20 +212,22 @@ pub(super) enum Due {
 }
 
 /// Validates the fields `due_at` and `delay_ms`. Returns `None` if neither is set.
-pub(super) fn parse_due(due_at: Option<&str>, delay_ms: Option<u64>, now: Timestamp) -> Result<Option<Due>, String> {
+pub(super) fn parse_due(
+    due_at: Option<Timestamp>,
+    delay_ms: Option<u64>,
+    now: Timestamp,
+) -> Result<Option<Due>, String> {
     match (due_at, delay_ms.map(Duration::from_millis)) {
         (Some(_), Some(_)) => Err(ONE_DUE_TIME.to_owned()),
-        (Some(text), None) => Ok(Some(Due::At(parse_time("due_at", text, now)?))),
+        (Some(time), None) => Ok(Some(Due::At(check_time(time, now)?))),
         (None, Some(delay)) if delay > DELAY_MAX => Err(TOO_FAR.to_owned()),
         (None, delay) => Ok(delay.map(Due::After)),
     }
 }
 
-/// Parses the time in `field`. It has the same range as in guest output.
-pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Timestamp, String> {
-    let time: jiff::Timestamp =
-        text.parse().map_err(|_| format!("`{field}` must be an RFC 3339 time, like 2030-01-31T08:00:00Z"))?;
-    match Timestamp::from_millis(time.as_millisecond()) {
+/// Checks that a time is within the range that guest output may use.
+pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, String> {
+    match time {
         time if time.as_millis() < 0 => Err("the time must not be before 1970".to_owned()),
         time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
         time => Ok(time),
@@ -237,10 +237,10 @@ pub(super) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Time
 /// Returns a message as the caller may see it.
 ///
 /// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
-async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Reply<wire::MessageDetail> {
+async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Reply<api::MessageDetail> {
     let message = find(deps, id).await?;
     let is_hidden = !caller.manages(&message.summary.entry.destination);
-    let mut detail = wire::MessageDetail::from(message);
+    let mut detail = api::MessageDetail::from(message);
     if is_hidden {
         detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());
     }

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
-use forebay_store::{DrainTarget, PEEK_ROWS_MAX, PeekRequest};
+use forebay_store::{ClaimStatus, DrainTarget, GenerationStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem};
+use forebay_supervisor::InstalledPack;
+use forebay_wasm::parse_manifest;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -16,7 +19,6 @@ use crate::error_codes::{self as codes, Code};
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Role, Scope};
-use crate::wire;
 
 /// Timeout for requests that upload, compile, run or drain packs.
 pub(super) const PACK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -65,9 +67,9 @@ struct Filter {
     pack: Option<PackName>,
 }
 
-async fn list(State(deps): Deps, Query(Filter { pack }): Query<Filter>) -> Reply<wire::Packs> {
+async fn list(State(deps): Deps, Query(Filter { pack }): Query<Filter>) -> Reply<api::Packs> {
     let generations = deps.store.list_generations(pack.as_ref()).await?;
-    Ok(Json(wire::Packs { items: generations.into_iter().map(wire::Generation::from).collect() }))
+    Ok(Json(api::Packs { items: generations.into_iter().map(describe).collect() }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -82,60 +84,52 @@ async fn install(
     State(deps): Deps,
     Query(InstallOptions { activate }): Query<InstallOptions>,
     upload: PackUpload,
-) -> Reply<wire::InstallResponse> {
+) -> Reply<api::InstallResponse> {
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     let file = upload.read(&deps, &permit).await?;
-    let installation = supervisor.rollouts().install(file, &permit).await?;
+    let InstalledPack { pack, installed } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
-    let switch = match activate {
-        true => Some(supervisor.rollouts().activate(&installation.pack, installation.installed.number, None).await?),
+    let activation = match activate {
+        true => Some(supervisor.rollouts().activate(&pack, installed.number, None).await?),
         false => None,
     };
-    Ok(Json(wire::InstallResponse::new(installation, switch)))
+    Ok(Json(api::InstallResponse { pack, generation: installed.number, new: installed.is_new, activation }))
 }
 
 async fn activate(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::Activate>,
-) -> Reply<wire::Activation> {
-    let switch =
-        deps.services()?.supervisor.rollouts().activate(&pack, GenerationNumber(request.generation), None).await?;
-    Ok(Json(switch.into()))
+    JsonBody(request): JsonBody<api::Activate>,
+) -> Reply<api::Activation> {
+    Ok(Json(deps.services()?.supervisor.rollouts().activate(&pack, request.generation, None).await?))
 }
 
 async fn rollback(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::Rollback>,
-) -> Reply<wire::Activation> {
-    Ok(Json(deps.services()?.supervisor.rollouts().rollback(&pack, request.to.map(GenerationNumber)).await?.into()))
+    JsonBody(request): JsonBody<api::Rollback>,
+) -> Reply<api::Activation> {
+    Ok(Json(deps.services()?.supervisor.rollouts().rollback(&pack, request.to).await?))
 }
 
-async fn deactivate(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<wire::Activation> {
-    Ok(Json(deps.services()?.supervisor.rollouts().deactivate(&pack).await?.into()))
+async fn deactivate(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Activation> {
+    Ok(Json(deps.services()?.supervisor.rollouts().deactivate(&pack).await?))
 }
 
 async fn drain(
     State(deps): Deps,
     Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<wire::Drain>,
-) -> Reply<wire::DrainOutcome> {
+    JsonBody(request): JsonBody<api::Drain>,
+) -> Reply<api::DrainOutcome> {
     let target = match (request.to, request.dead_letter) {
-        (Some(to), false) => DrainTarget::Generation(GenerationNumber(to)),
+        (Some(to), false) => DrainTarget::Generation(to),
         (None, true) => DrainTarget::DeadLetter,
         (Some(_), true) | (None, false) => {
             return Err(ApiError::Unprocessable("specify exactly one of `to` and `dead_letter`".to_owned()));
         }
     };
-    let result = deps
-        .services()?
-        .supervisor
-        .rollouts()
-        .drain_generation(&pack, GenerationNumber(request.generation), target)
-        .await?;
-    Ok(Json(result.into()))
+    Ok(Json(deps.services()?.supervisor.rollouts().drain_generation(&pack, request.generation, target).await?))
 }
 
 type QueueLimit = Count<20, PEEK_ROWS_MAX>;
@@ -149,10 +143,61 @@ struct PeekOptions {
     limit: QueueLimit,
 }
 
-async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Query<PeekOptions>) -> Reply<wire::Queue> {
+async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Query<PeekOptions>) -> Reply<api::Queue> {
     deps.check_installed(&pack).await?;
     let loaded = deps.services().map(|services| services.supervisor.loaded_generations(&pack)).unwrap_or_default();
     let work_types = SERVED_WORK_TYPES.to_vec();
     let request = PeekRequest { pack, work_types, rows_max: options.limit.0, now: deps.env.now() };
-    Ok(Json(wire::Queue::new(deps.store.peek(&request).await?, &loaded)))
+    let queue = deps.store.peek(&request).await?;
+    let items = queue.next.into_iter().map(|item| queued_run(item, &loaded)).collect();
+    Ok(Json(api::Queue { items, blocked: queue.blocked }))
+}
+
+/// Describes a queued item. `loaded` lists the generations that this host can execute.
+fn queued_run(item: PeekedItem, loaded: &[GenerationNumber]) -> api::QueuedRun {
+    api::QueuedRun {
+        explanation: explain(&item, loaded.contains(&item.generation)),
+        id: item.id,
+        event_id: item.event_id,
+        tenant: item.tenant,
+        generation: item.generation,
+        work_type: item.work_type,
+        queue_class: item.queue_class,
+        attempt: item.attempt,
+        failures: item.failures,
+        status: item.status.as_str().to_owned(),
+        at: item.status.timestamp(),
+    }
+}
+
+fn explain(item: &PeekedItem, is_loaded: bool) -> String {
+    let claimable = match item.status {
+        ClaimStatus::Leased { .. } => return "claimed and leased by a host".to_owned(),
+        ClaimStatus::Delayed { .. } => return "last run failed; waiting to retry".to_owned(),
+        ClaimStatus::Stale { .. } => "lease expired",
+        ClaimStatus::Due { .. } => "retry delay elapsed",
+        ClaimStatus::Ready => "ready",
+    };
+    if is_loaded {
+        format!("{claimable}; waiting for a free executor")
+    } else {
+        format!("{claimable}, but this host has not loaded generation {}: another host must claim it", item.generation)
+    }
+}
+
+fn describe(status: GenerationStatus) -> api::Generation {
+    let stage = status.stage();
+    let GenerationStatus { generation, unfinished, actions } = status;
+    let actions = (actions > 0).then(|| ("action".to_owned(), actions));
+    api::Generation {
+        pack: generation.pack,
+        generation: generation.number,
+        stage,
+        version: parse_manifest(&generation.manifest).ok().map(|manifest| manifest.version),
+        sha256: api::hex(generation.digest),
+        component_bytes: generation.component_bytes,
+        installed_at: generation.installed_at,
+        activated_at: generation.activated_at,
+        unfinished: unfinished.into_iter().map(|(state, count)| (state.to_string(), count)).chain(actions).collect(),
+    }
 }

@@ -2,14 +2,15 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::{RouteName, TenantName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::error_codes as codes;
 use crate::extract::{Deps, Limit, Query, Reply};
 use crate::operation::{Operation, get};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -31,12 +32,12 @@ struct Owner {
     tenant: TenantName,
 }
 
-async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<wire::Routes> {
+async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Routes> {
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     let intake = &services.intake;
     let items = intake.table.list(&tenant).iter().map(|entry| intake.describe(entry)).collect();
-    Ok(Json(wire::Routes { items, public_url: intake.public_url.clone() }))
+    Ok(Json(api::Routes { items, public_url: intake.public_url.clone() }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -52,10 +53,10 @@ struct RejectionFilter {
     limit: Limit,
 }
 
-async fn list_rejections(State(deps): Deps, Query(filter): Query<RejectionFilter>) -> Reply<wire::Rejections> {
+async fn list_rejections(State(deps): Deps, Query(filter): Query<RejectionFilter>) -> Reply<api::Rejections> {
     if let Ok(services) = deps.services() {
         deps.rejections.forget_erased(services.resources().tenants());
     }
-    let entries = deps.rejections.list(filter.tenant.as_ref(), filter.route.as_ref(), filter.limit.0 as usize);
-    Ok(Json(wire::Rejections { items: entries.into_iter().map(Into::into).collect() }))
+    let items = deps.rejections.list(filter.tenant.as_ref(), filter.route.as_ref(), filter.limit.0 as usize);
+    Ok(Json(api::Rejections { items }))
 }

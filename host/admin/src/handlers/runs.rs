@@ -2,19 +2,20 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_store::{Replay, ReplayOutcome, RowId, WorkItemDetail};
+use forebay_store::{Replay, ReplayOutcome, RowId};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -37,26 +38,26 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids", "generation", "from_start"])
             .summary("Replays a batch of runs in the given order, each at most once")
-            .description("For source order, sort the events of a search by `position` and send their `work_item_ids`."),
+            .description("For source order, sort the events of a search by `position` and send their `run_ids`."),
     ]
 }
 
-async fn show(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<wire::WorkItem> {
-    Ok(Json(find(&deps, id).await?.into()))
+async fn show(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
+    Ok(Json(find(&deps, id).await?))
 }
 
-async fn journal(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<wire::Journal> {
+async fn journal(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Journal> {
     find(&deps, id).await?;
     Ok(Json(deps.store.journal(id).await?.into()))
 }
 
-async fn skip(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<wire::WorkItem> {
+async fn skip(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
     let skipped = deps.store.skip_dead(id).await?;
     let item = find(&deps, id).await?;
     if !skipped {
         return Err(ApiError::NotSkippable(item.state));
     }
-    Ok(Json(item.into()))
+    Ok(Json(item))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -80,13 +81,13 @@ async fn replay(
     caller: Caller,
     Path(id): Path<WorkItemId>,
     Query(options): Query<ReplayOptions>,
-) -> Reply<wire::Replay> {
+) -> Reply<api::Replay> {
     options.check(&caller)?;
     let ReplayOptions { generation, from_start } = options;
     let outcome = submit_replays(&deps, &[id], generation, from_start).await?.pop().unwrap_or(ReplayOutcome::NotFound);
     let child = check_replay(&deps, id, generation, outcome)?;
     let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(child);
-    Ok(Json(wire::Replay { already_replayed, work_item: find(&deps, child).await?.into() }))
+    Ok(Json(api::Replay { already_replayed, run: find(&deps, child).await? }))
 }
 
 async fn replay_batch(
@@ -94,7 +95,7 @@ async fn replay_batch(
     caller: Caller,
     Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
-) -> Reply<wire::BatchResult> {
+) -> Reply<api::BatchResult> {
     options.check(&caller)?;
     let ReplayOptions { generation, from_start } = options;
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
@@ -136,7 +137,7 @@ fn check_replay(
     match outcome {
         ReplayOutcome::Replayed(child) | ReplayOutcome::AlreadyReplayed(child) => Ok(child),
         ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
-        ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(wire::rfc3339(at))),
+        ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
         ReplayOutcome::NoGeneration => {
             Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
         }
@@ -144,6 +145,6 @@ fn check_replay(
     }
 }
 
-async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<WorkItemDetail, ApiError> {
+async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
     deps.store.work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }

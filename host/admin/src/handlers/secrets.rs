@@ -2,15 +2,16 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::{SecretName, TenantName};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
 use crate::operation::{Content, JsonContent, Operation, delete, get, put};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -33,22 +34,22 @@ async fn list(
     State(deps): Deps,
     Path(tenant): Path<TenantName>,
     Query(page): Query<Page<String>>,
-) -> Result<Paged<wire::StoredSecret>, ApiError> {
+) -> Result<Paged<api::StoredSecret>, ApiError> {
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     let mut secrets = services.tenants().secrets(&tenant);
     secrets.retain(|secret| Some(&secret.name) > page.after.as_ref());
     let next = page.cut(&mut secrets, |secret| secret.name.clone());
-    Ok(Paged(wire::List { items: secrets.into_iter().map(Into::into).collect(), next }))
+    Ok(Paged(api::List { items: secrets, next }))
 }
 
-/// A [`wire::SecretValues`] that the handler parses by itself, because serde's message could quote the secret.
+/// A [`api::SecretValues`] that the handler parses by itself, because serde's message could quote the secret.
 #[derive(Deserialize)]
 struct Unparsed(Value);
 
 impl JsonContent for Unparsed {
     fn content() -> Content {
-        wire::SecretValues::content()
+        api::SecretValues::content()
     }
 }
 
@@ -57,24 +58,24 @@ async fn set(
     Path(tenant): Path<TenantName>,
     Path(name): Path<Name, 1>,
     JsonBody(Unparsed(body)): JsonBody<Unparsed>,
-) -> Reply<wire::StoredSecret> {
+) -> Reply<api::StoredSecret> {
     let name: SecretName = name.parse()?;
-    let wire::SecretValues { values } = serde_json::from_value(body)
+    let api::SecretValues { values } = serde_json::from_value(body)
         .map_err(|_| ApiError::invalid(r#"malformed request body: expected {"values": ["…"]}"#))?;
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     services.tenants().set_secret(&tenant, &name, &values).await?;
-    Ok(Json(services.tenants().secret(&tenant, &name)?.into()))
+    Ok(Json(services.tenants().secret(&tenant, &name)?))
 }
 
 async fn remove(
     State(deps): Deps,
     Path(tenant): Path<TenantName>,
     Path(name): Path<Name, 1>,
-) -> Reply<wire::StoredSecret> {
+) -> Reply<api::StoredSecret> {
     let name: SecretName = name.parse()?;
     let services = deps.synced_services().await?;
     let status = services.tenants().secret(&tenant, &name)?;
     services.tenants().remove_secret(&tenant, &name).await?;
-    Ok(Json(status.into()))
+    Ok(Json(status))
 }

@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use forebay_api as api;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
@@ -30,14 +31,14 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use utoipa::IntoParams;
 
-use super::messages::{Due, parse_due, parse_time};
+use super::messages::{Due, check_time, parse_due};
 use crate::access::reauthenticate;
 use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, Query};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::{error_codes as codes, wire};
 
 /// Larger requests are parsed on the blocking pool, so that they do not stall other connections.
 const INLINE_BYTES_MAX: usize = 256 * 1_024;
@@ -60,8 +61,8 @@ pub(super) fn operations() -> Vec<Operation> {
                  retry with the same idempotency keys. A key is remembered for as long as one of its messages is \
                  retained.",
             )
-            .body(wire::SendBody::content())
-            .response(StatusCode::ACCEPTED, wire::SendResponse::content())
+            .body(api::SendBody::content())
+            .response(StatusCode::ACCEPTED, api::SendResponse::content())
             .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
             .errors(&[codes::TENANT_BUSY, codes::BACKLOG_FULL]),
     ]
@@ -97,7 +98,7 @@ async fn accept(
     tenant: TenantName,
     headers: &HeaderMap,
     body: Body,
-) -> Result<wire::SendResponse, ApiError> {
+) -> Result<api::SendResponse, ApiError> {
     // Other APIs take the key from this header. Ignoring it would turn each retry into a second message.
     if headers.contains_key("idempotency-key") {
         return Err(ApiError::Invalid(
@@ -156,9 +157,9 @@ fn start_span(request: &mut SendRequest, headers: &HeaderMap, elapsed: Duration)
     span
 }
 
-fn to_response(outcome: SendOutcome) -> Result<wire::SendResponse, ApiError> {
+fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {
     match outcome {
-        SendOutcome::Accepted(items) => Ok(wire::SendResponse { items: items.into_iter().map(Into::into).collect() }),
+        SendOutcome::Accepted(items) => Ok(api::SendResponse { items }),
         SendOutcome::KeyConflict { index } => Err(ApiError::IdempotencyConflict(index)),
         SendOutcome::BacklogFull => Err(ApiError::BacklogFull),
     }
@@ -174,7 +175,7 @@ struct Sender {
 
 impl Sender {
     fn parse(self, json: Vec<u8>) -> Result<SendRequest, ApiError> {
-        let messages = wire::SendBody::parse(&json)
+        let messages = api::SendBody::parse(&json)
             .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
         drop(json);
         let mut items = Vec::with_capacity(messages.len());
@@ -185,24 +186,22 @@ impl Sender {
         Ok(SendRequest { tenant: self.tenant, items, backlog_max: None, now: self.now })
     }
 
-    fn destinations(&self, index: usize, message: &wire::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
+    fn destinations(&self, index: usize, message: &api::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
         let resources = self.services.resources();
-        let message_type = message.event_type.as_deref().map(str::parse::<MessageType>).transpose();
-        let name = match (&message.destination, message_type.map_err(|error| invalid(index, error))?) {
+        let name = match (&message.destination, &message.event_type) {
             (Some(name), _) => name,
-            (None, Some(message_type)) => return Ok(resources.subscribers(&self.tenant, &message_type)),
+            (None, Some(message_type)) => return Ok(resources.subscribers(&self.tenant, message_type)),
             (None, None) => return Err(invalid(index, "specify `destination` or `type`")),
         };
-        let name: DestinationName = name.parse().map_err(|error| invalid(index, error))?;
-        let exists = self.services.destinations.is_configured(&name) || resources.has_destination(&name);
+        let exists = self.services.destinations.is_configured(name) || resources.has_destination(name);
         if !exists || !name.is_usable_by(&self.tenant) {
             return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
         }
-        Ok(vec![name])
+        Ok(vec![name.clone()])
     }
 
     /// Validates a message, and copies it for each destination.
-    fn item(&self, message: wire::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
+    fn item(&self, message: api::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
         let key = message.idempotency_key.as_ref().map(|key| {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
             SendKey::new(&self.tenant, key, Sha256::digest(content).into())
@@ -218,11 +217,11 @@ impl Sender {
         };
         let content_type = check_content_type(message.content_type.unwrap_or_else(|| default_type.to_owned()))?;
         let mut headers = message.headers.into_iter().map(custom_header).collect::<Result<Vec<_>, _>>()?;
-        headers.extend(message.event_type.as_deref().map(type_header));
+        headers.extend(message.event_type.as_ref().map(MessageType::as_str).map(type_header));
         let ordering_key = message.ordering_key.map(check_ordering_key).transpose()?;
         let idempotency_key = message.idempotency_key.map(check_idempotency_key).transpose()?;
-        let expire_at = message.expire_at.map(|text| parse_time("expire_at", &text, self.now)).transpose()?;
-        let due = parse_due(message.due_at.as_deref(), message.delay_ms, self.now)?;
+        let expire_at = message.expire_at.map(|time| check_time(time, self.now)).transpose()?;
+        let due = parse_due(message.due_at, message.delay_ms, self.now)?;
         let (due_at, due_after) = match due.unwrap_or(Due::After(Duration::ZERO)) {
             // The expiry is not compared with the clock: that would reject the retry of an accepted request.
             Due::At(due_at) if expire_at.is_some_and(|expire_at| expire_at <= due_at) => {

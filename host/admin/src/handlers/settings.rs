@@ -2,15 +2,16 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::redact::quotable;
 
 use crate::deps::Services;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Reply};
 use crate::operation::{Operation, get, patch};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -30,7 +31,7 @@ async fn show(
     State(deps): Deps,
     Path(pack): Path<PackName>,
     Path(tenant): Path<TenantName, 1>,
-) -> Reply<wire::PackSettings> {
+) -> Reply<api::PackSettings> {
     find(&*deps.synced_services().await?, &pack, &tenant).map(Json)
 }
 
@@ -38,8 +39,8 @@ async fn modify(
     State(deps): Deps,
     Path(pack): Path<PackName>,
     Path(tenant): Path<TenantName, 1>,
-    JsonBody(wire::SettingsUpdate { overrides }): JsonBody<wire::SettingsUpdate>,
-) -> Reply<wire::PackSettings> {
+    JsonBody(api::SettingsUpdate { overrides }): JsonBody<api::SettingsUpdate>,
+) -> Reply<api::PackSettings> {
     let services = deps.synced_services().await?;
     let defaults = find(&services, &pack, &tenant)?.defaults;
     if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
@@ -52,10 +53,10 @@ async fn modify(
     find(&services, &pack, &tenant).map(Json)
 }
 
-fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<wire::PackSettings, ApiError> {
+fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<api::PackSettings, ApiError> {
     services.check_tenant(tenant)?;
     let manifest = services.supervisor.active_manifest(pack);
     let manifest = manifest.ok_or_else(|| ApiError::NotFound { resource: format!("active pack `{pack}`") })?;
     let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
-    Ok(wire::PackSettings { defaults: manifest.settings, overrides })
+    Ok(api::PackSettings { defaults: manifest.settings, overrides })
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_delivery::timeline::CheckpointOutcome;
 use forebay_store::{ShardId, StoreError};
 use serde::Deserialize;
@@ -14,7 +15,6 @@ use crate::error::ApiError;
 use crate::extract::{Count, Deps, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Role, Scope};
-use crate::wire;
 
 const GAPS_LISTED_MAX: u32 = 100;
 
@@ -44,13 +44,13 @@ struct GapOptions {
     hours: Hours,
 }
 
-async fn gaps(State(deps): Deps, Query(options): Query<GapOptions>) -> Reply<wire::ServiceGaps> {
+async fn gaps(State(deps): Deps, Query(options): Query<GapOptions>) -> Reply<api::ServiceGaps> {
     let since = deps.env.now() - Duration::from_hours(options.hours.0.into());
-    let windows = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
-    Ok(Json(wire::ServiceGaps { items: windows.into_iter().map(wire::ServiceGap::from).collect() }))
+    let items = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
+    Ok(Json(api::ServiceGaps { items }))
 }
 
-async fn list(State(deps): Deps) -> Reply<wire::Shards> {
+async fn list(State(deps): Deps) -> Reply<api::Shards> {
     let (snapshots, faults) = match deps.services() {
         Ok(services) => (services.timeline.inspect().await, services.timeline.faults()),
         Err(_) => (Vec::new(), Vec::new()),
@@ -64,18 +64,22 @@ async fn list(State(deps): Deps) -> Reply<wire::Shards> {
     let withdrawals = deps.store.withdrawals().await?;
     let shards = deps.store.shards().await?.into_iter().map(|row| {
         let shard_withdrawals = withdrawals.iter().filter(|withdrawal| withdrawal.shard == row.shard).cloned();
-        wire::Shard {
-            checkpoint: latest_checkpoints.remove(&row.shard).map(wire::Checkpoint::from),
-            withdrawals: shard_withdrawals.map(wire::HostWithdrawal::from).collect(),
-            fault: faults.remove(&row.shard).map(wire::ShardFaultStatus::from),
-            local: local_views.remove(&row.shard).map(wire::LocalShardStatus::from),
-            ..wire::Shard::from(row)
+        api::Shard {
+            shard: row.shard,
+            owner: row.owner,
+            epoch: row.epoch,
+            lease_until: row.lease_until,
+            last_seq: row.last_seq,
+            checkpoint: latest_checkpoints.remove(&row.shard).map(api::Checkpoint::from),
+            withdrawals: shard_withdrawals.collect(),
+            fault: faults.remove(&row.shard),
+            local: local_views.remove(&row.shard),
         }
     });
-    Ok(Json(wire::Shards { items: shards.collect() }))
+    Ok(Json(api::Shards { items: shards.collect() }))
 }
 
-async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<wire::CheckpointResponse> {
+async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<api::CheckpointResponse> {
     let shard = u16::try_from(shard).ok().filter(|shard| *shard < deps.store.shard_count());
     let Some(shard) = shard.map(ShardId) else { return Err(ApiError::NotFound { resource: "shard".to_owned() }) };
     let checkpoint = match deps.services()?.timeline.checkpoint(shard).await {
@@ -90,5 +94,5 @@ async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<wire::Ch
             return Err(StoreError::Rejected(reason).into());
         }
     };
-    Ok(Json(wire::CheckpointResponse { checkpoint }))
+    Ok(Json(api::CheckpointResponse { checkpoint }))
 }

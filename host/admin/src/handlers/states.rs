@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::names::{PackName, TenantName};
 use serde::Deserialize;
@@ -9,10 +10,10 @@ use utoipa::IntoParams;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, Page, Paged, Query, Reply};
 use crate::operation::{Operation, delete, get};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -53,7 +54,7 @@ async fn list(
     State(deps): Deps,
     Query(Owner { tenant, pack }): Query<Owner>,
     Query(page): Query<Page<String>>,
-) -> Result<Paged<wire::StateSummary>, ApiError> {
+) -> Result<Paged<api::StateSummary>, ApiError> {
     deps.check_installed(&pack).await?;
     Ok(Paged(deps.store.list_states(&tenant, &pack, page.into(), deps.env.now()).await?.into()))
 }
@@ -62,7 +63,7 @@ async fn show(
     State(deps): Deps,
     Query(Owner { tenant, pack }): Query<Owner>,
     Query(Key { key }): Query<Key>,
-) -> Reply<wire::StateDetail> {
+) -> Reply<api::StateDetail> {
     find(&deps, &SourceId { tenant, pack, key }).await
 }
 
@@ -70,16 +71,16 @@ async fn remove(
     State(deps): Deps,
     Query(Owner { tenant, pack }): Query<Owner>,
     Query(Key { key }): Query<Key>,
-) -> Reply<wire::StateDetail> {
+) -> Reply<api::StateDetail> {
     let source = SourceId { tenant, pack, key };
     let deleted = find(&deps, &source).await?;
     deps.store.delete_state(source).await?;
     Ok(deleted)
 }
 
-async fn find(deps: &AdminDeps, source: &SourceId) -> Reply<wire::StateDetail> {
+async fn find(deps: &AdminDeps, source: &SourceId) -> Reply<api::StateDetail> {
     match deps.store.state(source.clone(), deps.env.now()).await? {
-        Some(state) => Ok(Json(wire::StateDetail::new(source, &state))),
+        Some(state) => Ok(Json(api::StateDetail::new(source, &state))),
         None => {
             let resource = format!("state of pack `{}` for this key in tenant `{}`", source.pack, source.tenant);
             Err(ApiError::NotFound { resource })

@@ -1,17 +1,22 @@
 //! Statistics: counts by state, traffic over time and the progress of retention.
 
+use forebay_api as api;
+use forebay_core::model::time::Timestamp;
+use forebay_supervisor::history::Series;
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::State;
 use forebay_core::model::names::PackName;
-use forebay_store::HistoryRange;
+use forebay_store::{HistoryRange, SeriesCounts};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, Query, Reply};
 use crate::operation::{Operation, get};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -40,7 +45,7 @@ struct StatsOptions {
     exact: bool,
 }
 
-async fn stats(State(deps): Deps, Query(StatsOptions { pack, exact }): Query<StatsOptions>) -> Reply<wire::Stats> {
+async fn stats(State(deps): Deps, Query(StatsOptions { pack, exact }): Query<StatsOptions>) -> Reply<api::Stats> {
     if let Some(pack) = &pack {
         deps.check_installed(pack).await?;
     }
@@ -58,14 +63,44 @@ struct HistoryOptions {
     range: Option<String>,
 }
 
-async fn history(State(deps): Deps, Query(options): Query<HistoryOptions>) -> Reply<wire::History> {
+async fn history(State(deps): Deps, Query(options): Query<HistoryOptions>) -> Reply<api::History> {
     let range = options.range.as_deref().unwrap_or("day");
     let range = HistoryRange::ALL.into_iter().find(|known| known.as_str() == range);
     let range = range.ok_or_else(|| ApiError::invalid("parameter `range`: must be one of hour, day, week"))?;
-    Ok(Json(wire::History::new(range, &deps.store.history(range, deps.env.now()).await?)))
+    Ok(Json(summarize(range, &deps.store.history(range, deps.env.now()).await?)))
 }
 
-async fn retention(State(deps): Deps) -> Reply<wire::Retention> {
-    let status = deps.retention.status().await?;
-    Ok(Json(wire::Retention::new(deps.retention.policy(), &status, &deps.retention.progress())))
+async fn retention(State(deps): Deps) -> Reply<api::Retention> {
+    Ok(Json(deps.retention.status().await?))
+}
+
+fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>) -> api::History {
+    let mut total = SeriesCounts::new();
+    for (series, count) in intervals.values().flatten() {
+        *total.entry(series.clone()).or_default() += count;
+    }
+    api::History {
+        step_seconds: range.step().as_secs(),
+        total: traffic(intervals.keys().next().copied().unwrap_or_default(), &total),
+        items: intervals.iter().map(|(started_at, counts)| traffic(*started_at, counts)).collect(),
+    }
+}
+
+fn traffic(started_at: Timestamp, counts: &SeriesCounts) -> api::Traffic {
+    let latency = |series: Series| {
+        let millis = |quantile| series.quantile(counts, quantile).map(|seconds| (seconds * 1e6).round() / 1e3);
+        Some(api::Latency { p50: millis(0.5)?, p95: millis(0.95)?, p99: millis(0.99)? })
+    };
+    api::Traffic {
+        started_at,
+        accepted: Series::Accepted.count(counts),
+        rejected: Series::Rejected.count(counts),
+        processed: Series::Processed.count(counts),
+        failed_runs: Series::FailedRuns.count(counts),
+        delivered: Series::Delivered.count(counts),
+        failed_attempts: Series::FailedAttempts.count(counts),
+        intake_latency: latency(Series::IntakeLatency),
+        queue_latency: latency(Series::QueueLatency),
+        delivery_latency: latency(Series::DeliveryLatency),
+    }
 }

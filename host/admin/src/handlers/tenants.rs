@@ -1,11 +1,11 @@
 //! Tenants.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use axum::Json;
 use axum::extract::State;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_api as api;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_tenants::TenantUpdate;
@@ -14,10 +14,10 @@ use utoipa::IntoParams;
 
 use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, patch, post, put};
 use crate::scope::{Role, Scope};
-use crate::{error_codes as codes, wire};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -49,26 +49,22 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 /// Describes the tenants that still exist.
-async fn describe(
-    deps: &AdminDeps,
-    services: &Services,
-    names: Vec<TenantName>,
-) -> Result<Vec<wire::Tenant>, ApiError> {
+async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>) -> Result<Vec<api::Tenant>, ApiError> {
     let directory = services.resources().tenants();
     let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
     let mut erasures = deps.store.erasures(&names).await?;
-    let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| wire::Tenant {
-        name: name.to_string(),
-        state: <&str>::from(state).to_owned(),
+    let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| api::Tenant {
+        name: name.clone(),
+        state,
         configured: directory.is_configured(name),
         weight,
-        packs: packs.map(|packs| packs.iter().map(PackName::to_string).collect()),
-        erasure: erasures.remove(name).map(Into::into),
+        packs: packs.map(|packs| packs.iter().cloned().collect()),
+        erasure: erasures.remove(name),
     };
     Ok(tenants.into_iter().map(describe).collect())
 }
 
-async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<wire::Tenant> {
+async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<api::Tenant> {
     let resource = format!("tenant `{name}`");
     describe(deps, services, vec![name]).await?.pop().map(Json).ok_or(ApiError::NotFound { resource })
 }
@@ -87,7 +83,7 @@ async fn list(
     State(deps): Deps,
     Query(Filter { state, prefix }): Query<Filter>,
     Query(page): Query<Page<TenantName>>,
-) -> Result<Paged<wire::Tenant>, ApiError> {
+) -> Result<Paged<api::Tenant>, ApiError> {
     let services = deps.synced_services().await?;
     // A prefix of a name is empty or a valid name itself.
     let first = prefix.parse::<TenantName>().ok();
@@ -98,18 +94,18 @@ async fn list(
     let mut names = services.resources().tenants().page(state, start, page.lookahead());
     names.retain(|name| name.as_str().starts_with(&prefix));
     let next = page.cut(&mut names, TenantName::to_string);
-    Ok(Paged(wire::List { items: describe(&deps, &services, names).await?, next }))
+    Ok(Paged(api::List { items: describe(&deps, &services, names).await?, next }))
 }
 
-async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
     describe_one(&deps, &*deps.synced_services().await?, name).await
 }
 
 async fn replace(
     State(deps): Deps,
     Path(name): Path<TenantName>,
-    JsonBody(settings): JsonBody<wire::TenantSettings>,
-) -> Reply<wire::Tenant> {
+    JsonBody(settings): JsonBody<api::TenantSettings>,
+) -> Reply<api::Tenant> {
     let TenantUpdate { weight, packs, .. } = parse_update(&deps, settings).await?;
     let (weight, packs) = (Some(weight.flatten()), Some(packs.flatten()));
     apply(&deps, name, TenantUpdate { create: true, suspended: None, weight, packs }).await
@@ -118,42 +114,40 @@ async fn replace(
 async fn modify(
     State(deps): Deps,
     Path(name): Path<TenantName>,
-    JsonBody(settings): JsonBody<wire::TenantSettings>,
-) -> Reply<wire::Tenant> {
+    JsonBody(settings): JsonBody<api::TenantSettings>,
+) -> Reply<api::Tenant> {
     apply(&deps, name, parse_update(&deps, settings).await?).await
 }
 
-async fn set_suspended<const SUSPENDED: bool>(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+async fn set_suspended<const SUSPENDED: bool>(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
     apply(&deps, name, TenantUpdate { suspended: Some(SUSPENDED), ..TenantUpdate::default() }).await
 }
 
 /// Rejects unknown packs, because a typo would make intake refuse the tenant's webhooks.
 async fn parse_update(
     deps: &AdminDeps,
-    wire::TenantSettings { weight, packs }: wire::TenantSettings,
+    api::TenantSettings { weight, packs }: api::TenantSettings,
 ) -> Result<TenantUpdate, ApiError> {
-    let mut installed = BTreeSet::new();
-    for text in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
-        let pack: PackName = text.parse().map_err(ApiError::invalid)?;
-        if deps.store.generation(&pack, GenerationNumber(1)).await?.is_none() {
+    for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
+        if deps.store.generation(pack, GenerationNumber(1)).await?.is_none() {
             return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
         }
-        installed.insert(pack);
     }
-    Ok(TenantUpdate { weight, packs: packs.map(|packs| packs.and(Some(installed))), ..TenantUpdate::default() })
+    let packs = packs.map(|packs| packs.map(FromIterator::from_iter));
+    Ok(TenantUpdate { weight, packs, ..TenantUpdate::default() })
 }
 
-async fn apply(deps: &AdminDeps, name: TenantName, update: TenantUpdate) -> Reply<wire::Tenant> {
+async fn apply(deps: &AdminDeps, name: TenantName, update: TenantUpdate) -> Reply<api::Tenant> {
     let services = deps.synced_services().await?;
     services.resources().update_tenant(&name, &update).await?;
     describe_one(deps, &services, name).await
 }
 
-async fn remove(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<wire::Tenant> {
+async fn remove(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
     let services = deps.synced_services().await?;
     // An empty tenant may be gone by the time that the deletion returns.
     let Json(tenant) = describe_one(&deps, &services, name.clone()).await?;
     services.resources().delete_tenant(&name).await?;
-    let erased = wire::Tenant { state: <&str>::from(TenantState::Deleting).to_owned(), ..tenant };
+    let erased = api::Tenant { state: TenantState::Deleting, ..tenant };
     Ok(Json(describe(&deps, &services, vec![name]).await?.pop().unwrap_or(erased)))
 }

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use expect_test::expect;
+use forebay_api::{self as api, FaultRecovery, ShardFault};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::AfterAttempt;
-use forebay_delivery::timeline::{FaultRecovery, ShardFault};
 use forebay_store::testing::LEASE;
 use forebay_store::{AdmissionRequest, CheckpointRow, OutcomeRecord, ShardId};
 use serde_json::{Value, json};
 
 use super::{NOW, TestServer, format_response};
-use crate::wire;
 
 impl TestServer {
     async fn json(&self, path: &str) -> Value {
@@ -133,7 +132,7 @@ async fn redrive_single_message_and_batch_in_lane_order() {
         page["items"].as_array().unwrap().iter().rev().is_sorted_by_key(|item| item["position"].as_u64()),
         "{page}"
     );
-    for count in [0, wire::BATCH_IDS_MAX + 1] {
+    for count in [0, api::BATCH_IDS_MAX + 1] {
         let batch = json!({"ids": vec![ids[0].to_string(); count]}).to_string();
         assert_eq!(server.post("/api/v1/messages/redrive", &batch).await.status, 400);
     }
@@ -193,9 +192,7 @@ async fn shard_list_includes_owner() {
 #[test]
 fn shard_fault_describes_recovery_state() {
     let (shard, reason) = (ShardId(3), "test panic".to_owned());
-    let describe = |recovery| {
-        wire::ShardFaultStatus::from(ShardFault { shard, panics: 2, reason: reason.clone(), recovery }).describe(3)
-    };
+    let describe = |recovery| ShardFault { shard, panics: 2, reason: reason.clone(), recovery }.to_string();
     let prefix = "the actor of shard 3 panicked 2 times in a row and ";
     for (recovery, expected) in [
         (FaultRecovery::Restarted, "was restarted"),

@@ -4,7 +4,7 @@ use std::io;
 
 use axum::Router;
 use clap::Args;
-use forebay_admin::wire::{Authorization, BeginAuthorization, FinishAuthorization};
+use forebay_api::{Authorization, BeginAuthorization, FinishAuthorization};
 use forebay_platform::env;
 use http::Uri;
 use tokio::net::TcpListener;

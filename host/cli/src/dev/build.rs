@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::pack::Manifest;
 use forebay_platform::env::Env;
 use forebay_wasm::{InstantiationCheck, PackBuildOptions, build_pack};
@@ -49,7 +49,7 @@ impl Builder {
         let built = task.await.map_err(|error| format!("build task failed: {error}"))??;
         let file = std::fs::read(&output).map_err(|error| format!("{}: {error}", output.display()))?;
         let installed = self.client.post_file("/api/v1/packs?activate=true", file).await;
-        let installed: wire::InstallResponse =
+        let installed: api::InstallResponse =
             installed.and_then(|response| response.json()).map_err(|error| error.message().to_owned())?;
         let elapsed = (self.env.clock.monotonic() - start).as_secs_f64();
         let summary = format!("{}@{} is active (built in {elapsed:.1} s)", installed.pack, installed.generation);

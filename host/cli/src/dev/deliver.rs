@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::{self, Env};
 use forebay_wasm::PackFile;
 
@@ -111,15 +112,15 @@ impl FixtureSender {
     async fn wait_for_outcome(&self, event: &str) -> anyhow::Result<String> {
         let deadline = self.env.clock.monotonic() + OUTCOME_TIMEOUT;
         loop {
-            let detail: wire::EventDetail = self.get_json(&format!("/api/v1/events/{event}")).await?;
-            if let Some(item) = detail.work_items.first()
-                && (matches!(item.state.as_str(), "done" | "dead")
+            let detail: api::EventDetail = self.get_json(&format!("/api/v1/events/{event}")).await?;
+            if let Some(item) = detail.runs.first()
+                && (item.state.is_terminal()
                     || item.failure.is_some()
                     || item.steps.iter().any(|step| last_error(step).is_some()))
             {
                 let mut text = format!("  {event} {}\n", format_outcome(item));
                 text.extend(item.steps.iter().map(format_step));
-                if item.state == "dead" {
+                if item.state == WorkState::Dead {
                     // Unblock the source for the next try. This is refused if the item blocks nothing.
                     let _ = self.client.post(&format!("/api/v1/work-items/{}/skip", item.id)).await;
                 }
@@ -127,7 +128,7 @@ impl FixtureSender {
                     if item.steps.iter().any(|step| step.message_id == message.id) {
                         continue;
                     }
-                    let message: wire::MessageDetail =
+                    let message: api::MessageDetail =
                         self.get_json(&format!("/api/v1/messages/{}", message.id)).await?;
                     text.push_str(&format_message(&message));
                 }
@@ -159,21 +160,21 @@ fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<b
         || fixture::webhook(entry, manifest)?.is_none())
 }
 
-fn last_error(step: &wire::Step) -> Option<&str> {
+fn last_error(step: &api::Step) -> Option<&str> {
     step.waiting.as_ref()?.last_error.as_deref()
 }
 
-fn format_step(step: &wire::Step) -> String {
+fn format_step(step: &api::Step) -> String {
     let error = step.error.as_ref().map(|error| error.message.as_str()).or(last_error(step)).unwrap_or("waiting");
     let result = step.status.map_or_else(|| error.to_owned(), |status| status.to_string());
     format!("  step {} to {}: {} {}: {result}\n", step.number, step.destination, step.method, step.path)
 }
 
-fn format_outcome(item: &wire::WorkItem) -> String {
+fn format_outcome(item: &api::Run) -> String {
     let note = item.note.as_deref().unwrap_or("no note");
     match (&item.failure, item.ignored) {
         (Some(failure), _) => {
-            let status = if item.state == "dead" { "dead" } else { "failed, will retry" };
+            let status = if item.state == WorkState::Dead { "dead" } else { "failed, will retry" };
             format!("{status}: {}: {}", failure.class, failure.message.replace('\n', "\n    "))
         }
         (None, true) => format!("ignored: {note}"),
@@ -181,7 +182,7 @@ fn format_outcome(item: &wire::WorkItem) -> String {
     }
 }
 
-fn format_message(message: &wire::MessageDetail) -> String {
+fn format_message(message: &api::MessageDetail) -> String {
     let summary = &message.summary;
     let body = format_body(message.body.data.as_bytes());
     let due = if summary.due_at == summary.created_at { "now".to_owned() } else { format!("at {}", summary.due_at) };

@@ -1,7 +1,7 @@
 //! `forebay event fixture`: turns a stored run into a pack fixture.
 
 use clap::Args;
-use forebay_admin::wire::fixture::Scenario;
+use forebay_api::fixture::Scenario;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
 use crate::client::{Client, HostArguments, Query};
@@ -28,7 +28,7 @@ pub(crate) struct Arguments {
 }
 
 pub(super) async fn export(Arguments { id, run, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new(format!("/api/v1/events/{id}/fixture")).param("work_item", run);
+    let query = Query::new(format!("/api/v1/events/{id}/fixture")).param("run", run);
     let scenario: Scenario = Client::new(&host)?.get(query.as_str()).await?.json()?;
     Ok(print(&format!("{}\n", serde_json::to_string_pretty(&scenario).map_err(anyhow::Error::from)?))?)
 }

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use clap::{ArgGroup, Args};
-use forebay_admin::PREVIEW_EVENTS_MAX;
-use forebay_admin::wire;
+use forebay_api as api;
+use forebay_api::PREVIEW_EVENTS_MAX;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 
@@ -44,14 +44,11 @@ pub(super) async fn verify(args: Arguments) -> Result<(), CliError> {
     let response = match id {
         Some(id) => client.post(&format!("/api/v1/events/{id}/verify")).await?,
         None => {
-            let request = wire::VerifyRequest {
-                last: last.unwrap_or(PREVIEW_EVENTS_MAX),
-                pack: pack.map(|pack| pack.to_string()),
-            };
+            let request = api::VerifyRequest { last: last.unwrap_or(PREVIEW_EVENTS_MAX), pack };
             client.post_json("/api/v1/events/verify", &request).await?
         }
     };
-    let verification: wire::Verification = response.json()?;
+    let verification: api::Verification = response.json()?;
     if host.json {
         print(&response.text())?;
     } else {
@@ -64,19 +61,19 @@ pub(super) async fn verify(args: Arguments) -> Result<(), CliError> {
     }
 }
 
-fn format_verification(verification: &wire::Verification) -> String {
+fn format_verification(verification: &api::Verification) -> String {
     let mut text = String::new();
-    for run in &verification.runs {
-        let _ =
-            writeln!(text, "{:<7}  {}  {}  generation {}", run.result, run.event_id, run.work_item_id, run.generation);
-        if let Some(reason) = &run.reason {
-            let _ = writeln!(text, "         {reason}");
-        }
-        if let Some(output) = &run.actual {
-            let _ = writeln!(text, "{}", serde_json::to_string_pretty(output).unwrap_or_default());
-        }
+    for api::VerifiedRun { event_id, run_id, generation, result } in &verification.runs {
+        let (result, detail) = match result {
+            api::RunComparison::Same => ("same", String::new()),
+            api::RunComparison::Differs { actual, .. } => {
+                ("differs", serde_json::to_string_pretty(actual).unwrap_or_default() + "\n")
+            }
+            api::RunComparison::Unknown { reason } => ("unknown", format!("         {reason}\n")),
+        };
+        let _ = write!(text, "{result:<7}  {event_id}  {run_id}  generation {generation}\n{detail}");
     }
-    let wire::Verification { same, differing, unknown, .. } = verification;
+    let api::Verification { same, differing, unknown, .. } = verification;
     let _ = writeln!(text, "{same} identical, {differing} different, {unknown} not comparable");
     if verification.timed_out {
         text.push_str("timed out before all events were compared: use a smaller --last\n");

@@ -4,8 +4,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use forebay_admin::wire;
-use forebay_core::model::names::TenantName;
+use forebay_api as api;
+use forebay_core::model::names::{DestinationName, MessageType, TenantName};
+use forebay_core::model::time::Timestamp;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
@@ -40,10 +41,10 @@ pub(crate) struct Arguments {
 struct MessageArguments {
     /// Destination; if omitted, every subscriber of --type gets a copy
     #[arg(long, value_name = "DESTINATION", alias = "destination")]
-    to: Option<String>,
+    to: Option<DestinationName>,
     /// Message type
     #[arg(long = "type", value_name = "TYPE")]
-    event_type: Option<String>,
+    event_type: Option<MessageType>,
     /// The body
     #[arg(long, value_name = "TEXT")]
     body: Option<String>,
@@ -58,13 +59,13 @@ struct MessageArguments {
     headers: Vec<(String, String)>,
     /// Due time (RFC 3339); defaults to now
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    at: Option<jiff::Timestamp>,
+    at: Option<Timestamp>,
     /// Delay from now, measured by the host's clock
     #[arg(long = "in", value_name = "DURATION", value_parser = parse_delay_ms, conflicts_with = "at")]
     delay_ms: Option<u64>,
     /// Time from which the message is no longer sent (RFC 3339)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    expire_at: Option<jiff::Timestamp>,
+    expire_at: Option<Timestamp>,
     /// On an ordered destination, messages with the same key are delivered in order
     #[arg(long, value_name = "KEY")]
     ordering_key: Option<String>,
@@ -79,14 +80,14 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         Some(file) => client.post_file(query.as_str(), read(&file)?).await?,
         None => client.post_json(query.as_str(), &args.message.into_request()?).await?,
     };
-    response.print(&args.host, |response: wire::SendResponse| {
+    response.print(&args.host, |response: api::SendResponse| {
         let mut table = Table::new(["MESSAGE", "DESTINATION", "RESULT"]);
         for item in &response.items {
             if item.messages.is_empty() {
-                table.row([NONE, NONE, "no subscribers"]);
+                table.row([&NONE, &NONE, &"no subscribers"]);
             }
             for message in &item.messages {
-                table.row([&message.id, &message.destination, if item.duplicate { "duplicate" } else { "stored" }]);
+                table.row([&message.id, &message.destination, &if item.duplicate { "duplicate" } else { "stored" }]);
             }
         }
         table.render()
@@ -94,7 +95,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 impl MessageArguments {
-    fn into_request(self) -> Result<wire::SendMessage, CliError> {
+    fn into_request(self) -> Result<api::SendMessage, CliError> {
         let body = match self.file {
             Some(file) => read(&file)?,
             None => self.body.unwrap_or_default().into_bytes(),
@@ -104,18 +105,18 @@ impl MessageArguments {
         {
             return Err(CliError::Usage(format!("the body is not JSON ({error}): correct it, or pass --content-type")));
         }
-        Ok(wire::SendMessage {
+        Ok(api::SendMessage {
             destination: self.to,
             event_type: self.event_type,
             body_base64: Some(data_encoding::BASE64.encode(&body)),
             content_type: Some(self.content_type.unwrap_or_else(|| "application/json".to_owned())),
             headers: self.headers.into_iter().collect(),
-            due_at: self.at.map(|time| time.to_string()),
+            due_at: self.at,
             delay_ms: self.delay_ms,
-            expire_at: self.expire_at.map(|time| time.to_string()),
+            expire_at: self.expire_at,
             ordering_key: self.ordering_key,
             idempotency_key: self.idempotency_key,
-            ..wire::SendMessage::default()
+            ..api::SendMessage::default()
         })
     }
 }

@@ -7,7 +7,7 @@ use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack,
 use serde::Serialize;
 
 use crate::exit::CliError;
-use crate::output::{format_fields, print, print_json};
+use crate::output::{format_fields, optional, print, print_json};
 
 pub(super) const BUILD_HELP: &str = "\
 Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
@@ -135,8 +135,8 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("sha256", Some(&report.sha256)),
         ("routes", Some(&report.routes.join(", "))),
         ("destinations", Some(&report.destinations.join(", "))),
-        ("readers", readers.as_deref()),
-        ("schedules", schedules.as_deref()),
+        ("readers", optional(&readers)),
+        ("schedules", optional(&schedules)),
         ("imports", Some(&report.imports.join(", "))),
         ("exports", Some(&report.exports.join(", "))),
     ]))?)

@@ -3,8 +3,9 @@
 use std::fmt::Write;
 
 use clap::Args;
-use forebay_admin::PREVIEW_EVENTS_MAX;
-use forebay_admin::wire;
+use forebay_api as api;
+use forebay_api::PREVIEW_EVENTS_MAX;
+use forebay_core::model::pack::GenerationNumber;
 
 use super::diff::diff;
 use super::{GenerationName, read_file};
@@ -51,7 +52,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     // An existing file takes precedence over a generation of the same name.
     let response = match candidate.parse::<GenerationName>() {
         Ok(GenerationName { pack, number }) if !std::path::Path::new(&candidate).exists() => {
-            let request = wire::PreviewRequest { generation: number, last, against };
+            let request = api::PreviewRequest { generation: GenerationNumber(number), last, against };
             client.post_json(&format!("/api/v1/packs/{pack}/preview"), &request).await?
         }
         Ok(_) | Err(_) => {
@@ -59,7 +60,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
             client.post_file(&format!("/api/v1/packs/preview?last={last}&against={against}"), file).await?
         }
     };
-    let preview: wire::Preview = response.json()?;
+    let preview: api::Preview = response.json()?;
     if host.json {
         print(&response.text())?;
     } else {
@@ -74,7 +75,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     }
 }
 
-fn format_preview(preview: &wire::Preview) -> String {
+fn format_preview(preview: &api::Preview) -> String {
     let mut text = String::new();
     for difference in &preview.differences {
         let timer = difference.timer.as_ref().map(|name| format!(", timer {name}")).unwrap_or_default();
@@ -104,6 +105,6 @@ fn format_preview(preview: &wire::Preview) -> String {
 }
 
 /// Formats an outcome as indented JSON.
-fn pretty(outcome: &wire::Outcome) -> String {
+fn pretty(outcome: &api::Outcome) -> String {
     serde_json::to_string_pretty(outcome).unwrap_or_default()
 }

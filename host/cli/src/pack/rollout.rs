@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use forebay_admin::wire;
+use forebay_api as api;
 use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
 
 use super::{GenerationName, read_file};
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, format_generation, plural};
+use crate::output::{NONE, Table, display_or, format_generation, plural};
 
 pub(super) const INSTALL_HELP: &str = "\
 The host validates and compiles the pack before storing it. An invalid pack is rejected and nothing changes. \
@@ -115,8 +116,8 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
     let client = Client::for_packs(&args.host)?;
     let file = read_file(&args.file)?;
     let response = client.post_file(&format!("/api/v1/packs?activate={}", args.activate), file).await?;
-    response.print(&args.host, |installed: wire::InstallResponse| {
-        let wire::InstallResponse { pack, generation, new, activation } = installed;
+    response.print(&args.host, |installed: api::InstallResponse| {
+        let api::InstallResponse { pack, generation, new, activation } = installed;
         let status = if new { "installed" } else { "already installed" };
         let next = match activation {
             Some(activation) => format!("\n{}", format_activation(&activation)),
@@ -130,7 +131,7 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
 pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     let query = Query::new("/api/v1/packs").param("pack", args.pack.as_ref());
     let response = Client::new(&args.host)?.get(query.as_str()).await?;
-    response.print(&args.host, |packs: wire::Packs| {
+    response.print(&args.host, |packs: api::Packs| {
         let mut table = Table::new(["GENERATION", "STAGE", "VERSION", "INSTALLED", "ACTIVATED", "UNFINISHED WORK"]);
         for item in packs.items {
             let unfinished: Vec<String> =
@@ -139,9 +140,9 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
             table.row([
                 &format_generation(&item.pack, item.generation),
                 &item.stage,
-                item.version.as_deref().unwrap_or("?"),
+                &display_or(&item.version, "?"),
                 &item.installed_at,
-                item.activated_at.as_deref().unwrap_or(NONE),
+                &display_or(&item.activated_at, NONE),
                 &unfinished,
             ]);
         }
@@ -153,10 +154,15 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
     let client = Client::for_packs(&host)?;
     let response = match target {
         Target::Generation(GenerationName { pack, number }) => {
-            client.post_json(&format!("/api/v1/packs/{pack}/activate"), &wire::Activate { generation: number }).await?
+            client
+                .post_json(
+                    &format!("/api/v1/packs/{pack}/activate"),
+                    &api::Activate { generation: GenerationNumber(number) },
+                )
+                .await?
         }
         Target::Previous(pack) => {
-            client.post_json(&format!("/api/v1/packs/{pack}/rollback"), &wire::Rollback { to: None }).await?
+            client.post_json(&format!("/api/v1/packs/{pack}/rollback"), &api::Rollback { to: None }).await?
         }
         Target::None(pack) => client.post(&format!("/api/v1/packs/{pack}/deactivate")).await?,
     };
@@ -166,9 +172,13 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
     let GenerationName { pack, number } = &args.generation;
-    let request = wire::Drain { generation: *number, to: args.to, dead_letter: args.dead_letter };
+    let request = api::Drain {
+        generation: GenerationNumber(*number),
+        to: args.to.map(GenerationNumber),
+        dead_letter: args.dead_letter,
+    };
     let response = Client::for_packs(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
-    response.print(&args.host, |outcome: wire::DrainOutcome| {
+    response.print(&args.host, |outcome: api::DrainOutcome| {
         let items = plural(outcome.rows, "run");
         let summary = match args.to {
             Some(to) => format!("{items} moved to {pack}@{to}"),
@@ -185,7 +195,7 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
 async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
     let response = Client::new(host)?.get_any_status("/readyz").await;
     // The activation has succeeded even if this request fails.
-    if let Ok(wire::Readiness { findings, .. }) = response.and_then(|response| response.json()) {
+    if let Ok(api::Readiness { findings, .. }) = response.and_then(|response| response.json()) {
         for finding in findings.iter().filter(|finding| !finding.is_critical()) {
             eprintln!("warning: {finding}");
         }
@@ -193,8 +203,8 @@ async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
     Ok(())
 }
 
-fn format_activation(activation: &wire::Activation) -> String {
-    let wire::Activation { pack, active, previous } = activation;
+fn format_activation(activation: &api::Activation) -> String {
+    let api::Activation { pack, active, previous } = activation;
     match (active, previous) {
         (Some(active), Some(previous)) if active == previous => format!("{pack}@{active} is already active"),
         (Some(active), Some(previous)) => format!("{pack}@{active} is active (previous: {pack}@{previous})"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use forebay_admin::wire::{PackSettings, SettingsUpdate};
+use forebay_api::{PackSettings, SettingsUpdate};
 use forebay_core::model::names::{PackName, TenantName};
 
 use crate::client::{Client, HostArguments};
@@ -48,7 +48,7 @@ pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments)
     response.print(&host, |PackSettings { defaults, overrides }| {
         let mut table = Table::new(["SETTING", "VALUE", "FROM"]);
         for (key, value) in BTreeMap::from_iter(defaults.iter().chain(&overrides)) {
-            table.row([key, value, if overrides.contains_key(key) { "tenant" } else { "manifest" }]);
+            table.row([&key, &value, &if overrides.contains_key(key) { "tenant" } else { "manifest" }]);
         }
         table.render()
     })

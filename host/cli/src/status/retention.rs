@@ -1,12 +1,12 @@
 //! `forebay status retention`: shows retention periods and cleanup progress.
 
-use forebay_admin::wire;
+use forebay_api as api;
 
-use crate::output::Table;
+use crate::output::{Table, display_or};
 
 /// Formats the retention status as text.
-pub(super) fn format_retention(retention: &wire::Retention) -> String {
-    let wire::Retention { days, retained, phase, removed, pass, last_pass_at, last_pass } = retention;
+pub(super) fn format_retention(retention: &api::Retention) -> String {
+    let api::Retention { days, retained, phase, removed, pass, last_pass_at, last_pass } = retention;
     let failed = days.failed.map_or_else(|| "until resolved".to_owned(), format_days);
     let mut table = Table::new(["CATEGORY", "RETENTION", "OVERDUE", "OLDEST FINISHED"]);
     for (label, period, category) in [
@@ -15,13 +15,15 @@ pub(super) fn format_retention(retention: &wire::Retention) -> String {
         ("messages", format_days(days.messages), &retained.messages),
         ("dead messages", failed, &retained.dead_messages),
     ] {
-        table.row([label, &period, &category.overdue.to_string(), category.oldest.as_deref().unwrap_or("–")]);
+        table.row([&label, &period, &category.overdue, &display_or(&category.oldest, "–")]);
     }
     let mut text = table.render();
-    text += &match phase.as_str() {
-        "waiting" => "waiting for the clock to stabilize (retention.start_after_seconds)\n".to_owned(),
-        "deleting" => format!("pass in progress: {}\n", format_pass(pass)),
-        _ => "idle until the next pass\n".to_owned(),
+    text += &match phase {
+        api::RetentionPhase::Waiting => {
+            "waiting for the clock to stabilize (retention.start_after_seconds)\n".to_owned()
+        }
+        api::RetentionPhase::Deleting => format!("pass in progress: {}\n", format_pass(pass)),
+        api::RetentionPhase::Idle => "idle until the next pass\n".to_owned(),
     };
     text += &match (last_pass, last_pass_at) {
         (Some(pass), Some(at)) => format!("last pass finished at {at}: {}\n", format_pass(pass)),
@@ -34,11 +36,11 @@ fn format_days(days: u64) -> String {
     format!("{days} days")
 }
 
-fn format_pass(pass: &wire::RetentionPass) -> String {
+fn format_pass(pass: &api::RetentionPass) -> String {
     format!("scanned {}, removed {}", pass.scanned, format_removed(&pass.removed))
 }
 
-fn format_removed(removed: &wire::RemovedRows) -> String {
-    let wire::RemovedRows { events, work_items, messages } = removed;
-    format!("{events} events, {work_items} runs, {messages} messages")
+fn format_removed(removed: &api::DeletedRows) -> String {
+    let api::DeletedRows { events, runs, messages } = removed;
+    format!("{events} events, {runs} runs, {messages} messages")
 }

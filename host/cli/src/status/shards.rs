@@ -2,11 +2,11 @@
 
 use std::fmt::Write;
 
-use forebay_admin::wire;
+use forebay_api as api;
 
-use crate::output::{NONE, Table, sanitize};
+use crate::output::{NONE, Table, display_or, sanitize};
 
-pub(super) fn shard_table(shards: &[wire::Shard]) -> String {
+pub(super) fn shard_table(shards: &[api::Shard]) -> String {
     let mut table = Table::new([
         "SHARD",
         "OWNER",
@@ -21,42 +21,42 @@ pub(super) fn shard_table(shards: &[wire::Shard]) -> String {
         "BLOCKED",
     ]);
     for shard in shards {
-        let local_stat = |value: fn(&wire::LocalShardStatus) -> u64| match &shard.local {
+        let local_stat = |value: fn(&api::ShardView) -> u64| match &shard.local {
             Some(local) => value(local).to_string(),
             None => NONE.to_owned(),
         };
         table.row([
-            &shard.shard.to_string(),
-            shard.owner.as_deref().unwrap_or(NONE),
-            &shard.epoch.to_string(),
+            &shard.shard.0,
+            &display_or(&shard.owner, NONE),
+            &shard.epoch,
             &shard.lease_until,
             &local_stat(|local| local.applied),
             &local_stat(|local| local.lag),
             &local_stat(|local| local.pending),
             &local_stat(|local| local.in_flight),
             &local_stat(|local| local.lanes),
-            shard.checkpoint.as_ref().map_or(NONE, |checkpoint| checkpoint.created_at.as_str()),
+            &display_or(&shard.checkpoint.as_ref().map(|checkpoint| checkpoint.created_at), NONE),
             &format_blocked(shard.local.as_ref()),
         ]);
     }
     let mut text = table.render();
     for shard in shards {
-        let number = shard.shard;
-        for wire::HostWithdrawal { host, until, reason } in &shard.withdrawals {
+        let number = shard.shard.0;
+        for api::Withdrawal { host, until, reason, .. } in &shard.withdrawals {
             let line = format!("host {host} failed to open shard {number} and will retry after {until}: {reason}");
             let _ = writeln!(text, "{}", sanitize(&line));
         }
         if let Some(fault) = &shard.fault {
-            let _ = writeln!(text, "{}", sanitize(&fault.describe(number)));
+            let _ = writeln!(text, "{}", sanitize(&fault.to_string()));
         }
     }
     text
 }
 
 /// Formats the reason a shard is blocked, and any resources under pressure.
-fn format_blocked(local: Option<&wire::LocalShardStatus>) -> String {
+fn format_blocked(local: Option<&api::ShardView>) -> String {
     let Some(local) = local else { return NONE.to_owned() };
     let pressure = local.pressure.iter().map(|entry| format!("{} {}", entry.resource, entry.level));
-    let reasons: Vec<String> = local.blocked_by.iter().cloned().chain(pressure).collect();
+    let reasons: Vec<String> = local.blocked_by.iter().map(ToString::to_string).chain(pressure).collect();
     if reasons.is_empty() { NONE.to_owned() } else { reasons.join(", ") }
 }

@@ -3,7 +3,7 @@
 //! The session serves requests in a dedicated work class, visiting a limited number of lanes per turn. Each view is a
 //! consistent snapshot, but different views may be taken at different times.
 
-use forebay_api::{LaneView, RestoredFrom, ShardView, WorkWait};
+use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::message::MessageEntry;
 use forebay_store::CheckpointRow;

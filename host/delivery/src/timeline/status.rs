@@ -7,9 +7,7 @@ use forebay_api::ShardFault;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
-use forebay_store::ShardId;
 
 use super::request::RequestSender;
 

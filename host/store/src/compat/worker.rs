@@ -11,7 +11,7 @@ use forebay_api::{ClaimedEvent, LegacyContent, LegacyEvent};
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::EventId;
-use forebay_core::model::names::{PackName, };
+use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 
 use super::guard::{DUE, SchemaStage, UNFINISHED};

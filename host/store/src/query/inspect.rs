@@ -1,6 +1,6 @@
 //! Operator views of events, WorkItems and messages. The paginated queries are in `listing`.
 
-use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run, };
+use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run};
 
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use forebay_api::ServiceWindow;
 use forebay_core::model::time::Timestamp;
 
-use super::ShardId;
 use crate::engine::{from_row, query};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;

@@ -9,7 +9,6 @@
 mod runner;
 mod step;
 
-use forebay_api::{DeletedRows, DrainOutcome};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -52,7 +52,7 @@ async fn queued_message_reports_block_reason() {
     assert_eq!((lane_to("fail").gate, lane_to("fail").circuit.as_str()), (Gate::Closed, "open"));
     assert_eq!((lane_to("narrow").in_flight_messages, lane_to("narrow").pending), (1, 1));
     assert_eq!(lane_to("narrow").blocked_by, Some(BlockReason::LaneFull));
-    assert!(lane_to("ordered").name.to_string().ends_with("/ordered:a"));
+    assert!(lane_to("ordered").lane.ends_with("/ordered:a"));
     harness.receiver.release();
     host.stop().await;
 }

@@ -46,7 +46,10 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
     let due = harness.emit_one("ok", harness.now()).await;
     let to_cancel = harness.emit_one("ok", harness.now()).await;
     wait_for_view(&host, |view| view.pending == 2 && view.blocked_by == Some(BlockReason::Capacity)).await;
-    assert_eq!(view(&host).await.pressure, [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Exhausted }]);
+    assert_eq!(
+        view(&host).await.pressure,
+        [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Exhausted }]
+    );
     let entry = harness.entry(due).await;
     assert_eq!(host.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
 
@@ -100,7 +103,9 @@ async fn unresolved_attempts_stop_claims_at_half_the_limit() {
     let deny = "CREATE TRIGGER deny BEFORE UPDATE ON message WHEN OLD.state = 1 BEGIN SELECT RAISE(ABORT, 'deny'); END";
     database.execute(deny).await;
     let first = harness.emit((0..UNRESOLVED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
-    let is_exhausted = |view: &ShardView| view.pressure == [ShardPressure { resource: Resource::UnrecordedAttempts, level: PressureLevel::Exhausted }];
+    let is_exhausted = |view: &ShardView| {
+        view.pressure == [ShardPressure { resource: Resource::UnrecordedAttempts, level: PressureLevel::Exhausted }]
+    };
     wait_for_view(&host, |view| view.in_flight == UNRESOLVED_MAX && is_exhausted(view)).await;
     let second = harness.emit((0..CLAIMED_MAX).map(|_| harness.message("ok", harness.now())).collect()).await;
     wait_for_view(&host, |view| view.pending == CLAIMED_MAX as u64 && view.blocked_by == Some(BlockReason::Capacity))

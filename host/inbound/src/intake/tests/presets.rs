@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use data_encoding::{BASE64, HEXLOWER};
+use forebay_api::Encoding;
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::verification::{Algorithm, Verification};
 use forebay_platform::secrets::Secret;
@@ -187,7 +188,10 @@ async fn assert_acknowledged_and_retrievable(name: &str, text: &str, mut bodies:
     let mut stored = Vec::new();
     for detail in provider.events().await {
         stored.push(detail.event.body);
-        stored.extend(detail.variants.into_iter().map(|variant| variant.body.data.into()));
+        stored.extend(detail.variants.into_iter().map(|variant| match variant.body.encoding {
+            Encoding::Utf8 => variant.body.data.into(),
+            Encoding::Base64 => data_encoding::BASE64.decode(variant.body.data.as_bytes()).unwrap().into(),
+        }));
     }
     for body in &bodies {
         let expected = match serde_json::from_slice::<Vec<&RawValue>>(body) {

@@ -127,7 +127,10 @@ async fn flow_resumes_when_its_last_step_ends() {
     assert!(fixture.claim(8).await.is_empty());
     let detail = fixture.store.work_item(item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Waiting, WorkState::Blocked));
-    assert_eq!((detail.steps[0].waiting.as_ref().map(|waiting| waiting.state), detail.steps[3].status), (Some(MessageState::Scheduled), Some(201)));
+    assert_eq!(
+        (detail.steps[0].waiting.as_ref().map(|waiting| waiting.state), detail.steps[3].status),
+        (Some(MessageState::Scheduled), Some(201))
+    );
     fixture.assert_counters_match().await;
 
     let query = FlowQuery { outcomes: [0, 3, 4].map(|number| (item.id, number)).into(), ..FlowQuery::default() };

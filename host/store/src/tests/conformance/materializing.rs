@@ -125,8 +125,11 @@ async fn variants_are_kept_on_first_event() {
     }
     let detail = fixture.store.event(id).await.unwrap().unwrap();
     assert_eq!((&detail.event.body[..], detail.duplicates), (&b"d-1"[..], 5));
-    let variants: Vec<_> =
-        detail.variants.iter().map(|kept| (kept.body.data.as_bytes(), kept.event_type.as_deref(), kept.count)).collect();
+    let variants: Vec<_> = detail
+        .variants
+        .iter()
+        .map(|kept| (kept.body.data.as_bytes(), kept.event_type.as_deref(), kept.count))
+        .collect();
     assert_eq!(variants, [(&b"retry"[..], None, 2), (b"", None, 1), (b"d-1", Some("other"), 1)]);
     assert_eq!(counts(&fixture).await, (1, 1));
 }

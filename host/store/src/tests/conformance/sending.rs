@@ -29,7 +29,7 @@ async fn send_key_lasts_as_long_as_one_of_its_messages() {
     send(&fixture, "newer", &["a"]).await;
     while !messages.is_empty() {
         assert_eq!(send(&fixture, "key", &["c"]).await, SendResult { duplicate: true, messages: messages.clone() });
-        fixture.store.cancel(messages.remove(0).0, fixture.now()).await.unwrap();
+        fixture.store.cancel(messages.remove(0).id, fixture.now()).await.unwrap();
         fixture.advance(31 * DAY);
         assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
     }

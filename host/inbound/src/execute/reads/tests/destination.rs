@@ -1,5 +1,6 @@
 //! Tests of the HTTP transport against a loopback server.
 
+use forebay_api::CredentialSpec;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
@@ -8,7 +9,7 @@ use forebay_platform::outbound::Client;
 use forebay_platform::outbound::sink::{Sink, SinkResponse};
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::Fixture;
-use forebay_tenants::{CredentialId, CredentialSpec, Tenants};
+use forebay_tenants::{CredentialId, Tenants};
 
 use super::*;
 
