@@ -89,7 +89,7 @@ pub fn count(stats: &Value, kind: &str, state: &str) -> u64 {
 
 /// Returns `true` if all work items are terminal and all messages are terminal or scheduled.
 pub(crate) fn is_idle(stats: &Value) -> bool {
-    let work = ["ready", "delayed", "blocked", "processing", "waiting"].map(|state| count(stats, "work_items", state));
+    let work = ["ready", "delayed", "blocked", "processing", "waiting"].map(|state| count(stats, "runs", state));
     let messages = ["publishing", "retry_wait", "uncertain"].map(|state| count(stats, "messages", state));
     work.iter().chain(&messages).all(|count| *count == 0)
 }

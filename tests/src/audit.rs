@@ -51,7 +51,7 @@ async fn assert_source_order(harness: &Harness, acknowledged: &[AckedWebhook]) -
     let mut lanes: BTreeMap<usize, Vec<(usize, String)>> = BTreeMap::new();
     for delivery in acknowledged {
         let detail = harness.admin().event(&delivery.event).await?;
-        let items = detail["work_items"].as_array().context("event has no `work_items`")?;
+        let items = detail["runs"].as_array().context("event has no `runs`")?;
         assert_eq!(items.len(), 1, "{detail}");
         let finished_at = items[0]["finished_at"].as_str().context("work item is not finished")?.to_owned();
         lanes.entry(delivery.source.0).or_default().push((delivery.source.1, finished_at));

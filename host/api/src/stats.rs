@@ -69,5 +69,6 @@ impl ClaimableCounts {
 /// Returns the schema of an object that has a count for every state.
 fn counts<State: VariantArray + ToString>() -> ObjectBuilder {
     let states = State::VARIANTS.iter().map(State::to_string);
-    states.fold(ObjectBuilder::new(), |object, state| object.property(&state, u64::schema()).required(state))
+    let object = ObjectBuilder::new().description(Some("A count for every state."));
+    states.fold(object, |object, state| object.property(&state, u64::schema()).required(state))
 }

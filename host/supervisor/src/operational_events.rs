@@ -141,7 +141,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
-        IncidentKind::DeadWorkItem => ("Dead work items", "pack", "event show --state dead"),
+        IncidentKind::DeadWorkItem => ("Dead runs", "pack", "event show --state dead"),
         IncidentKind::DeadMessage => ("Dead messages", "destination", "message show --state dead"),
         IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message show --state uncertain"),
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),

@@ -226,8 +226,8 @@ impl RetentionTask {
 
     /// Records the result of a page and advances the cursor. Returns `true` if the pass is complete.
     fn record_page(&self, category: usize, page: &PurgePage) -> bool {
-        let DeletedRows { events, runs: work_items, messages } = page.deleted;
-        for (kind, rows) in [("events", events), ("work_items", work_items), ("messages", messages)] {
+        let DeletedRows { events, runs, messages } = page.deleted;
+        for (kind, rows) in [("events", events), ("work_items", runs), ("messages", messages)] {
             counter!(REMOVED, "kind" => kind).increment(rows);
         }
         let mut state = self.state();
@@ -241,9 +241,9 @@ impl RetentionTask {
         }
         state.next_pass_at = self.shared.env.clock.monotonic() + PASS_INTERVAL;
         state.last_pass = Some(CompletedPass { at: self.shared.env.now(), pass: state.pass });
-        let RetentionPass { scanned, removed: DeletedRows { events, runs: work_items, messages } } = state.pass;
+        let RetentionPass { scanned, removed: DeletedRows { events, runs, messages } } = state.pass;
         if scanned > 0 {
-            tracing::info!(scanned, events, work_items, messages, "retention pass completed");
+            tracing::info!(scanned, events, runs, messages, "retention pass completed");
         }
         true
     }

@@ -289,7 +289,7 @@ async fn wait_until_done(host: &HostCommand, expected: u64, delivered: bool, env
     let mut progress = (0, env.clock.monotonic());
     loop {
         let stats = http::get(host.admin, "/api/v1/stats").await?.json()?;
-        let work_items = &stats["work_items"];
+        let work_items = &stats["runs"];
         let messages = &stats["messages"];
         let dead = count(work_items, "dead")? + count(messages, "dead")?;
         if dead > 0 {

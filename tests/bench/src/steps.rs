@@ -82,7 +82,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
 
     let resident_before_mib = memory_mib(&host, "VmRSS")?;
     load.send(args.waiting, |number| load.delivery("waiting", number)).await?;
-    wait_for(load.host, "/work_items/waiting", args.waiting, env).await?;
+    wait_for(load.host, "/runs/waiting", args.waiting, env).await?;
     let report = Report {
         machine: Machine::detect(),
         delivered_events_per_second: requests as f64 / event_time.as_secs_f64(),
@@ -121,7 +121,7 @@ impl Load<'_> {
         self.requests += count * requests;
         let start = self.env.clock.monotonic();
         self.send(count, |number| deliveries[number as usize].clone()).await?;
-        wait_for(self.host, "/work_items/done", self.events, self.env).await?;
+        wait_for(self.host, "/runs/done", self.events, self.env).await?;
         wait_for(self.host, "/messages/published", self.requests, self.env).await?;
         Ok(self.env.clock.monotonic() - start)
     }

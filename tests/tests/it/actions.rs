@@ -22,7 +22,7 @@ async fn deliver(harness: &Harness, route: &str, body: Value) -> anyhow::Result<
 
 /// Returns the WorkItems of an event that apply actions.
 fn action_items(detail: &Value) -> Vec<&Value> {
-    let items = detail["work_items"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let items = detail["runs"].as_array().map(Vec::as_slice).unwrap_or_default();
     items.iter().filter(|item| item["work_type"] == "workflow_action_apply").collect()
 }
 

@@ -58,9 +58,9 @@ impl TestEnv {
 
     /// Waits until the event's first work item is in `state`, and returns it.
     async fn wait_for_state(&self, event: &str, state: &str) -> anyhow::Result<Value> {
-        let has_state = |detail: &Value| detail["work_items"][0]["state"] == state;
+        let has_state = |detail: &Value| detail["runs"][0]["state"] == state;
         let detail = wait::until(state, async || self.harness.admin().event(event).await, has_state).await?;
-        Ok(detail["work_items"][0].clone())
+        Ok(detail["runs"][0].clone())
     }
 
     /// Returns the message bodies received by the CRM, in order.
@@ -239,7 +239,7 @@ async fn verify_uses_recorded_reads_across_restarts() -> anyhow::Result<()> {
     env.provider.set_faults(Faults { missing: BTreeSet::from([501, 502]), ..Faults::default() });
 
     let detail = env.harness.admin().event(&events[0]).await?;
-    let item = &detail["work_items"][0];
+    let item = &detail["runs"][0];
     assert_eq!(item["reads"]["records"][0]["key"], "501", "{item}");
     assert_eq!(item["output_sha256"].as_str().map(str::len), Some(64));
     let (code, text) = env.forebay(&["event", "show", &events[0]]);

@@ -15,7 +15,7 @@ fn note(id: &str, source: usize) -> Value {
 /// Fetches the only work item of an event.
 async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
     let detail = harness.admin().event(event).await?;
-    Ok(detail["work_items"][0].clone())
+    Ok(detail["runs"][0].clone())
 }
 
 async fn assert_no_repairs(harness: &Harness) -> anyhow::Result<()> {

@@ -116,18 +116,18 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     let event = event_ids(&harness.deliver(&signed("one", "pull_request", body.to_string())).await?)?.remove(0);
     harness.settle().await?;
     let before = harness.admin().event(&event).await?;
-    let parent = before["work_items"][0]["id"].as_str().expect("missing work item ID");
+    let parent = before["runs"][0]["id"].as_str().expect("missing work item ID");
 
     let (code, replay) = json(&harness, &["event", "replay", &event, "--json"]);
     assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
-    assert_eq!(replay["work_item"]["replay_of"], parent);
+    assert_eq!(replay["run"]["replay_of"], parent);
     harness.settle().await?;
     let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
     assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");
-    assert_eq!(repeated["work_item"]["id"], replay["work_item"]["id"]);
+    assert_eq!(repeated["run"]["id"], replay["run"]["id"]);
 
     let after = harness.admin().event(&event).await?;
-    assert_eq!(after["work_items"][1]["state"], "done", "{after}");
+    assert_eq!(after["runs"][1]["state"], "done", "{after}");
     let emitted = before["messages"].as_array().map_or(0, Vec::len);
     assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
     assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
@@ -171,7 +171,7 @@ async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
     let shard = &shards["items"][0];
     assert!(shard["owner"].is_string() && shard["local"]["applied"].as_u64() > Some(0), "{shard}");
     assert_eq!(
-        (&shard["local"]["lag"], &shard["local"]["restored"]),
+        (&shard["local"]["lag"], &shard["local"]["restored_from"]),
         (&Value::from(0), &Value::from("store")),
         "{shard}"
     );

@@ -22,8 +22,8 @@ async fn burst(harness: &Harness, route: &str, events: &[Value]) -> anyhow::Resu
 /// Fetches the only work item of an event.
 async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
     let detail = harness.admin().event(event).await?;
-    assert_eq!(detail["work_items"].as_array().map(Vec::len), Some(1), "{detail}");
-    Ok(detail["work_items"][0].clone())
+    assert_eq!(detail["runs"].as_array().map(Vec::len), Some(1), "{detail}");
+    Ok(detail["runs"][0].clone())
 }
 
 /// Asserts that `item` ran once and produced the note `text`.
@@ -65,7 +65,7 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
     let response = harness.admin().post(&format!("/api/v1/work-items/{superseded}/replay"), json!({})).await?;
     assert_eq!(response.status, StatusCode::OK, "{:?}", response.body);
     harness.settle().await?;
-    let replay = response.json()?["work_item"]["id"].as_str().unwrap_or_default().to_owned();
+    let replay = response.json()?["run"]["id"].as_str().unwrap_or_default().to_owned();
     let replay = harness.admin().get(&format!("/api/v1/work-items/{replay}")).await?;
     assert_executed(&replay, lanes["s-1"][1].1);
     assert!(harness.stop().await?.success());

@@ -211,7 +211,7 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
         let detail = harness.admin().event(event).await?;
         views.push(format!("#/events/{event}"));
         views.extend(
-            detail["work_items"]
+            detail["runs"]
                 .as_array()
                 .into_iter()
                 .flatten()

@@ -128,8 +128,8 @@ impl Cluster {
         for exact in [false, true] {
             let stats = self.hosts[1].admin().get(&format!("/api/v1/stats?pack=hostile&exact={exact}")).await?;
             let total: u64 =
-                stats["work_items"].as_object().context("no counts")?.values().filter_map(Value::as_u64).sum();
-            let finished = ["done", "dead"].map(|state| count(&stats, "work_items", state));
+                stats["runs"].as_object().context("no counts")?.values().filter_map(Value::as_u64).sum();
+            let finished = ["done", "dead"].map(|state| count(&stats, "runs", state));
             assert_eq!((total, finished), (events, [events - dead, dead]), "{stats}");
         }
         Ok(())

@@ -124,7 +124,7 @@ async fn examples_match_fixtures_and_reject_forgeries() -> anyhow::Result<()> {
     let mut sent = 0;
     for (case, event, expected) in admitted {
         let detail = harness.admin().event(&event).await?;
-        let item = &detail["work_items"][0];
+        let item = &detail["runs"][0];
         assert_eq!(item["state"], "done", "{case}: {detail}");
         let note = if expected["ignored"].is_string() { &expected["ignored"] } else { &expected["note"] };
         assert_eq!(&item["note"], note, "{case}");

@@ -103,7 +103,7 @@ impl TestEnv {
 
     /// Waits until the work item with this index satisfies `condition`, and returns it.
     async fn item(&self, event: &str, index: usize, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
-        let fetch = async || Ok(self.harness.admin().event(event).await?["work_items"][index].clone());
+        let fetch = async || Ok(self.harness.admin().event(event).await?["runs"][index].clone());
         wait::until("the work item progresses", fetch, condition).await
     }
 
@@ -191,7 +191,7 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
     wait::until("the lane is throttled", why, |text| text.contains("throttled")).await?;
     let shown = env.forebay(&format!("event show {neighbour}")).await?;
     assert!(shown.contains("GET api /held") && shown.contains("waiting: scheduled"), "{shown}");
-    assert_eq!(env.harness.admin().stats().await?["work_items"]["waiting"], 2);
+    assert_eq!(env.harness.admin().stats().await?["runs"]["waiting"], 2);
     let other_tenant = env.send_to("other", json!({"key": "k", "ops": [call("/free")]})).await?;
     assert_eq!(env.results(&other_tenant).await?, ["200 free"]);
 

@@ -86,7 +86,7 @@ async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
     restart(&mut harness, "'push'", "'ping'").await?;
     let preview = json!({"generation": 2, "last": 10, "against": "1"});
     assert_eq!(harness.admin().post("/api/v1/packs/forward-github/preview", preview).await?.json()?["changed"], 1);
-    assert!(forebay(&harness, &["event", "replay", ignored["work_items"][0]["id"].as_str().unwrap()]).status.success());
+    assert!(forebay(&harness, &["event", "replay", ignored["runs"][0]["id"].as_str().unwrap()]).status.success());
     ping(&harness, "2").await?;
     assert_eq!(received::messages(&harness.sink).len(), 4);
     assert_eq!(harness.admin().post("/api/v1/events/verify", json!({"last": 10})).await?.json()?["same"], 3);

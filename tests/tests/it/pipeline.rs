@@ -48,7 +48,7 @@ async fn github_samples_are_processed_end_to_end() -> anyhow::Result<()> {
             Expected::Notes => (0, 0, false),
             Expected::Ignores => (0, 0, true),
         };
-        let item = &detail["work_items"][0];
+        let item = &detail["runs"][0];
         assert_eq!((item["state"].as_str(), item["attempt"].as_u64()), (Some("done"), Some(1)), "{detail}");
         assert_eq!(item["ignored"], ignored, "{detail}");
         assert!(item["note"].as_str().is_some_and(|note| !note.is_empty()), "{detail}");
@@ -145,13 +145,13 @@ async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
     wait::until("the healthy pack publishes", async || harness.admin().event(&good).await, published).await?;
     harness.settle().await?;
     for (command, class, fragment, event) in &bad {
-        let item = harness.admin().event(event).await?["work_items"][0].clone();
+        let item = harness.admin().event(event).await?["runs"][0].clone();
         assert_eq!(item["state"], "dead", "{command}: {item}");
         assert_eq!(item["failure"]["class"], *class, "{command}: {item}");
         let message = item["failure"]["message"].as_str().unwrap_or_default();
         assert!(message.contains(fragment), "{command}: {item}");
     }
-    let item = harness.admin().event(&flood).await?["work_items"][0].clone();
+    let item = harness.admin().event(&flood).await?["runs"][0].clone();
     assert!(item["state"] == "done" || item["failure"]["class"] == "deadline", "{item}");
     let log = std::fs::metadata(&harness.deployment.host.log)?.len();
     assert!(log < 1_000_000, "the guest's flood reached the host's log: {log} bytes");

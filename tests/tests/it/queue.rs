@@ -33,7 +33,7 @@ async fn deliver(harness: &Harness, route: &str, body: &Value) -> anyhow::Result
 }
 
 async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
-    Ok(harness.admin().event(event).await?["work_items"][0].clone())
+    Ok(harness.admin().event(event).await?["runs"][0].clone())
 }
 
 // CLM-1
@@ -49,7 +49,7 @@ async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
     }
     let urgent = json!({ "id": "wanted", "do": "note", "text": "wanted" });
     let urgent = deliver(&harness, "hostile", &urgent).await?;
-    let before = harness.admin().stats().await?["work_items"]["ready"].as_u64();
+    let before = harness.admin().stats().await?["runs"]["ready"].as_u64();
     let (code, item, stderr) = run(&harness, &urgent);
     assert_eq!(code, Some(0), "{item} {stderr}");
     let fetch_item = async || work_item(&harness, &urgent).await;
@@ -73,7 +73,7 @@ async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
         let body = json!({ "id": format!("e-{n}"), "source": format!("s-{}", n % 3), "do": "other", "reason": "no" });
         events.push(deliver(&harness, "in-order", &body).await?);
     }
-    let delayed = |stats: &Value| stats["work_items"]["delayed"] == 3 && stats["work_items"]["blocked"] == 9;
+    let delayed = |stats: &Value| stats["runs"]["delayed"] == 3 && stats["runs"]["blocked"] == 9;
     wait::until("heads are delayed, the others blocked", async || harness.admin().stats().await, delayed).await?;
     for (event, state, reason) in
         [(&events[0], "delayed", "will be retried at "), (&events[3], "blocked", "blocks its lane")]

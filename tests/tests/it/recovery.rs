@@ -64,7 +64,7 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
     // Wait in steps, so that a large run does not time out while it makes progress.
     for done in (0..total).step_by(500) {
         let stats = async || harness.admin().stats().await;
-        wait::until("replays finish", stats, |stats| count(stats, "work_items", "done") >= done).await?;
+        wait::until("replays finish", stats, |stats| count(stats, "runs", "done") >= done).await?;
     }
     harness.settle().await?;
     assert_eq!(count(&harness.admin().stats().await?, "messages", "published"), total);
@@ -88,7 +88,7 @@ async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> 
 
     // Simulate a second run that stops halfway.
     let events = harness.admin().events().await?;
-    let token = events.iter().filter_map(|event| event["work_item_ids"][0].as_str()).max().context("no events")?;
+    let token = events.iter().filter_map(|event| event["run_ids"][0].as_str()).max().context("no events")?;
     assert_eq!(forebay(&harness, "event replay --state done --key a&b#0").await?.0["applied"], 2);
     harness.settle().await?;
     assert_eq!(forebay(&harness, &format!("event replay --state done --resume {token}")).await?.0["applied"], 2);

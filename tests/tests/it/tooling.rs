@@ -22,7 +22,7 @@ async fn cli(host: &Harness, line: &str) -> anyhow::Result<String> {
 async fn run(host: &Harness, ops: Value, runs: usize) -> anyhow::Result<Value> {
     let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": "k", "ops": ops})).await?;
     let id = event_ids(&response)?.remove(0);
-    let is_done = |event: &Value| (0..runs).all(|run| event["work_items"][run]["state"] == "done");
+    let is_done = |event: &Value| (0..runs).all(|run| event["runs"][run]["state"] == "done");
     wait::until("the flow ends", async || host.admin().event(&id).await, is_done).await
 }
 
@@ -73,7 +73,7 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     fs::create_dir_all(dir.join("fixtures"))?;
     fs::write(dir.join("pack.toml"), pack.manifest_text + "[build]\nkind = 'component'\n")?;
     fs::write(dir.join("component.wasm"), pack.component)?;
-    let timer_run = format!(" --run {}", event["work_items"][1]["id"].as_str().context("no ID")?);
+    let timer_run = format!(" --run {}", event["runs"][1]["id"].as_str().context("no ID")?);
     for (run, flags) in ["", &timer_run].into_iter().enumerate() {
         let fixture = cli(&host, &format!("event fixture {id}{flags}")).await?;
         fs::write(dir.join(format!("fixtures/{run}.request.json")), fixture)?;
@@ -81,7 +81,7 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     cli(&host, "pack test pack --bless").await?;
     for run in 0..2 {
         let expected: Value = serde_json::from_slice(&fs::read(dir.join(format!("fixtures/{run}.expected.json")))?)?;
-        let (simulated, real) = (&expected[0]["events"][0], &event["work_items"][run]);
+        let (simulated, real) = (&expected[0]["events"][0], &event["runs"][run]);
         assert_eq!(simulated["note"], real["note"]);
         assert_eq!(
             simulated["steps"][1]["request"],

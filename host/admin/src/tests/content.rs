@@ -102,12 +102,12 @@ async fn event_detail_includes_work_items_and_messages() {
     );
     let headers = json!([{"name": "x-github-event", "value": "push"}, {"name": "authorization", "value": null}]);
     assert_eq!(actual["headers"], headers, "credential headers are redacted");
-    assert_eq!(actual["work_items"][0]["state"], "done");
-    assert_eq!(actual["work_items"][0]["note"], "one commit");
+    assert_eq!(actual["runs"][0]["state"], "done");
+    assert_eq!(actual["runs"][0]["note"], "one commit");
     assert_eq!(actual["messages"][0]["id"], message.to_string());
 
-    let item = actual["work_items"][0]["id"].as_str().unwrap();
-    assert_eq!(get_json(&server, &format!("/api/v1/work-items/{item}")).await, actual["work_items"][0]);
+    let item = actual["runs"][0]["id"].as_str().unwrap();
+    assert_eq!(get_json(&server, &format!("/api/v1/work-items/{item}")).await, actual["runs"][0]);
     let page = get_json(&server, &format!("/api/v1/messages?event={event}&destination=crm&state=scheduled")).await;
     assert_eq!(page["items"], actual["messages"]);
     let detail = get_json(&server, &format!("/api/v1/messages/{message}")).await;
@@ -190,11 +190,11 @@ async fn only_dead_head_can_be_skipped() {
     let dead = Disposition::Dead { failure, leaves_lane: false, changes: None };
     assert_eq!(server.fixture.finish(&head, dead).await, FinishOutcome::Applied);
     let stats = get_json(&server, "/api/v1/stats").await;
-    assert_eq!((&stats["work_items"]["ready"], &stats["work_items"]["blocked"]), (&json!(0), &json!(1)));
+    assert_eq!((&stats["runs"]["ready"], &stats["runs"]["blocked"]), (&json!(0), &json!(1)));
     let response = server.post(&path, "").await;
     assert_eq!(response.status, 200, "{}", format_response(&response));
     assert_eq!(response.json().unwrap()["failure"], json!({"class": "rejected", "message": "not today"}));
-    assert_eq!(get_json(&server, "/api/v1/stats").await["work_items"]["ready"], 1);
+    assert_eq!(get_json(&server, "/api/v1/stats").await["runs"]["ready"], 1);
     let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);
 }
@@ -213,14 +213,14 @@ async fn replay_is_idempotent() {
 
     let first = server.post(&path, "").await.json().unwrap();
     assert_eq!(
-        (&first["already_replayed"], &first["work_item"]["replay_of"]),
+        (&first["already_replayed"], &first["run"]["replay_of"]),
         (&json!(false), &json!(item.id.to_string()))
     );
     let second = server.post(&path, "").await.json().unwrap();
-    assert_eq!((&second["already_replayed"], &second["work_item"]), (&json!(true), &first["work_item"]));
+    assert_eq!((&second["already_replayed"], &second["run"]), (&json!(true), &first["run"]));
     let detail = get_json(&server, &format!("/api/v1/events/{event}")).await;
-    assert_eq!(detail["work_items"][0]["replayed_at"], "2030-01-01T00:00:00.000Z");
-    assert_eq!(detail["work_items"][1], first["work_item"]);
+    assert_eq!(detail["runs"][0]["replayed_at"], "2030-01-01T00:00:00.000Z");
+    assert_eq!(detail["runs"][1], first["run"]);
     let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/replay", "").await;
     assert_eq!(unknown.status, 404);
 }
@@ -230,7 +230,7 @@ async fn stats_list_every_state_in_order() {
     let server = TestServer::start(None).await;
     server.emit().await;
     let expected = concat!(
-        r#"200 {"work_items":{"ready":0,"delayed":0,"blocked":0,"processing":0,"waiting":0,"done":1,"dead":0},"#,
+        r#"200 {"runs":{"ready":0,"delayed":0,"blocked":0,"processing":0,"waiting":0,"done":1,"dead":0},"#,
         r#""messages":{"scheduled":1,"publishing":0,"retry_wait":0,"uncertain":0,"published":0,"cancelled":0,"#,
         r#""expired":0,"dead":0,"handed_off":0},"claimable":{"ready":0,"due":0,"stale":0}}"#
     );

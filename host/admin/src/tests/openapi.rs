@@ -181,6 +181,6 @@ fn schema_references_resolve() {
     }
     // Two types with the same schema name would overwrite each other.
     let fields = |name: &str| schemas[name]["properties"].as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-    assert!(fields("Action").contains(&"work_item".to_owned()), "expected the message schema");
+    assert!(fields("Action").contains(&"run".to_owned()), "expected the message schema");
     assert!(fields("EmittedMessage").contains(&"idempotency_key".to_owned()), "expected the preview schema");
 }

@@ -25,7 +25,7 @@ async fn retention_reports_backlog_and_deletions() {
         server.retention.tick().await;
     }
     let after = status().await;
-    let removed = serde_json::json!({"events": 1, "work_items": 1, "messages": 0});
+    let removed = serde_json::json!({"events": 1, "runs": 1, "messages": 0});
     assert_eq!((&after["phase"], &after["removed"]), (&"idle".into(), &removed));
     assert_eq!(after["last_pass"], serde_json::json!({"scanned": 2, "removed": removed}));
     assert_eq!(after["retained"]["events"]["overdue"], 1, "the newest event is never deleted");

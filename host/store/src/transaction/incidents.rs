@@ -13,7 +13,7 @@ use strum::{EnumString, IntoStaticStr};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, EnumString)]
 pub enum IncidentKind {
     /// A pack's WorkItem failed for good.
-    #[strum(serialize = "forebay.work_item.dead")]
+    #[strum(serialize = "forebay.run.dead")]
     DeadWorkItem,
     /// A message to a destination failed for good.
     #[strum(serialize = "forebay.message.dead")]

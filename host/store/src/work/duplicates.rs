@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use forebay_api::{Body, EventVariant};
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::EventId;

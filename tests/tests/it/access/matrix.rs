@@ -55,7 +55,7 @@ impl Attack {
         let id = spec["operationId"].as_str().unwrap().to_owned();
         let row = match template.split('/').nth(3) {
             Some("events") => &message["event_id"],
-            Some("work-items") => &message["work_item_id"],
+            Some("work-items") => &message["run_id"],
             _ => &message["id"],
         };
         let (mut line, mut tenant) = (format!("{} {template}?", method.to_uppercase()), String::new());

@@ -79,7 +79,7 @@ export function applyToRows(action, rows) {
 }
 
 /** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
-const targetOf = (item) => ({ position: item.position, ids: "work_item_ids" in item ? item.work_item_ids : [item.id] });
+const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
 
 /** @param {string} text @param {typeof REPLAY} action */
 function bulkButton(text, { operation, kind, description, submit, noun, verb }, { title, command = null, find }) {

@@ -41,20 +41,20 @@ export function verifyEvent(event) {
 function verificationResult({ same, differing, unknown, runs }) {
   const counts = `${same} identical, ${differing} different, ${unknown} not comparable.`;
   const items = runs.map((run) => {
-    const actual = run.actual ? h("pre", { tabindex: "0" }, JSON.stringify(run.actual, null, 2)) : null;
+    const actual = "actual" in run ? h("pre", { tabindex: "0" }, JSON.stringify(run.actual, null, 2)) : null;
     return h(
       "li",
       null,
       badge(run.result),
       ` generation ${run.generation}`,
-      run.reason ? `: ${run.reason}` : "",
+      "reason" in run ? `: ${run.reason}` : "",
       actual,
     );
   });
   return h("div", null, h("p", null, counts), items.length ? h("ul", null, items) : null);
 }
 
-/** Returns the button that skips a dead run to unblock its lane. @param {Schema<"WorkItem">} item */
+/** Returns the button that skips a dead run to unblock its lane. @param {Schema<"Run">} item */
 export function skipRun(item) {
   return actionButton("Skip…", "danger", {
     operation: "skip_work_item",
@@ -68,7 +68,7 @@ export function skipRun(item) {
   });
 }
 
-/** Returns the button that replays a finished run. @param {Schema<"WorkItem">} item */
+/** Returns the button that replays a finished run. @param {Schema<"Run">} item */
 export function replayRun(item) {
   return actionButton("Replay…", "primary", {
     operation: "replay_work_item",
@@ -95,7 +95,7 @@ export function replayRun(item) {
     command: ({ generation, from_start }) =>
       `forebay event replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
     run: async ({ generation, from_start }) => {
-      const { already_replayed: alreadyReplayed, work_item: child } = await post("/api/v1/work-items/{id}/replay", {
+      const { already_replayed: alreadyReplayed, run: child } = await post("/api/v1/work-items/{id}/replay", {
         id: item.id,
         generation,
         from_start,

@@ -14,7 +14,7 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  * Returns alerts as `{ tone, label, text, href, hint }`, most severe first.
  * @param {{
  *   readiness: Schema<"Readiness">,
- *   stats: { messages: Partial<Schema<"MessageCounts">>, work_items?: Schema<"WorkItemCounts"> },
+ *   stats: { messages: Partial<Schema<"Stats">["messages"]>, runs?: Schema<"Stats">["runs"] },
  *   deadEvents: Reply<"GET", "/api/v1/events">,
  *   lanes: Schema<"Lanes">,
  *   shards: Schema<"Shard">[],
@@ -30,7 +30,7 @@ export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, pac
     ...inactivePackAlerts(packs),
     ...rejectionAlerts(rejections.items),
     ...messageAlerts(stats.messages),
-    ...workAlerts(stats.work_items?.delayed, deadEvents),
+    ...workAlerts(stats.runs?.delayed, deadEvents),
     ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
     ...truncate(credentials.items.filter(({ state }) => state !== "ready").map(credentialAlert), "credentials"),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
@@ -130,7 +130,7 @@ function inactivePackAlerts(generations) {
   return truncate(names.filter(isClosed).map(item), "packs");
 }
 
-/** @param {Partial<Schema<"MessageCounts">>} counts */
+/** @param {Partial<Schema<"Stats">["messages"]>} counts */
 function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
   const alerts = [];
   const item = (tone, state, value, text, hint) => {
@@ -166,7 +166,7 @@ function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
  * @param {Reply<"GET", "/api/v1/events">} deadEvents
  */
 function workAlerts(delayed, { items, next }) {
-  const dead = items.flatMap((event) => event.work_item_ids).length;
+  const dead = items.flatMap((event) => event.run_ids).length;
   const alerts = [];
   if (dead > 0)
     alerts.push({
@@ -187,7 +187,7 @@ function workAlerts(delayed, { items, next }) {
   return alerts;
 }
 
-/** @param {Schema<"Lane">} lane */
+/** @param {Schema<"LaneView">} lane */
 function circuitAlert(lane) {
   const until = lane.circuit_until ? ` Next probe ${relative(lane.circuit_until)}.` : "";
   return {

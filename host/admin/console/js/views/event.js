@@ -26,11 +26,11 @@ const TIMERS_MAX = 4;
 /** @param {View} view */
 export async function event({ id, get }) {
   const detail = await get("/api/v1/events/{id}", { id });
-  const last = detail.work_items.at(-1);
+  const last = detail.runs.at(-1);
   const isFinished = last && ["done", "dead"].includes(last.state);
   const actions = detail.messages.filter(({ adapter }) => adapter === "timer").slice(-TIMERS_MAX);
   const timers = await Promise.all(actions.map((action) => get("/api/v1/messages/{id}", { id: action.id })));
-  const steps = new Set(detail.work_items.flatMap((item) => item.steps.map((step) => step.message_id)));
+  const steps = new Set(detail.runs.flatMap((item) => item.steps.map((step) => step.message_id)));
   const messages = detail.messages.filter((message) => !steps.has(message.id) && !actions.includes(message));
   return [
     heading(`Event ${detail.type ?? ""}`, {
@@ -38,7 +38,7 @@ export async function event({ id, get }) {
       description: copyable(detail.id),
       actions: [
         last && !isFinished && last.state !== "waiting" ? runEvent(detail) : null,
-        detail.work_items.some((item) => item.state === "done") ? verifyEvent(detail) : null,
+        detail.runs.some((item) => item.state === "done") ? verifyEvent(detail) : null,
         isFinished && !last.replayed_at ? replayRun(last) : null,
         last?.state === "dead" ? skipRun(last) : null,
       ],
@@ -65,12 +65,12 @@ export async function event({ id, get }) {
         ["SHA-256", h("code", null, detail.payload_sha256)],
       ]),
     ),
-    ...detail.work_items.map((item) =>
-      stepSection(detail.work_items.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item),
+    ...detail.runs.map((item) =>
+      stepSection(detail.runs.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item),
     ),
     timers.length ? section("Timers", timerTable(timers)) : null,
     messages.length ? section("Messages", messageTable(messages)) : null,
-    section("Runs", runTable(detail.work_items)),
+    section("Runs", runTable(detail.runs)),
     h(
       "div",
       { class: "columns" },
@@ -103,7 +103,7 @@ function timerTable(timers) {
 }
 
 function runTable(items) {
-  /** @type {Columns<"WorkItem">} */
+  /** @type {Columns<"Run">} */
   const columns = [
     ["Run", (item) => idLink(item.id), "fit"],
     ["State", (item) => badge(item.state), "fit"],

@@ -48,23 +48,23 @@ function gateTable(gates) {
   return table("Paused and closed gates", columns, gates, (gate) => `${gate.tenant ?? ""}/${gate.destination}`, "");
 }
 
-/** @param {Schema<"Lane">[]} rows @param {Schema<"GateStatus">[]} gates */
+/** @param {Schema<"LaneView">[]} rows @param {Schema<"GateStatus">[]} gates */
 function laneTable(rows, gates, isFiltered) {
-  /** @param {Schema<"Lane">} lane */
+  /** @param {Schema<"LaneView">} lane */
   const target = ({ tenant, destination }) => ({ tenant, destination });
   // A lane without its own gate is resumed through the destination-wide gate.
-  /** @param {Schema<"Lane">} lane */
+  /** @param {Schema<"LaneView">} lane */
   const resumeTarget = (lane) => {
     const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.tenant === lane.tenant);
     return hasOwnGate ? target(lane) : { destination: lane.destination };
   };
-  /** @param {Schema<"Lane">} lane */
+  /** @param {Schema<"LaneView">} lane */
   const actions = (lane) => [
     lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
     lane.gate === "closed" ? null : closeLane(target(lane)),
     applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "dead" }),
   ];
-  /** @type {Columns<"Lane">} */
+  /** @type {Columns<"LaneView">} */
   const columns = [
     ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide primary"],
     ["Status", status, "fit"],
@@ -93,7 +93,7 @@ function laneTable(rows, gates, isFiltered) {
   return table("Lanes", columns, rows, (lane) => lane.lane, empty);
 }
 
-/** @param {Schema<"Lane">} lane */
+/** @param {Schema<"LaneView">} lane */
 function status({ gate, circuit, blocked_by }) {
   if (gate !== "open") return badge(gate);
   return circuit === "closed" ? badge(blocked_by ?? "open") : badge(`circuit ${circuit}`, circuitTone(circuit));

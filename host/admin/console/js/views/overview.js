@@ -63,7 +63,7 @@ async function hostPart(get, range) {
       h(
         "div",
         { class: "columns" },
-        statePanel("Runs", stats.work_items, WORK_STATES, "/events"),
+        statePanel("Runs", stats.runs, WORK_STATES, "/events"),
         statePanel("Messages", stats.messages, MESSAGE_STATES, "/messages"),
       ),
     ],

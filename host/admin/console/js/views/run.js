@@ -68,12 +68,12 @@ export async function run({ id, get }) {
   ];
 }
 
-/** Renders a link to the state and events of a source. @param {Schema<"WorkItem"> | Schema<"EventDetail">} item */
+/** Renders a link to the state and events of a source. @param {Schema<"Run"> | Schema<"EventDetail">} item */
 export function sourceLink({ tenant, pack, source_key: key }) {
   return key && link(key, "/source", { tenant, pack, key });
 }
 
-/** Renders the last failure of a run. @param {Schema<"WorkItem">} item */
+/** Renders the last failure of a run. @param {Schema<"Run">} item */
 export function failureNotice({ failure, state }) {
   const description = state === "dead" ? "Failed permanently" : "Last attempt failed";
   return notice(

@@ -36,7 +36,8 @@ function faultNotices(shard) {
     ),
   );
   if (shard.fault) {
-    const { panics, reason, state, at } = shard.fault;
+    const { panics, reason, state } = shard.fault;
+    const at = shard.fault.state === "waiting" ? shard.fault.at : null;
     const recovery =
       {
         restarted: "The actor was restarted.",
@@ -66,9 +67,9 @@ export function shardState(shard) {
 
 /** @returns {Columns<"Shard">} */
 function columns() {
-  /** @type {(cell: (local: Schema<"LocalShardStatus">) => unknown) => Column<Schema<"Shard">>[1]} */
+  /** @type {(cell: (local: Schema<"ShardView">) => unknown) => Column<Schema<"Shard">>[1]} */
   const localCell = (cell) => (shard) => (shard.local ? cell(shard.local) : null);
-  /** @param {Schema<"LocalShardStatus">} local */
+  /** @param {Schema<"ShardView">} local */
   const pressureBadges = ({ pressure }) =>
     pressure.length
       ? pressure.map(({ resource, level }) => badge(`${resource} ${level}`, level === "exhausted" ? "bad" : "warn"))

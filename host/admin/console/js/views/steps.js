@@ -9,7 +9,7 @@ import { stateTone } from "../states.js";
 /**
  * Returns a panel with the steps of a run, or null if it has none.
  * @param {string} title
- * @param {Schema<"WorkItem">} item
+ * @param {Schema<"Run">} item
  */
 export function stepSection(title, item) {
   if (item.steps.length === 0) return null;
@@ -24,7 +24,7 @@ export function stepSection(title, item) {
   );
 }
 
-/** @param {Schema<"WorkItem">} item @param {Schema<"Step">} step */
+/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
 function renderStep(item, step) {
   const [label, tone] = result(step);
   const request = `${step.method} ${step.path}`;
@@ -63,7 +63,7 @@ function result({ status, error, waiting }) {
 
 /**
  * Fetches a step's request and response. Journals can be large, so they are not polled with the view.
- * @param {Schema<"WorkItem">} item
+ * @param {Schema<"Run">} item
  * @param {Schema<"Step">} step
  */
 async function exchange(item, { number }) {
