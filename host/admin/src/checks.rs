@@ -96,7 +96,6 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
     const NAME: &str = "timeline";
     let mut findings = Vec::new();
     for fault in timeline.active_faults() {
-        let shard = fault.shard.0;
         let detail = fault.to_string();
         findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
     }

@@ -98,5 +98,5 @@ fn format_table(findings: &[Finding]) -> String {
         lines.extend(detail.map(|line| (String::new(), line)));
         lines.extend(finding.remedy.as_deref().map(|remedy| (format!("{:<9}  fix", ""), remedy)));
     }
-    format_fields(&lines.iter().map(|(name, text)| (name.as_str(), Some(*text))).collect::<Vec<_>>())
+    format_fields(&lines.iter().map(|(name, text)| (name.as_str(), Some(text as _))).collect::<Vec<_>>())
 }

@@ -10,7 +10,7 @@ use http::StatusCode;
 
 use super::client::{Query, api_error};
 use super::exit::CliError;
-use super::output::{Table, format_fields, optional, sanitize_multiline};
+use super::output::{Table, format_fields, sanitize_multiline};
 use super::time::parse_delay_ms;
 use super::{Cli, run};
 
@@ -219,7 +219,7 @@ fn output_is_aligned_and_sanitized() {
         event  evt_1
         run    a�b
     "#]]
-    .assert_eq(&format_fields(&[("event", Some(&"evt_1")), ("note", optional(&None)), ("run", Some(&"a\tb"))]));
+    .assert_eq(&format_fields(&[("event", Some(&"evt_1")), ("note", None), ("run", Some(&"a\tb"))]));
     assert_eq!(sanitize_multiline("a\n\tb\u{7}"), "a\n\tb\u{fffd}");
 }
 

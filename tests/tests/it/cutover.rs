@@ -127,8 +127,7 @@ impl Cluster {
         let dead = self.count("SELECT count(*) FROM ledger WHERE outcome = 'dead'").await?;
         for exact in [false, true] {
             let stats = self.hosts[1].admin().get(&format!("/api/v1/stats?pack=hostile&exact={exact}")).await?;
-            let total: u64 =
-                stats["runs"].as_object().context("no counts")?.values().filter_map(Value::as_u64).sum();
+            let total: u64 = stats["runs"].as_object().context("no counts")?.values().filter_map(Value::as_u64).sum();
             let finished = ["done", "dead"].map(|state| count(&stats, "runs", state));
             assert_eq!((total, finished), (events, [events - dead, dead]), "{stats}");
         }

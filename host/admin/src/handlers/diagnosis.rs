@@ -156,7 +156,8 @@ fn diagnose_state(detail: &MessageDetail, state: MessageState) -> Diagnosis {
             detail.summary.entry.work_item_id.map(|id| format!("See forebay run show {id}")),
         ),
         MessageState::HandedOff => {
-            let advice = detail.action.as_ref().and_then(|action| action.run).map(|id| format!("See forebay run show {id}"));
+            let advice =
+                detail.action.as_ref().and_then(|action| action.run).map(|id| format!("See forebay run show {id}"));
             ("The message is an action and was handed off to its pack.".to_owned(), advice)
         }
         MessageState::Cancelled => ("The message was cancelled.".to_owned(), None),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use expect_test::expect;
+use forebay_api::BODY_DISPLAY_BYTES_MAX;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, MessageId};
@@ -14,7 +15,7 @@ use forebay_store::{AdmissionRequest, Disposition, EnqueueOutcome, FinishOutcome
 use serde_json::{Value, json};
 
 use super::{NOW, TestServer, format_response};
-use crate::{BODY_DISPLAY_BYTES_MAX, Stage};
+use crate::Stage;
 
 impl TestServer {
     /// Stores a delivery with one event. All events share the same source key.
@@ -212,10 +213,7 @@ async fn replay_is_idempotent() {
     server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true, changes: None }).await;
 
     let first = server.post(&path, "").await.json().unwrap();
-    assert_eq!(
-        (&first["already_replayed"], &first["run"]["replay_of"]),
-        (&json!(false), &json!(item.id.to_string()))
-    );
+    assert_eq!((&first["already_replayed"], &first["run"]["replay_of"]), (&json!(false), &json!(item.id.to_string())));
     let second = server.post(&path, "").await.json().unwrap();
     assert_eq!((&second["already_replayed"], &second["run"]), (&json!(true), &first["run"]));
     let detail = get_json(&server, &format!("/api/v1/events/{event}")).await;

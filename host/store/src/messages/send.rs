@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use forebay_core::model::ids::MessageId;
 use forebay_api::{SendResult, SentMessage};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;

@@ -127,4 +127,9 @@ pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Re
     Ok(variants)
 }
 
-from_row!(|row| EventVariant { received_at, count, event_type, body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part>()?.decode()?) } });
+from_row!(|row| EventVariant {
+    received_at,
+    count,
+    event_type,
+    body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part>()?.decode()?) }
+});
