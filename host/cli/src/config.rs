@@ -33,7 +33,7 @@ pub(super) fn run(args: Arguments) -> Result<(), CliError> {
     let Some(file) = args.check else {
         return Ok(print(&reference())?);
     };
-    let sources = Sources { file: Some(&file), environment: std::env::vars_os().collect(), flags: Vec::new() };
+    let sources = Sources { file: Some(&file), ..Sources::from_environment() };
     let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
     let (failures, warnings): (Vec<_>, Vec<_>) =
         checks::configuration(&config).into_iter().partition(|finding| finding.severity >= Severity::Failure);

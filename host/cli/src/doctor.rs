@@ -49,8 +49,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let sources =
-        Sources { file: args.config.as_deref(), environment: std::env::vars_os().collect(), flags: Vec::new() };
+    let sources = Sources { file: args.config.as_deref(), ..Sources::from_environment() };
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let mut findings = checks::doctor(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {

@@ -1,4 +1,4 @@
-//! `forebay forward`: writes a configuration with one `[forward.NAME]` table, and serves it.
+//! `forebay forward`: builds a configuration with one `[forward.NAME]` table, and serves it.
 
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
@@ -10,12 +10,14 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use forebay_admin::console_url;
+use forebay_core::model::handshake::Handshake;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::url;
-use forebay_server::LaunchOptions;
+use forebay_server::{LaunchOptions, Sources};
+use forebay_settings::to_toml;
 use http::Uri;
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::exit::CliError;
@@ -23,6 +25,8 @@ use super::output::print;
 use super::serve::{self, LocationArguments};
 
 const SECRET_ENV_VAR: &str = "FOREBAY_FORWARD_SECRET";
+const FILE_HEADER: &str =
+    "# `forebay forward` rewrites this file. Copy it to use it with `forebay serve --config`.\n\n";
 
 const HELP: &str = "\
 Examples:
@@ -31,7 +35,7 @@ Examples:
 
 Secrets are read from these variables, and kept in the data directory for later runs:
   FOREBAY_FORWARD_SECRET          verifies the provider's requests
-  FOREBAY_FORWARD_VERIFY_TOKEN    answers the handshake of `meta`
+  FOREBAY_FORWARD_VERIFY_TOKEN    answers the provider's handshake, if that has a token (Meta)
   FOREBAY_FORWARD_SIGNING_SECRET  signs forwarded requests (optional; whsec_ followed by base64)
 
 The equivalent configuration for `forebay serve` is written to forward.toml in the data directory.";
@@ -69,18 +73,22 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     // A running host would pick up the new secrets, and reject its webhooks.
     forebay_store::check_unlocked(data)?;
     let secrets = data.join("secrets");
-    if provider != "plain" {
-        require_secret(&secrets, provider, SECRET_ENV_VAR)?;
-    } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
-        eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
-    }
-    if provider == "meta" {
-        require_secret(&secrets, "meta-verify-token", "FOREBAY_FORWARD_VERIFY_TOKEN")?;
-    }
     let signing = "forward-signing";
     let signing = import_secret(&secrets, signing, "FOREBAY_FORWARD_SIGNING_SECRET")?.then_some(signing);
-    write_private(data, "forward.toml", args.to_toml(&targets, signing).as_bytes())?;
-    let config = serve::load_config(Some(&data.join("forward.toml")), &args.host)?;
+    let document = args.to_document(&targets, signing);
+    let text = format!("{FILE_HEADER}{}", to_toml(&document));
+    let config = serve::load_config(Sources { document: Some(document), ..args.host.sources() })?;
+    for route in config.forwards.iter().flat_map(|pack| &pack.manifest.routes) {
+        if let Some(name) = route.verification.secret() {
+            require_secret(&secrets, name.as_str(), SECRET_ENV_VAR)?;
+        } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
+            eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
+        }
+        if let Some(name) = route.handshake.as_ref().and_then(Handshake::secret) {
+            require_secret(&secrets, name.as_str(), "FOREBAY_FORWARD_VERIFY_TOKEN")?;
+        }
+    }
+    write_private(data, "forward.toml", text.as_bytes())?;
     let (public_url, tenants) = (config.intake.public_url.clone(), config.tenants.clone());
     let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
         .map(|file| if file.is_some() { "https" } else { "http" });
@@ -99,23 +107,26 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 impl Arguments {
-    fn to_toml(&self, targets: &[Target], signing_secret: Option<&str>) -> String {
+    /// Returns the configuration that the arguments stand for.
+    fn to_document(&self, targets: &[Target], signing_secret: Option<&str>) -> Value {
         let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
-        // Strings and arrays have the same syntax in JSON and TOML.
-        let mut lines = vec![
-            "# `forebay forward` rewrites this file. Copy it to use it with `forebay serve --config`.".to_owned(),
-            format!("[forward.{0}]\nverify = \"{0}\"", self.provider),
-            format!("types = {}\nto = {}", json!(self.types), json!(names)),
-        ];
-        for Target { name, url } in targets {
-            lines.push(format!("\n[destinations.{name}]\nurl = {}", json!(url.to_string())));
-            lines.extend(signing_secret.map(|name| format!("secret = \"{name}\"")));
-        }
         let networks: BTreeSet<_> =
             targets.iter().flat_map(Target::networks).chain(self.allow_network.clone()).collect();
-        lines.push(format!("\n[publish]\nallow_networks = {}", json!(networks)));
-        lines.extend(self.public_url.iter().map(|url| format!("\n[intake]\npublic_url = {}", json!(url))));
-        lines.join("\n") + "\n"
+        let mut document = json!({
+            "forward": { &self.provider: { "verify": self.provider, "types": self.types, "to": names } },
+            "publish": { "allow_networks": networks },
+        });
+        for Target { name, url } in targets {
+            let destination = &mut document["destinations"][name.as_str()];
+            destination["url"] = json!(url.to_string());
+            if let Some(secret) = signing_secret {
+                destination["secret"] = json!(secret);
+            }
+        }
+        if let Some(url) = &self.public_url {
+            document["intake"]["public_url"] = json!(url);
+        }
+        document
     }
 }
 

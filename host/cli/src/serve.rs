@@ -1,6 +1,6 @@
 //! `forebay serve`: runs a host until a signal stops it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use forebay_platform::env::Env;
@@ -53,8 +53,18 @@ pub(super) struct LocationArguments {
     admin: Option<String>,
 }
 
+impl LocationArguments {
+    /// Returns the process's environment and these flags as sources of the configuration.
+    pub(super) fn sources(&self) -> Sources<'static> {
+        let flags = [("--intake", "intake.listen", &self.intake), ("--admin", "admin.listen", &self.admin)];
+        let flags =
+            flags.into_iter().filter_map(|(flag, key, value)| Some(FlagOverride { flag, key, value: value.clone()? }));
+        Sources { flags: flags.collect(), ..Sources::from_environment() }
+    }
+}
+
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let config = load_config(args.config.as_deref(), &args.host)?;
+    let config = load_config(Sources { file: args.config.as_deref(), ..args.host.sources() })?;
     serve(config, LaunchOptions { data: args.host.data, secrets: args.secrets, packs: args.packs }, |_| {}).await
 }
 
@@ -96,11 +106,7 @@ pub(super) async fn serve(
     }
 }
 
-pub(super) fn load_config(file: Option<&Path>, args: &LocationArguments) -> Result<Config, CliError> {
-    let flags = [("--intake", "intake.listen", &args.intake), ("--admin", "admin.listen", &args.admin)];
-    let flags =
-        flags.into_iter().filter_map(|(flag, key, value)| value.clone().map(|value| FlagOverride { flag, key, value }));
-    let sources = Sources { file, environment: std::env::vars_os().collect(), flags: flags.collect() };
+pub(super) fn load_config(sources: Sources<'_>) -> Result<Config, CliError> {
     Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))
 }
 

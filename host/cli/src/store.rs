@@ -29,7 +29,7 @@ impl StoreArguments {
     /// Returns the URL of the shared database, or `None` if the store is in the data directory.
     pub(super) fn database_url(&self) -> Result<Option<DatabaseUrl>, CliError> {
         let (None, Some(file)) = (&self.database_url, &self.config) else { return Ok(self.database_url.clone()) };
-        let sources = Sources { file: Some(file), environment: std::env::vars_os().collect(), flags: Vec::new() };
+        let sources = Sources { file: Some(file), ..Sources::from_environment() };
         let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
         shared_database(&config).map_err(|error| CliError::Usage(error.to_string()))
     }

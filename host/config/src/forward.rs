@@ -2,13 +2,13 @@
 
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::destination_lane::Ordering;
-use forebay_core::model::names::{DestinationName, RouteName, SecretName};
-use forebay_settings::{Report, section};
+use forebay_core::model::names::{DestinationName, SecretName};
+use forebay_settings::{Problem, Report, section};
+use forebay_supervisor::CONFIGURED_VERSION;
 use forebay_wasm::{FORWARD_BYTES_MAX, PackFile, verify_names};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::sections::IntakeConfig;
-use forebay_supervisor::CONFIGURED_VERSION;
 
 section! {
     /// Verifies the webhooks at `/in/{tenant}/NAME` and forwards them unchanged. Appears as the pack `forward-NAME`.
@@ -17,8 +17,8 @@ section! {
         /// A provider preset, `basic` for HTTP Basic authentication, or `plain` for no verification. Required.
         #[schemars(extend("enum" = verify_names()), example = &"github")]
         verify: Option<String> = None,
-        /// Name of the secret that verifies requests. Defaults to `NAME`. For `meta`, the secret `NAME-verify-token`
-        /// holds the token of its handshake.
+        /// Name of the secret that verifies requests. Defaults to `NAME`. If the provider's handshake has a token of
+        /// its own, that is in the secret `NAME-verify-token`.
         secret: Option<String> = None,
         /// Event types to forward. A trailing `*` matches any suffix. If empty, all events are forwarded.
         #[schemars(length(max = 256))]
@@ -36,8 +36,16 @@ impl RawForward {
     /// Builds the pack, recording any problems in `report`.
     pub(super) fn check(self, name: &str, intake: &IntakeConfig, report: &mut Report) -> Option<PackFile> {
         // Schema validation has already reported missing keys.
-        let pack = self.build(name, self.verify.as_deref()?, self.to.as_deref()?);
-        let pack = pack.map_err(|(key, reason)| report.reject(&format!("forward.{name}{key}"), reason)).ok()?;
+        let document = self.to_manifest(name, self.verify.as_deref()?, self.to.as_deref()?);
+        let mut reject = |key: &str, reason: &str| report.reject(&format!("forward.{name}{key}"), reason);
+        let document = document.map_err(|(key, reason)| reject(key, reason)).ok()?;
+        let mut manifest_report = Report::default();
+        let Some(pack) = PackFile::from_document(&document, &mut manifest_report) else {
+            for Problem { key, reason } in manifest_report.into_problems() {
+                reject(key.as_deref().map_or("", source_key), &reason);
+            }
+            return None;
+        };
         if intake.public_url.is_none() && pack.manifest.routes.iter().any(|route| route.verification.signs_uri()) {
             let reason = "signs the webhook's URL: set `intake.public_url`, or pass --public-url to `forebay forward`";
             report.reject(&format!("forward.{name}.verify"), reason);
@@ -50,45 +58,42 @@ impl RawForward {
         Some(pack)
     }
 
-    /// An error consists of the key's path within the table, and the reason.
-    fn build(&self, name: &str, verify: &str, to: &[String]) -> Result<PackFile, (&'static str, String)> {
-        let name: RouteName = name.parse().map_err(|error| ("", format!("is invalid: {error}")))?;
+    /// Returns the pack's manifest. Values that may be misplaced credentials are checked here, so that no error quotes
+    /// them. An error consists of the key's path within the table, and the reason.
+    fn to_manifest(&self, name: &str, verify: &str, to: &[String]) -> Result<Value, (&'static str, &'static str)> {
         if to.iter().any(|name| DestinationName::parse_configured(name).is_err()) {
-            return Err((
-                ".to",
-                "must contain destination names: put each URL in a `[destinations.NAME]` table".to_owned(),
-            ));
+            return Err((".to", "must contain destination names: put each URL in a `[destinations.NAME]` table"));
         }
-        // Arrays of strings have the same syntax in JSON and TOML.
-        let mut lines = vec![
-            format!("name = 'forward-{name}'"),
-            format!("version = '{CONFIGURED_VERSION}'"),
-            format!("destinations = {}", json!(to)),
-            format!("forward.types = {}", json!(self.types)),
-            format!("[[routes]]\npath = '{name}'\nverify = '{verify}'"),
-        ];
-        if let Some(secret) = self.secret.as_deref().or((verify != "plain").then_some(name.as_str())) {
-            let secret: SecretName = secret.parse().map_err(|_| {
-                (".secret", "must be the name of a file in the secrets directory, not its content".to_owned())
-            })?;
-            lines.push(format!("secret = '{secret}'"));
+        if self.secret.as_ref().is_some_and(|secret| secret.parse::<SecretName>().is_err()) {
+            return Err((".secret", "must be the name of a file in the secrets directory, not its content"));
+        }
+        let mut route = json!({ "path": name, "verify": verify });
+        if let Some(secret) = self.secret.as_deref().or((verify != "plain").then_some(name)) {
+            route["secret"] = json!(secret);
         }
         if let Some(pointer) = &self.order_by {
-            if !pointer.starts_with('/') {
-                return Err((".order_by", "must be a JSON pointer, such as `/repository/id`".to_owned()));
-            }
-            lines.push(format!("ordering = 'source'\nsource_key.pointer = {}", json!(pointer)));
+            route["ordering"] = json!("source");
+            route["source_key"] = json!({ "pointer": pointer });
         }
-        if verify == "meta" {
-            lines.push(format!("handshake = {{ scheme = 'meta', secret = '{name}-verify-token' }}"));
-        }
-        PackFile::encode(&lines.join("\n"), &[]).and_then(|file| PackFile::parse(&file)).map_err(|error| {
-            // The user has not seen the manifest, so positions in it would not help.
-            let first = error.0.lines().next().unwrap_or_default();
-            let reason = first.split_once(": ").map_or(first, |(_, reason)| reason);
-            ("", format!("is invalid: {}", reason.replace("routes[0].", "")))
-        })
+        Ok(json!({
+            "name": format!("forward-{name}"),
+            "version": CONFIGURED_VERSION,
+            "destinations": to,
+            "forward": { "types": self.types },
+            "routes": [route],
+        }))
     }
+}
+
+/// Returns the key of the table from which `manifest_key` derives. The others derive from the table's name.
+fn source_key(manifest_key: &str) -> &'static str {
+    const KEYS: [(&str, &str); 4] = [
+        ("destinations", ".to"),
+        ("forward.types", ".types"),
+        ("routes[0].secret", ".secret"),
+        ("routes[0].source_key", ".order_by"),
+    ];
+    KEYS.into_iter().find(|(prefix, _)| manifest_key.starts_with(prefix)).map_or("", |(_, key)| key)
 }
 
 /// Returns warnings about the destinations of a forward.

@@ -16,7 +16,7 @@ pub(super) const OTHER_ENV_VARS: [(&str, &str); 8] = [
         "FOREBAY_FORWARD_SECRET",
         "For `forebay forward`: the secret or public key that verifies the provider's requests.",
     ),
-    ("FOREBAY_FORWARD_VERIFY_TOKEN", "For `forebay forward meta`: the token of the handshake."),
+    ("FOREBAY_FORWARD_VERIFY_TOKEN", "For `forebay forward`: the token of the provider's handshake, if it has one."),
     ("FOREBAY_FORWARD_SIGNING_SECRET", "For `forebay forward`: the secret that signs forwarded requests."),
     ("FOREBAY_CONFIG", "Path of the configuration file, if `--config` is not given."),
     ("FOREBAY_LOG", "Per-module log filter (`forebay=info,forebay_delivery::timeline=debug`). Overrides `log.level`."),
@@ -30,6 +30,8 @@ pub(super) const OTHER_ENV_VARS: [(&str, &str); 8] = [
 pub struct Sources<'a> {
     /// Path of the TOML file.
     pub file: Option<&'a Path>,
+    /// Settings that a command has built, with the keys of the file. Used if there is no file.
+    pub document: Option<Value>,
     /// Environment variables. Those without the `FOREBAY_` prefix are ignored.
     pub environment: Vec<(OsString, OsString)>,
     /// Command-line overrides.
@@ -48,9 +50,17 @@ pub struct FlagOverride {
 }
 
 impl Sources<'_> {
+    /// Returns the process's environment variables as the only source.
+    pub fn from_environment() -> Self {
+        Self { environment: std::env::vars_os().collect(), ..Self::default() }
+    }
+
     /// Returns the settings that satisfy `schema` and reports the others. Returns `None` if the file is unusable.
     pub(super) fn merge(&self, schema: &Value, report: &mut Report) -> Option<Value> {
-        let mut document = self.file.map_or(Some(json!({})), |path| read_file(path, report))?;
+        let mut document = match self.file {
+            Some(path) => read_file(path, report)?,
+            None => self.document.clone().unwrap_or_else(|| json!({})),
+        };
         validate(schema, "", &mut document, report);
         let keys = overridable_keys(schema);
         for (name, value) in &self.environment {

@@ -6,6 +6,7 @@ use expect_test::{Expect, expect, expect_file};
 use forebay_delivery::destinations::{InFlightMax, parse_destination};
 use forebay_settings::schema::properties;
 use forebay_settings::{Report, validate};
+use forebay_wasm::PackFile;
 use serde_json::json;
 
 use super::*;
@@ -18,7 +19,7 @@ fn load_with_flags(file: &str, environment: &[(&str, &str)], flags: Vec<FlagOver
     let mut temp_file = tempfile::NamedTempFile::new().unwrap();
     temp_file.write_all(file.as_bytes()).unwrap();
     let environment = environment.iter().map(|(name, value)| (name.into(), value.into())).collect();
-    Config::load(&Sources { file: Some(temp_file.path()), environment, flags }).map_err(|mut error| {
+    Config::load(&Sources { file: Some(temp_file.path()), document: None, environment, flags }).map_err(|mut error| {
         for problem in &mut error.problems {
             *problem = problem.replace(&temp_file.path().display().to_string(), "forebay.toml");
         }
@@ -487,9 +488,28 @@ fn validates_tenant_weights() {
 }
 
 #[test]
-fn flow_destinations_cannot_be_configured() {
+fn timer_destinations_cannot_be_configured() {
     let error = load("[destinations.'timer:github']\nurl = 'http://a/'\n", &[]).unwrap_err().to_string();
     assert!(error.contains("destinations.timer:github"), "{error}");
+}
+
+#[test]
+fn forward_errors_name_the_keys_of_the_table() {
+    assert_rejected(
+        "[forward.a]\nverify = 'github'\nto = ['x', 'x']\n[forward.b]\nverify = 'dropbox'\nto = ['x']\ntypes = ['a']\n\
+         [forward.c]\nverify = 'plain'\nto = ['x']\norder_by = 'id'\n[forward.D]\nverify = 'plain'\nto = ['x']\n",
+        &[],
+        expect![[r#""#]],
+    );
+}
+
+// FWD-2
+#[test]
+fn forward_is_the_pack_that_its_stored_manifest_describes() {
+    let table = "[forward.a]\nverify = 'github'\nto = ['x']\ntypes = ['push']\norder_by = \"/it's\\\"\"";
+    let pack = load(table, &[]).unwrap().forwards.remove(0);
+    let stored = PackFile::parse(&PackFile::encode(&pack.manifest_text, &[]).unwrap()).unwrap();
+    assert_eq!((stored.manifest, stored.digest), (pack.manifest, pack.digest));
 }
 
 // LAN-6

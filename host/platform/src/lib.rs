@@ -1,4 +1,4 @@
-//! Clock, randomness, tasks, secrets, spans, listeners, quotas and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans, traffic counts, listeners, quotas and outbound HTTP.
 
 pub mod env;
 pub mod listener;
@@ -8,3 +8,4 @@ pub mod rate_limited_log;
 pub mod recorder;
 pub mod secrets;
 pub mod trace;
+pub mod traffic;

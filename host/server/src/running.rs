@@ -114,8 +114,7 @@ impl RunningApp {
         [intake_addr, admin_addr]: [SocketAddr; 2],
     ) -> Self {
         let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
-        let (recorder, stop) =
-            (history::Recorder::new(store.clone(), metrics.clone(), env.clone()), CancellationToken::new());
+        let (recorder, stop) = (history::Recorder::new(store.clone(), env.clone()), CancellationToken::new());
         let history = Some((env::spawn("history", recorder.run(stop.clone())), stop.drop_guard()));
         Self {
             env,

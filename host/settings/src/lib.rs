@@ -13,8 +13,17 @@ pub mod schema;
 pub mod units;
 mod validate;
 
-pub use report::Report;
+pub use report::{Problem, Report};
 pub use validate::{closest, validate};
+
+/// Writes a document as TOML.
+///
+/// # Panics
+///
+/// Panics if `document` is not a table, or contains `null`.
+pub fn to_toml(document: &serde_json::Value) -> String {
+    toml::to_string(document).expect("the document should have a TOML form")
+}
 
 /// Declares a table of settings: a serde struct in which each field is followed by `= default`.
 ///

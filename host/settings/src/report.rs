@@ -1,7 +1,7 @@
 //! Collects problems and attributes them to a line, an environment variable or a flag.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -17,7 +17,25 @@ const PATH_CHARS_MAX: usize = 200;
 pub struct Report {
     file: String,
     sources: BTreeMap<String, Source>,
-    problems: Vec<(Source, String)>,
+    problems: Vec<(Source, Problem)>,
+}
+
+/// One problem in a document.
+#[derive(Debug, Clone)]
+pub struct Problem {
+    /// Path of the offending key, if there is one.
+    pub key: Option<String>,
+    /// What is wrong, phrased to follow the key.
+    pub reason: String,
+}
+
+impl Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.key {
+            Some(key) => write!(f, "`{key}` {}", self.reason),
+            None => f.write_str(&self.reason),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +54,8 @@ impl Report {
         match DeTable::parse(text) {
             Ok(table) => Some(self.convert("", &DeValue::Table(table.into_inner()), &line_at)),
             Err(error) => {
-                self.problems.push((line_at(error.span().map_or(0, |span| span.start)), error.message().to_owned()));
+                let problem = Problem { key: None, reason: error.message().to_owned() };
+                self.problems.push((line_at(error.span().map_or(0, |span| span.start)), problem));
                 None
             }
         }
@@ -81,17 +100,23 @@ impl Report {
     pub fn reject(&mut self, path: &str, reason: impl Display) {
         let parents = path.rmatch_indices(['.', '[']).map(|(end, _)| &path[..end]);
         let source = [path].into_iter().chain(parents).find_map(|path| self.sources.get(path));
-        self.problems.push((source.cloned().unwrap_or(Source::Unknown), format!("`{path}` {reason}")));
+        let problem = Problem { key: Some(path.to_owned()), reason: reason.to_string() };
+        self.problems.push((source.cloned().unwrap_or(Source::Unknown), problem));
     }
 
     /// Reports a problem that does not belong to a key.
-    pub fn push(&mut self, problem: String) {
-        self.problems.push((Source::Unknown, problem));
+    pub fn push(&mut self, reason: String) {
+        self.problems.push((Source::Unknown, Problem { key: None, reason }));
     }
 
     /// Returns `true` if no problem has been reported.
     pub fn is_ok(&self) -> bool {
         self.problems.is_empty()
+    }
+
+    /// Returns the problems without their sources.
+    pub fn into_problems(self) -> impl Iterator<Item = Problem> {
+        self.problems.into_iter().map(|(_, problem)| problem)
     }
 
     /// Returns one message per problem, in source order.
@@ -101,7 +126,7 @@ impl Report {
         let messages = self.problems.into_iter().take(PROBLEMS_MAX).map(|(source, problem)| match source {
             Source::Line(line) => format!("{} line {line}: {problem}", self.file),
             Source::Override(source) => format!("{source}: {problem}"),
-            Source::Unknown => problem,
+            Source::Unknown => problem.to_string(),
         });
         messages.chain((omitted > 0).then(|| format!("and {omitted} more"))).collect()
     }

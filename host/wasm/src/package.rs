@@ -6,10 +6,12 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use forebay_settings::{Report, to_toml};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::check::COMPONENT_BYTES_MAX;
-use super::manifest::{MANIFEST_BYTES_MAX, parse_manifest};
+use super::manifest::{self, MANIFEST_BYTES_MAX, parse_manifest};
 use super::{LoadError, PackFile};
 
 const MANIFEST_NAME: &str = "pack.toml";
@@ -84,6 +86,15 @@ impl PackFile {
             component: Bytes::from(component),
             digest: Sha256::digest(bytes).into(),
         })
+    }
+
+    /// Builds a pack without a component from a `document` with the keys of `pack.toml`. Returns `None` after adding
+    /// its problems to `report`.
+    pub fn from_document(document: &Value, report: &mut Report) -> Option<Self> {
+        let manifest = manifest::from_document(document.clone(), report).filter(|_| report.is_ok())?.manifest;
+        let manifest_text = to_toml(document);
+        let file = Self::encode(&manifest_text, &[]).map_err(|error| report.push(error.0)).ok()?;
+        Some(Self { manifest, manifest_text, component: Bytes::new(), digest: Sha256::digest(file).into() })
     }
 
     /// Encodes a manifest and a component as an `.fpk` file.

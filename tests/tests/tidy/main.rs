@@ -7,5 +7,6 @@ mod dependencies;
 mod documents;
 mod metrics;
 mod planted_bugs;
+mod providers;
 mod source;
 mod statements;

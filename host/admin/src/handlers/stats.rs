@@ -2,7 +2,7 @@
 
 use forebay_api as api;
 use forebay_core::model::time::Timestamp;
-use forebay_supervisor::history::Series;
+use forebay_platform::traffic::{Count, Latency};
 use std::collections::BTreeMap;
 
 use axum::Json;
@@ -87,20 +87,20 @@ fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>)
 }
 
 fn traffic(started_at: Timestamp, counts: &SeriesCounts) -> api::Traffic {
-    let latency = |series: Series| {
+    let latency = |series: Latency| {
         let millis = |quantile| series.quantile(counts, quantile).map(|seconds| (seconds * 1e6).round() / 1e3);
         Some(api::Latency { p50: millis(0.5)?, p95: millis(0.95)?, p99: millis(0.99)? })
     };
     api::Traffic {
         started_at,
-        accepted: Series::Accepted.count(counts),
-        rejected: Series::Rejected.count(counts),
-        processed: Series::Processed.count(counts),
-        failed_runs: Series::FailedRuns.count(counts),
-        delivered: Series::Delivered.count(counts),
-        failed_attempts: Series::FailedAttempts.count(counts),
-        intake_latency: latency(Series::IntakeLatency),
-        queue_latency: latency(Series::QueueLatency),
-        delivery_latency: latency(Series::DeliveryLatency),
+        accepted: Count::Accepted.of(counts),
+        rejected: Count::Rejected.of(counts),
+        processed: Count::Processed.of(counts),
+        failed_runs: Count::FailedRuns.of(counts),
+        delivered: Count::Delivered.of(counts),
+        failed_attempts: Count::FailedAttempts.of(counts),
+        intake_latency: latency(Latency::Intake),
+        queue_latency: latency(Latency::Queue),
+        delivery_latency: latency(Latency::Delivery),
     }
 }

@@ -153,13 +153,11 @@ impl DevSession {
         let secrets = args.secrets.clone().unwrap_or_else(|| dir.path().join("secrets"));
         let manifests = || packs.iter().filter_map(|pack| pack.manifest.as_ref());
         let destinations = manifests().flat_map(|manifest| setup::destinations(manifest)).collect();
-        let (file, receiver) = match &args.config {
-            Some(file) => (file.clone(), None),
+        let (document, receiver) = match &args.config {
+            Some(_) => (None, None),
             None => {
                 let receiver = LocalServer::start(print_delivery).await?;
-                let file = dir.path().join("forebay.toml");
-                std::fs::write(&file, setup::render_config(&destinations, receiver.address))?;
-                (file, Some(receiver))
+                (Some(setup::config(&destinations, receiver.address)), Some(receiver))
             }
         };
         if args.secrets.is_none() {
@@ -168,7 +166,7 @@ impl DevSession {
                 setup::generate_secrets(manifest, &secrets, &env)?;
             }
         }
-        let config = load_config(args, &file)?;
+        let config = load_config(args, document)?;
         let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
         let launch = LaunchOptions { data, secrets: Some(secrets.clone()), packs: Vec::new() };
@@ -378,10 +376,11 @@ impl WatchedPack {
     }
 }
 
-fn load_config(args: &Arguments, file: &Path) -> Result<Config, CliError> {
+fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<Config, CliError> {
     let flag = |flag, key, value: &String| FlagOverride { flag, key, value: value.clone() };
     let sources = Sources {
-        file: Some(file),
+        file: args.config.as_deref(),
+        document,
         environment: std::env::vars_os().collect(),
         flags: vec![flag("--intake", "intake.listen", &args.intake), flag("--admin", "admin.listen", &args.admin)],
     };

@@ -11,6 +11,7 @@ use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::Env;
+use serde_json::{Value, json};
 
 use super::keypair;
 
@@ -23,16 +24,17 @@ pub(super) fn destinations(manifest: &Manifest) -> impl Iterator<Item = String> 
     manifest.destinations.iter().chain(read).map(ToString::to_string)
 }
 
-/// Renders a configuration that points all destinations at `receiver`.
-pub(super) fn render_config(destinations: &BTreeSet<String>, receiver: SocketAddr) -> String {
-    let mut text = format!(
-        "tenants = [\"{TENANT}\"]\n[intake]\npublic_url = \"https://dev.localhost\"\n\
-         [publish]\nallow_networks = [\"127.0.0.0/8\"]\n"
-    );
+/// Returns a configuration that points all destinations at `receiver`.
+pub(super) fn config(destinations: &BTreeSet<String>, receiver: SocketAddr) -> Value {
+    let mut document = json!({
+        "tenants": [TENANT],
+        "intake": { "public_url": "https://dev.localhost" },
+        "publish": { "allow_networks": ["127.0.0.0/8"] },
+    });
     for name in destinations {
-        text.push_str(&format!("[destinations.{name}]\nurl = \"http://{receiver}/{name}\"\n"));
+        document["destinations"][name] = json!({ "url": format!("http://{receiver}/{name}") });
     }
-    text
+    document
 }
 
 /// Generates any missing secrets for the pack's routes. Returns the names of the new files.
@@ -82,11 +84,9 @@ mod tests {
 
     #[test]
     fn generated_config_is_valid() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("forebay.toml");
         let destinations = ["ledger", "ware-house"].map(str::to_owned).into();
-        std::fs::write(&file, render_config(&destinations, "127.0.0.1:9".parse().unwrap())).unwrap();
-        let config = Config::load(&Sources { file: Some(&file), ..Sources::default() }).unwrap();
+        let document = Some(config(&destinations, "127.0.0.1:9".parse().unwrap()));
+        let config = Config::load(&Sources { document, ..Sources::default() }).unwrap();
         assert_eq!(config.tenants[0].as_str(), TENANT);
         assert_eq!(config.destinations.len(), 2);
     }

@@ -1,4 +1,4 @@
-//! Provider-specific challenges that verify a webhook URL before webhooks start.
+//! Provider-specific challenges that verify a URL before webhooks are sent to it.
 //!
 //! A handshake is not a webhook and is never stored.
 

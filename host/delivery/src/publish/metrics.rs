@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::message::Outcome;
+use forebay_platform::traffic::{Count, Latency};
 use metrics::{
     Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
@@ -13,7 +14,7 @@ const ATTEMPTS: &str = "forebay_publish_attempts_total";
 const SECONDS: &str = "forebay_publish_seconds";
 const DENIED: &str = "forebay_publish_denied_total";
 /// Destination label shared by all timers, since packs can be installed at any time.
-pub(super) const TIMER: &str = "timer";
+const TIMER: &str = "timer";
 const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
 const IN_FLIGHT: &str = "forebay_publish_in_flight";
 
@@ -45,6 +46,8 @@ pub(super) struct DestinationMetrics {
     unknown: Counter,
     denied: Counter,
     seconds: Histogram,
+    /// Whether attempts count as traffic. A timer is handed to a flow, not delivered.
+    is_traffic: bool,
 }
 
 impl DestinationMetrics {
@@ -60,7 +63,13 @@ impl DestinationMetrics {
             unknown: attempts("unknown"),
             denied: counter!(DENIED, "destination" => destination()),
             seconds: histogram!(SECONDS, "destination" => destination()),
+            is_traffic: true,
         }
+    }
+
+    /// Registers the metrics that the timers of all packs share.
+    pub(super) fn for_timers() -> Self {
+        Self { is_traffic: false, ..Self::new(TIMER) }
     }
 
     /// Records a finished attempt.
@@ -77,6 +86,12 @@ impl DestinationMetrics {
             self.denied.increment(1);
         }
         self.seconds.record(elapsed.as_secs_f64());
+        if self.is_traffic {
+            let is_delivered = matches!(result.outcome(), Outcome::Published);
+            let count = if is_delivered { Count::Delivered } else { Count::FailedAttempts };
+            count.increment();
+            Latency::Delivery.record(elapsed);
+        }
     }
 }
 

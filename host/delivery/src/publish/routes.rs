@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::adapter::{Adapter, TimerAdapter};
 use super::claim::Route;
-use super::metrics::{self, DestinationMetrics};
+use super::metrics::DestinationMetrics;
 
 /// Maximum number of hosts to which tenants' own destinations keep idle connections.
 pub(super) const TENANT_HOSTS_MAX: usize = 64;
@@ -34,7 +34,7 @@ impl Routes {
         let timers = Route {
             adapter: Box::new(TimerAdapter),
             policy: TIMER_DELIVERY_POLICY,
-            metrics: DestinationMetrics::new(metrics::TIMER),
+            metrics: DestinationMetrics::for_timers(),
         };
         let routes =
             Self { table: RwLock::default(), applied: Mutex::default(), timers: Arc::new(timers), make_adapter };

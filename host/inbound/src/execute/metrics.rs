@@ -7,6 +7,7 @@ use std::time::Duration;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
+use forebay_platform::traffic::{Count, Latency};
 use forebay_store::Disposition;
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
@@ -113,8 +114,11 @@ impl ExecutorMetrics {
     /// Counts an execution and its messages.
     pub(super) fn record_outcome(&self, disposition: &Disposition) {
         match disposition {
-            Disposition::Done { ignored: false, .. } => self.done.increment(1),
-            Disposition::Done { ignored: true, .. } => self.ignored.increment(1),
+            Disposition::Done { ignored, .. } => {
+                let outcome = if *ignored { &self.ignored } else { &self.done };
+                outcome.increment(1);
+                Count::Processed.increment();
+            }
             Disposition::Wait { .. } => self.suspended.increment(1),
             Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => {
                 self.record_failure(failure.class)
@@ -128,11 +132,15 @@ impl ExecutorMetrics {
     pub(super) fn record_failure(&self, class: FailureClass) {
         let labels = [("pack", self.pack.to_string()), ("outcome", class.as_str().to_owned())];
         counter!("forebay_executions_total", &labels).increment(1);
+        if class != FailureClass::NotRun {
+            Count::FailedRuns.increment();
+        }
     }
 
     /// Records one event's stage durations, and logs them if `log` is set.
     pub(super) fn record_stages(&self, event: EventId, times: &StageTimes, log: bool) {
         self.stages.queued.record(times.queued);
+        Latency::Queue.record(times.queued);
         self.stages.claim.record(times.claim);
         self.stages.load.record(times.load);
         self.stages.prepare.record(times.prepare);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forebay_core::model::anomaly::Anomaly;
 use forebay_platform::listener::ConnectionMetrics;
+use forebay_platform::traffic::{Count, Latency};
 use forebay_store::EnqueueCounts;
 use http::StatusCode;
 use metrics::{
@@ -89,9 +90,11 @@ impl IntakeMetrics {
     pub(super) fn record_rejection(&self, rejection: Rejection) {
         // `ALL` is in discriminant order.
         self.rejections[rejection as usize].increment(1);
+        Count::Rejected.increment();
     }
 
     pub(super) fn record_accepted(&self, dedup: DedupStatus, status: StatusCode) {
+        Count::Accepted.increment();
         let handles = match dedup {
             DedupStatus::New => &self.stored,
             DedupStatus::Duplicate => &self.duplicate,
@@ -114,6 +117,7 @@ impl IntakeMetrics {
 
     pub(super) fn record_duration(&self, elapsed: Duration) {
         self.duration.record(elapsed);
+        Latency::Intake.record(elapsed);
     }
 }
 

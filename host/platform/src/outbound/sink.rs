@@ -141,7 +141,7 @@ impl<F: Fn(&SinkRequest) -> SinkResponse> Script<F> {
                 }
                 SinkResponse::Drip(bytes) => {
                     let _ = stream.write_all(bytes.as_bytes()).await;
-                    while stream.write_all(b"x").await.is_ok() {
+                    while stream.write_all(b".").await.is_ok() {
                         env::sleep(Duration::from_millis(5)).await;
                     }
                     return;

@@ -78,7 +78,7 @@ async fn checks_referenced_secrets() {
     std::fs::write(&file, "destinations.out = { url = 'http://a.example/', secret = 'outx' }").unwrap();
     let run_doctor = async |tenants: &str| {
         let environment = vec![("FOREBAY_TENANTS".into(), tenants.into())];
-        let sources = forebay_config::Sources { file: Some(&file), environment, flags: Vec::new() };
+        let sources = forebay_config::Sources { file: Some(&file), environment, ..Default::default() };
         doctor(Config::load(&sources), &launch).await
     };
     let findings = run_doctor("default").await;

@@ -1,7 +1,7 @@
 //! `[forward]`: selects the built-in forwarding flow.
 
 use forebay_core::model::names::TypePattern;
-use forebay_core::model::pack::{Forward, Route};
+use forebay_core::model::pack::{Forward, Manifest, Route};
 use http::header::CONTENT_ENCODING;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -40,17 +40,25 @@ impl RawForward {
         }
         Ok(())
     }
+}
 
-    /// Checks that the route's events can be filtered, and makes it keep what a receiver needs to decode them.
-    pub(super) fn check_route(&self, mut route: Route) -> Result<Route, Invalid> {
-        if !self.types.is_empty() && route.event_type.is_none() {
-            return invalid("event_type", "is not defined for this provider, so no event would match: remove `types`");
+/// Checks that the events of every route can be filtered by type, if `types` asks for that.
+pub(super) fn check_types(manifest: &Manifest) -> Result<(), Invalid> {
+    let is_filtered = manifest.forward.as_ref().is_some_and(|forward| !forward.types.is_empty());
+    match manifest.routes.iter().find(|route| is_filtered && route.event_type.is_none()) {
+        Some(Route { path, .. }) => {
+            invalid("forward.types", format!("cannot match, because events of `{path}` have no type: remove `types`"))
         }
-        if !route.keep_headers.contains(&CONTENT_ENCODING) {
-            route.keep_headers.push(CONTENT_ENCODING);
-        }
-        Ok(route)
+        None => Ok(()),
     }
+}
+
+/// Makes the route keep what a receiver needs to decode its events.
+pub(super) fn keep_encoding(mut route: Route) -> Route {
+    if !route.keep_headers.contains(&CONTENT_ENCODING) {
+        route.keep_headers.push(CONTENT_ENCODING);
+    }
+    route
 }
 
 impl From<RawForward> for Forward {

@@ -209,11 +209,16 @@ pub(super) fn parse_with_build(text: &str) -> Result<ManifestWithBuild, LoadErro
 }
 
 fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
-    let mut document = report.parse_toml("pack.toml", text)?;
+    let document = report.parse_toml("pack.toml", text)?;
     // Missing top-level keys have no line.
     for (key, _) in schema::properties(&MANIFEST_SCHEMA).filter(|(key, _)| document.get(key).is_none()) {
         report.set_source(key, "pack.toml".to_owned());
     }
+    from_document(document, report)
+}
+
+/// Validates a manifest. The result is only usable if `report` has no problems.
+pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<ManifestWithBuild> {
     presets::expand(&mut document);
     validate(&MANIFEST_SCHEMA, "", &mut document, report);
     if !report.is_ok() {
@@ -236,7 +241,7 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
         ttl: state.ttl_seconds.map(Duration::from_secs),
     });
     let check_route = |route: RawRoute| match &raw.forward {
-        Some(forward) => forward.check_route(route.check()?),
+        Some(_) => route.check().map(forward::keep_encoding),
         None if state.is_some() => require_serial(route.check()?),
         None => route.check(),
     };
@@ -265,6 +270,9 @@ fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
         forward: raw.forward.map(Into::into),
     };
+    if let Err(Invalid { key, reason }) = forward::check_types(&manifest) {
+        report.reject(key, reason);
+    }
     Some(ManifestWithBuild { manifest, build })
 }
 

@@ -136,7 +136,7 @@ impl RawRoute {
             return invalid("reused_key", "has no effect without a `dedup_key`: remove it or add one");
         }
         let event_list = self.event_list.map(RawEventList::check).transpose()?;
-        let handshake = self.handshake.map(|raw| check_handshake(raw, &verification)).transpose()?;
+        let handshake = self.handshake.map(|raw| check_handshake(raw, &self.path.0, &verification)).transpose()?;
         Ok(Route {
             path: self.path.0,
             event_list,

@@ -476,6 +476,9 @@ fn route_can_override_preset_defaults() {
     );
     assert_eq!(meta.handshake, Some(Handshake::Meta { secret: "t".parse().unwrap() }));
     assert_eq!(meta.response, AckResponse::Receipt);
+    let meta = route("verify = \"meta\"\nsecret = \"s\"");
+    let secret = format!("{}-verify-token", meta.path).parse().unwrap();
+    assert_eq!(meta.handshake, Some(Handshake::Meta { secret }));
     let graph = route("verify = \"plain\"\nhandshake = \"microsoft-graph\"\ndedup_key = \"body\"");
     assert_eq!((graph.handshake, graph.dedup_key), (Some(Handshake::MicrosoftGraph), Some(KeyRule::Body)));
     let basic = route("verify = \"basic\"\nsecret = \"s\"");
@@ -489,7 +492,6 @@ fn route_can_override_preset_defaults() {
 fn rejects_invalid_handshakes_and_signatures() {
     for (route, expected) in [
         ("verify = \"plain\"\nhandshake = \"zoom\"", "requires the route's secret"),
-        ("verify = \"plain\"\nhandshake = \"meta\"", "requires a separate token"),
         ("verify = \"plain\"\nhandshake = { scheme = \"dropbox\", secret = \"s\" }", "takes no secret"),
         ("verify = \"plain\"\nhandshake = \"dropbx\"", "dropbox"),
         ("verify = \"plain\"\ndedup_key = \"boddy\"", "body"),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use forebay_core::model::handshake::Handshake;
-use forebay_core::model::names::SecretName;
+use forebay_core::model::names::{RouteName, SecretName};
 use forebay_core::model::verification::{
     Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureScheme, SignedPart,
     TimestampLocation, TimestampRule, TimestampUnit, UriForm, Verification,
@@ -112,7 +112,7 @@ pub(super) struct RawHandshakeTable {
     /// Only `meta` has a secret of its own.
     #[schemars(example = &"meta")]
     scheme: HandshakeName,
-    /// Name of the secret that holds the verification token.
+    /// Name of the secret that holds the verification token, instead of `PATH-verify-token`.
     #[schemars(example = &"verify-token")]
     secret: Parsed<SecretName>,
 }
@@ -215,15 +215,21 @@ impl RawTimestamp {
     }
 }
 
-pub(super) fn check_handshake(raw: RawHandshake, verification: &Verification) -> Result<Handshake, Invalid> {
-    const META: &str =
-        "requires a separate token: write `handshake = { scheme = \"meta\", secret = \"verify-token\" }`";
+/// Returns the handshake of the route at `path`.
+pub(super) fn check_handshake(
+    raw: RawHandshake,
+    path: &RouteName,
+    verification: &Verification,
+) -> Result<Handshake, Invalid> {
     let handshake = match raw {
         NameOr::Table(RawHandshakeTable { scheme: HandshakeName::Meta, secret }) => {
             Handshake::Meta { secret: secret.0 }
         }
         NameOr::Table(_) => return invalid("handshake.scheme", "takes no secret: write `handshake = \"..\"`"),
-        NameOr::Name(HandshakeName::Meta) => return invalid("handshake", META),
+        NameOr::Name(HandshakeName::Meta) => match format!("{path}-verify-token").parse() {
+            Ok(secret) => Handshake::Meta { secret },
+            Err(_) => return invalid("path", "is too long to name the secret of the handshake"),
+        },
         NameOr::Name(HandshakeName::Dropbox) => Handshake::Dropbox,
         NameOr::Name(HandshakeName::MicrosoftGraph) => Handshake::MicrosoftGraph,
         NameOr::Name(HandshakeName::X) => Handshake::X,
