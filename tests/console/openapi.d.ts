@@ -3209,7 +3209,7 @@ export interface components {
             packs?: components["schemas"]["Name"][] | null;
             /**
              * Format: uint32
-             * @description Scheduling weight. Defaults to the entry in `tenant_weights`, or 1.
+             * @description Scheduling weight. Defaults to 1.
              */
             weight?: number | null;
         };
@@ -4443,13 +4443,13 @@ export interface operations {
                     idempotency_header?: string;
                     /**
                      * Format: uint32
-                     * @description Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`; all lanes of the destination share that half.
+                     * @description Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max`; all lanes of the destination share that half.
                      * @default 64
                      */
                     in_flight_messages?: number;
                     /**
                      * Format: uint64
-                     * @description Maximum in-flight bytes per lane. Must not exceed half of `publish.in_flight_mib`; all lanes of the destination share that half. A message larger than the limit is sent alone.
+                     * @description Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`; all lanes of the destination share that amount. A message larger than the limit is sent alone.
                      * @default 16
                      */
                     in_flight_mib?: number;

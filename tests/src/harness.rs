@@ -19,7 +19,7 @@ use crate::{paths, wait};
 
 /// Configuration overrides with short leases and backoff, so that crash recovery is fast.
 const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n\
-    [inbound]\nlease_seconds = 7\nretry_initial_ms = 50\nretry_max_ms = 200\nfailures_max = 3\n\
+    [inbound]\nretry_initial_ms = 50\nretry_max_ms = 200\nfailures_max = 3\n\
     [timeline]\nlease_seconds = 2\n";
 /// Destination settings with fast retries and enough attempts to outlast a crash.
 pub const DESTINATION_SETTINGS: &str = "retry_initial_ms = 50\nretry_max_ms = 500\npermanent_statuses = ['400']";

@@ -40,7 +40,7 @@ pub struct Erasure {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
-    /// Scheduling weight. Defaults to the entry in `tenant_weights`, or 1.
+    /// Scheduling weight. Defaults to 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>, minimum = 1, maximum = 1000)]
     pub weight: Option<Option<u32>>,

@@ -13,8 +13,6 @@ use forebay_settings::{Report, section};
 pub struct CheckpointsConfig {
     /// Time between checkpoints. If `None`, checkpoints are only taken on demand.
     pub interval: Option<Duration>,
-    /// Number of checkpoints retained per shard.
-    pub retained: u32,
     /// Storage backend.
     pub storage: CheckpointStorageConfig,
 }
@@ -56,30 +54,21 @@ section! {
         #[serde(rename = "interval_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
         interval: Duration = Duration::from_secs(600),
-        /// Number of checkpoints retained per shard.
-        #[schemars(range(min = 1, max = 16))]
-        retained: u32 = 3,
-        /// Checkpoint directory. Defaults to `checkpoints` in the data directory. Hosts that share a database must also
-        /// share this directory to use each other's checkpoints.
+        /// A directory, or `s3://BUCKET[/PREFIX]`. Defaults to `checkpoints` in the data directory. Hosts that share a
+        /// database must also share the location to use each other's checkpoints. Give a bucket a lifecycle rule that
+        /// aborts incomplete multipart uploads.
         #[schemars(length(min = 1))]
-        directory: Option<PathBuf> = None,
-        /// S3-compatible bucket to use instead of a directory. Configure a lifecycle rule that aborts incomplete
-        /// multipart uploads.
-        #[schemars(length(min = 1))]
-        bucket: Option<String> = None,
-        /// Prefix for all object keys in the bucket.
-        #[schemars(length(min = 1))]
-        prefix: Option<String> = None,
+        location: Option<String> = None,
         /// Bucket region.
         #[schemars(length(min = 1))]
         region: String = "us-east-1".to_owned(),
         /// Endpoint URL for object stores other than AWS S3, such as `https://s3.example.com:9000`.
         #[schemars(length(min = 1))]
         endpoint: Option<String> = None,
-        /// S3 access key ID. Required with `checkpoints.bucket`.
+        /// S3 access key ID. Required for a bucket.
         #[schemars(length(min = 1))]
         access_key_id: Option<String> = None,
-        /// S3 secret access key. Required with `checkpoints.bucket`. Prefer the environment variable.
+        /// S3 secret access key. Required for a bucket. Prefer the environment variable.
         #[schemars(length(min = 1))]
         secret_access_key: Option<String> = None,
         /// PEM file of CA certificates to trust for the object store, in addition to the public roots.
@@ -91,26 +80,25 @@ section! {
 impl RawCheckpoints {
     pub(super) fn check(self, report: &mut Report) -> CheckpointsConfig {
         let interval = Some(self.interval).filter(|interval| !interval.is_zero());
-        let retained = self.retained;
-        CheckpointsConfig { interval, retained, storage: self.into_storage(report) }
+        CheckpointsConfig { interval, storage: self.into_storage(report) }
     }
 
     fn into_storage(self, report: &mut Report) -> CheckpointStorageConfig {
-        let Some(bucket) = self.bucket else {
+        let Some(path) = self.location.as_deref().and_then(|location| location.strip_prefix("s3://")) else {
             let bucket_keys = [
-                ("checkpoints.prefix", self.prefix.is_some()),
                 ("checkpoints.endpoint", self.endpoint.is_some()),
                 ("checkpoints.access_key_id", self.access_key_id.is_some()),
                 ("checkpoints.secret_access_key", self.secret_access_key.is_some()),
                 ("checkpoints.ca_file", self.ca_file.is_some()),
             ];
             for (key, _) in bucket_keys.into_iter().filter(|(_, is_set)| *is_set) {
-                report.reject(key, "requires `checkpoints.bucket`");
+                report.reject(key, "requires an `s3://` URL as `checkpoints.location`");
             }
-            return CheckpointStorageConfig::Directory(self.directory);
+            return CheckpointStorageConfig::Directory(self.location.map(PathBuf::from));
         };
-        if self.directory.is_some() {
-            report.reject("checkpoints.directory", "must not be set together with `checkpoints.bucket`");
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        if bucket.is_empty() {
+            report.reject("checkpoints.location", "must name a bucket, as in `s3://BUCKET`");
         }
         if let Some(Err(error)) = self.endpoint.as_deref().map(url::parse) {
             report.reject("checkpoints.endpoint", format_args!("{error} (example: https://s3.example.com:9000)"));
@@ -118,15 +106,15 @@ impl RawCheckpoints {
         let mut require = |key, value: Option<String>| match value {
             Some(value) => value,
             None => {
-                report.reject(key, "is required with `checkpoints.bucket`");
+                report.reject(key, "is required for a bucket");
                 String::new()
             }
         };
         let access_key_id = require("checkpoints.access_key_id", self.access_key_id);
         let secret = require("checkpoints.secret_access_key", self.secret_access_key);
         CheckpointStorageConfig::Bucket(BucketConfig {
-            bucket,
-            prefix: self.prefix.unwrap_or_default(),
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
             region: self.region,
             endpoint: self.endpoint,
             access_key_id,

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::LazyLock;
-use std::time::Duration;
 
+use forebay_core::lanes::WEIGHT_MAX;
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
@@ -14,6 +14,7 @@ use forebay_delivery::destinations::{InFlightMax, RawDestination};
 use forebay_platform::outbound::Proxy;
 use forebay_platform::secrets::Secret;
 use forebay_settings::{Report, schema, section};
+use forebay_supervisor::operational_events::OperationalEventOptions;
 use forebay_wasm::PackFile;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -24,17 +25,13 @@ use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
 use super::forward::{RawForward, check_destinations};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
-    FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, PublishConfig, RetentionConfig, SendConfig,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, RetentionConfig, SendConfig,
     ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
-use forebay_supervisor::operational_events::OperationalEventOptions;
 
 /// The JSON Schema of `forebay.toml`.
 pub static SCHEMA: LazyLock<Value> = LazyLock::new(schema::generate::<RawConfig>);
-
-/// Minimum margin of the lease over the flow deadline, so that one late renewal does not lose an execution.
-const LEASE_MARGIN: Duration = Duration::from_secs(5);
 
 /// Configuration of a Forebay host.
 #[derive(Default, Deserialize, JsonSchema)]
@@ -44,9 +41,6 @@ pub(super) struct RawConfig {
     /// Tenant names. Each tenant has its own webhook URLs (`/in/{tenant}/{route}`) and secrets.
     #[serde(default = "default_tenants")]
     tenants: Vec<String>,
-    /// Each tenant's share of executors, reader calls and deliveries, as `tenant=weight` entries (`acme=4`).
-    /// Weights range from 1 to 1,000 and default to 1. They apply only while tenants compete.
-    tenant_weights: Vec<String>,
     intake: IntakeConfig,
     admin: RawAdmin,
     send: SendConfig,
@@ -59,7 +53,7 @@ pub(super) struct RawConfig {
     publish: PublishConfig,
     proxy: RawProxy,
     retention: RetentionConfig,
-    guest: GuestConfig,
+    memory: MemoryConfig,
     log: LogConfig,
     operational_events: RawOperationalEvents,
     shutdown: ShutdownConfig,
@@ -99,8 +93,6 @@ section! {
 pub struct Config {
     /// Tenant names. Non-empty and free of duplicates.
     pub tenants: Vec<TenantName>,
-    /// Scheduling weights. Unlisted tenants have weight 1.
-    pub tenant_weights: BTreeMap<TenantName, u32>,
     /// Delivery scheduling weights by shard number. Unlisted shards have weight 1.
     pub shard_weights: BTreeMap<u16, u32>,
     /// Webhook listener and admission limits.
@@ -127,8 +119,8 @@ pub struct Config {
     pub proxy: Option<Proxy>,
     /// Retention periods.
     pub retention: RetentionConfig,
-    /// Wasm engine limits.
-    pub guest: GuestConfig,
+    /// Memory limits.
+    pub memory: MemoryConfig,
     /// Log format and level.
     pub log: LogConfig,
     /// Settings of operational events, if they are enabled.
@@ -158,7 +150,7 @@ impl Config {
 
     /// Returns the in-flight limits shared by all destinations.
     pub fn in_flight_max(&self) -> InFlightMax {
-        in_flight_max(&self.publish, &self.timeline)
+        in_flight_max(&self.publish, &self.memory)
     }
 
     /// Describes a problem with `key`, saying where the key was set. `reason` follows the key's name in the sentence.
@@ -169,9 +161,8 @@ impl Config {
     }
 }
 
-fn in_flight_max(publish: &PublishConfig, timeline: &TimelineConfig) -> InFlightMax {
-    let messages = publish.in_flight_max.min(timeline.claimed_max);
-    InFlightMax { messages, bytes: publish.in_flight_bytes_max }
+fn in_flight_max(publish: &PublishConfig, memory: &MemoryConfig) -> InFlightMax {
+    InFlightMax { messages: publish.in_flight_max, bytes: memory.publish_bytes() }
 }
 
 /// All problems found in a configuration, displayed one per line.
@@ -202,21 +193,11 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     check_networks("publish.tenant_networks", &raw.publish.tenant_networks, &mut report);
     let proxy = check_proxy(&raw.proxy, &mut report);
     let tenants = check_tenants(raw.tenants, &mut report);
-    let tenant_weights =
-        check_weights("tenant_weights", "tenant", &raw.tenant_weights, &tenants, "listed in `tenants`", &mut report);
-    let shards: Vec<u16> = (0..raw.store.shards.unwrap_or(forebay_store::SHARDS_MAX)).collect();
-    let shard_weights = check_weights(
-        "timeline.shard_weights",
-        "shard",
-        &raw.timeline.shard_weights,
-        &shards,
-        "below `store.shards`",
-        &mut report,
-    );
+    let shard_weights = check_shard_weights(&raw.timeline.shard_weights, raw.store.shards, &mut report);
     let admin = check_admin(raw.admin, &mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
     let checkpoints = raw.checkpoints.check(&mut report);
-    let limits = in_flight_max(&raw.publish, &raw.timeline);
+    let limits = in_flight_max(&raw.publish, &raw.memory);
     let destinations =
         raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
     let forwards: Vec<PackFile> =
@@ -228,7 +209,6 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     }
     Ok(Config {
         tenants,
-        tenant_weights,
         shard_weights,
         intake: raw.intake,
         admin,
@@ -243,7 +223,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         publish: raw.publish,
         proxy,
         retention: raw.retention,
-        guest: raw.guest,
+        memory: raw.memory,
         log: raw.log,
         operational_events,
         shutdown: raw.shutdown,
@@ -255,20 +235,12 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
 
 /// Checks the constraints between keys.
 fn check_constraints(raw: &RawConfig, report: &mut Report) {
-    let RawConfig { intake, admin, inbound, flow, store, retention, .. } = raw;
-    if intake.body_bytes_max > intake.bytes_max {
-        report.reject("intake.body_max_mib", "must not exceed `intake.bytes_max_mib`");
-    }
-    if intake.body_bytes_max > store.queue_bytes_max {
-        report.reject("intake.body_max_mib", "must not exceed `store.queue_max_mib`");
+    let RawConfig { intake, admin, inbound, memory, retention, .. } = raw;
+    if intake.body_bytes_max > memory.intake_bytes() {
+        report.reject("intake.body_max_mib", "must not exceed a quarter of `memory.buffers_mib`");
     }
     if intake.listen == admin.listen && intake.listen.port() != 0 {
         report.reject("admin.listen", "must differ from `intake.listen`");
-    }
-    if inbound.lease < flow.deadline + LEASE_MARGIN {
-        let (minimum, margin) = ((flow.deadline + LEASE_MARGIN).as_secs_f64().ceil(), LEASE_MARGIN.as_secs());
-        let reason = format!("must be at least {minimum} (`flow.deadline_ms` plus {margin} s)");
-        report.reject("inbound.lease_seconds", reason);
     }
     if inbound.retry_initial > inbound.retry_max {
         report.reject("inbound.retry_initial_ms", "must not exceed `inbound.retry_max_ms`");
@@ -300,35 +272,25 @@ fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     seen.into_iter().collect()
 }
 
-/// Maximum tenant weight. Destination weights have the same limit.
-const WEIGHT_MAX: u32 = 1_000;
-
-/// Parses the `name=weight` entries of `key`. `requirement` describes the `known` names in errors.
-fn check_weights<K: std::str::FromStr + std::fmt::Display + Ord + Clone>(
-    key: &str,
-    kind: &str,
-    entries: &[String],
-    known: &[K],
-    requirement: &str,
-    report: &mut Report,
-) -> BTreeMap<K, u32> {
+/// Parses the `shard=weight` entries of `timeline.shard_weights`.
+fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Report) -> BTreeMap<u16, u32> {
+    const KEY: &str = "timeline.shard_weights";
     let mut weights = BTreeMap::new();
     for entry in entries {
-        let parsed = entry.split_once('=').map(|(name, weight)| (name.trim().parse::<K>(), weight.trim().parse()));
-        match parsed {
-            Some((Ok(name), Ok(weight))) if (1..=WEIGHT_MAX).contains(&weight) => {
-                if !known.contains(&name) {
-                    report.reject(key, format_args!("contains `{name}`, which is not {requirement}"));
-                } else if weights.insert(name.clone(), weight).is_some() {
-                    report.reject(key, format_args!("contains `{name}` twice"));
+        match entry.split_once('=').map(|(shard, weight)| (shard.trim().parse::<u16>(), weight.trim().parse())) {
+            Some((Ok(shard), Ok(weight @ 1..=WEIGHT_MAX))) => {
+                if shard >= shards.unwrap_or(forebay_store::SHARDS_MAX) {
+                    report.reject(KEY, format_args!("contains `{shard}`, which is not below `store.shards`"));
+                } else if weights.insert(shard, weight).is_some() {
+                    report.reject(KEY, format_args!("contains `{shard}` twice"));
                 }
             }
             Some(_) | None => {
                 let entry = quotable(entry);
                 let reason = format!(
-                    "has invalid entry `{entry}`: expected `{kind}=weight` with a weight from 1 to {WEIGHT_MAX}"
+                    "has invalid entry `{entry}`: expected `shard=weight` with a weight from 1 to {WEIGHT_MAX}"
                 );
-                report.reject(key, reason);
+                report.reject(KEY, reason);
             }
         }
     }

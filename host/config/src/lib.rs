@@ -8,7 +8,7 @@
 //! - An unknown key is an error. An unknown `FOREBAY_*` variable is only a warning, because platforms inject such
 //!   variables. Both suggest the closest known name.
 //! - All problems are reported together, and no message includes a value that may be a secret.
-//! - Only the CLI, `app` and `telemetry` import this module. Other modules define their own options structs.
+//! - Only the CLI and `server` depend on this crate. Other crates define their own options structs.
 
 mod admin;
 mod checkpoints;
@@ -27,7 +27,7 @@ pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
 pub use reference::reference;
 pub use sections::{
-    FlowConfig, GuestConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, PublishConfig, QueueProfile,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig, QueueProfile,
     RetentionConfig, SendConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

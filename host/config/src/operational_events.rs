@@ -5,7 +5,6 @@ use std::time::Duration;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_settings::units::Seconds;
 use forebay_settings::{Report, section};
-
 use forebay_supervisor::operational_events::OperationalEventOptions;
 
 section! {
@@ -22,10 +21,6 @@ section! {
         #[serde(rename = "interval_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
         interval: Duration = Duration::from_secs(60),
-        /// Time after which the same circuit or credential is reported again if it still fails.
-        #[serde(rename = "repeat_seconds", with = "Seconds")]
-        #[schemars(range(min = 1, max = 604_800))]
-        repeat: Duration = Duration::from_secs(3_600),
     }
 }
 
@@ -44,7 +39,6 @@ impl RawOperationalEvents {
         if tenant.is_none() {
             report.reject("operational_events.tenant", "must be set to one of `tenants`");
         }
-        let Self { interval, repeat, .. } = self;
-        Some(OperationalEventOptions { tenant: tenant?.clone(), destination: destination?, interval, repeat })
+        Some(OperationalEventOptions { tenant: tenant?.clone(), destination: destination?, interval: self.interval })
     }
 }

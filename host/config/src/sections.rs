@@ -4,11 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forebay_core::model::message::MESSAGE_BYTES_MAX;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_settings::schema::SOCKET_ADDRESS;
 use forebay_settings::section;
-use forebay_settings::units::{KIB, Kib, MIB, Mib, Millis, Seconds};
+use forebay_settings::units::{MIB, Mib, Millis, Seconds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -18,20 +17,12 @@ section! {
         /// Listen address for incoming webhooks.
         #[schemars(extend("format" = SOCKET_ADDRESS))]
         pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 8080)),
-        /// Maximum open connections. At the limit, a new connection evicts the oldest. The host lowers this value to
-        /// fit the file descriptor limit, but always allows twice `intake.requests_max`.
-        #[schemars(range(min = 2, max = 1_000_000))]
-        pub connections_max: usize = 8_192,
         /// Maximum authenticated requests waiting to be stored. Excess requests get an immediate `503`. If there are
-        /// several tenants, one can use at most three quarters.
+        /// several tenants, one can use at most three quarters. The listener keeps from 2 to 32 connections open for
+        /// each of these requests, as far as the file descriptor limit allows. A further connection evicts the oldest.
         // Needs 512 connections, which together with the store's files fit the common limit of 1,024 file descriptors.
         #[schemars(range(min = 1, max = 65_536))]
         pub requests_max: usize = 256,
-        /// Maximum total body size of those requests, shared in the same way. Bodies that are still arriving have a
-        /// separate pool of this size, which evicts the oldest when full.
-        #[serde(rename = "bytes_max_mib", with = "Mib")]
-        #[schemars(range(min = 1, max = 65_536))]
-        pub bytes_max: usize = 256 * MIB,
         /// Maximum request body size. Larger requests get a `413`.
         #[serde(rename = "body_max_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 256))]
@@ -82,18 +73,8 @@ section! {
         /// the executors for interactive and default work, and share half among all classes, oldest first. The last
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
         pub queue_profile: QueueProfile = QueueProfile::Reserved,
-        /// Maximum total size of event bodies in memory per pack. Events that do not fit wait while keeping their
-        /// lease. A body larger than the limit is loaded alone. A further eighth caches flows that wait for steps.
-        #[serde(rename = "bodies_max_mib", with = "Mib")]
-        #[schemars(range(min = 1, max = 65_536))]
-        pub bodies_bytes_max: usize = 64 * MIB,
         /// Log per-stage timings for every event at `debug` level.
         pub stage_timing: bool = false,
-        /// Lease duration for claimed work items. A crashed host's work is reclaimed when its leases expire. Must
-        /// exceed `flow.deadline_ms` by at least 5 s.
-        #[serde(rename = "lease_seconds", with = "Seconds")]
-        #[schemars(range(min = 2, max = 3_600))]
-        pub lease: Duration = Duration::from_secs(30),
         /// Maximum backoff after the first failure. Doubles with each further failure.
         #[serde(rename = "retry_initial_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 86_400_000))]
@@ -121,38 +102,44 @@ pub enum QueueProfile {
 section! {
     /// Flow execution.
     pub struct FlowConfig {
-        /// Wall-clock deadline for one flow, covering `prepare`, reads and `run`. Packs can only lower it.
+        /// Wall-clock deadline for one flow, covering `prepare`, reads and `run`. Packs can only lower it. A lease
+        /// lasts three times as long, but at least 5 s and at most 20 s longer than this deadline.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 10, max = 600_000))]
         pub deadline: Duration = Duration::from_secs(10),
     }
 }
 
+impl FlowConfig {
+    /// Returns the lease of a WorkItem. It outlasts the deadline, so that one late renewal does not lose an execution.
+    pub fn lease(&self) -> Duration {
+        self.deadline + (2 * self.deadline).clamp(Duration::from_secs(5), Duration::from_secs(20))
+    }
+}
+
 section! {
-    /// Shard count, writer queue and read pool.
+    /// Shards and database connections.
     pub struct StoreConfig {
         /// Number of Delay Shards, which limits how many hosts can send messages. If unset, a new store gets 16 on a
         /// database server and 1 on SQLite. Change an existing store with `forebay shard resize`.
         #[schemars(range(min = 1, max = 64))]
         pub shards: Option<u16> = None,
-        /// Maximum requests queued for the database writer. Excess requests get a `503`.
-        #[schemars(range(min = 1, max = 1_000_000))]
-        pub queue_requests_max: usize = 8_192,
-        /// Maximum total body size queued for the database writer. Excess requests get a `503`.
-        #[serde(rename = "queue_max_mib", with = "Mib")]
-        #[schemars(range(min = 1, max = 65_536))]
-        pub queue_bytes_max: usize = 128 * MIB,
-        /// Transactions in flight for intake, and again for finishing flows, on a database server. A host opens at most
-        /// `2 * writers + readers + 8` connections.
-        #[schemars(range(min = 1, max = 16))]
-        pub writers: u32 = 2,
-        /// Size of the read connection pool.
-        #[schemars(range(min = 1, max = 64))]
-        pub readers: u32 = 4,
-        /// Timeout for acquiring a read connection.
-        #[serde(rename = "read_timeout_ms", with = "Millis")]
-        #[schemars(range(min = 10, max = 300_000))]
-        pub read_timeout: Duration = Duration::from_secs(5),
+        /// Maximum connections to a database server. Eight have fixed duties, and the others are divided between
+        /// reads and writes. On SQLite, this only sizes the read pool.
+        #[schemars(range(min = 11, max = 72))]
+        pub connections_max: u32 = 16,
+    }
+}
+
+impl StoreConfig {
+    /// Returns the number of connections for intake, and again for finishing flows.
+    pub fn writers(&self) -> u32 {
+        ((self.connections_max - 8) / 4).max(1)
+    }
+
+    /// Returns the size of the read pool, which gets the connections that are left.
+    pub fn read_connections(&self) -> u32 {
+        self.connections_max - forebay_store::connections_max(self.writers(), 0)
     }
 }
 
@@ -163,26 +150,9 @@ section! {
         #[serde(rename = "lease_seconds", with = "Seconds")]
         #[schemars(range(min = 2, max = 3_600))]
         pub lease: Duration = Duration::from_secs(15),
-        /// Interval for polling for new messages when no notification arrives.
-        #[serde(rename = "poll_ms", with = "Millis")]
-        #[schemars(range(min = 10, max = 60_000))]
-        pub poll: Duration = Duration::from_millis(500),
-        /// Maximum claimed messages per shard. One destination can use at most half. Must be at least twice the largest
-        /// `in_flight_messages`.
-        #[schemars(range(min = 2, max = 65_536))]
-        pub claimed_max: usize = 1_024,
-        /// Memory budget for the caches and write buffers of all shards. Startup fails if a shard's queues do not fit
-        /// in its share.
-        #[serde(rename = "memory_mib", with = "Mib")]
-        #[schemars(range(min = 8, max = 65_536))]
-        pub memory_bytes: usize = 64 * MIB,
         /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete
         /// for in-flight permits. Weights range from 1 to 1,000 and default to 1.
         pub shard_weights: Vec<String> = Vec::new(),
-        /// Publishing pauses while clock uncertainty exceeds this value.
-        #[serde(rename = "clock_uncertainty_max_ms", with = "Millis")]
-        #[schemars(range(min = 5, max = 60_000))]
-        pub clock_uncertainty_max: Duration = Duration::from_secs(1),
     }
 }
 
@@ -194,15 +164,6 @@ section! {
         /// `in_flight_messages`.
         #[schemars(range(min = 2, max = 65_536))]
         pub in_flight_max: usize = 512,
-        /// Maximum total size of in-flight bodies and headers, shared like `publish.in_flight_max`. A message larger
-        /// than the limit is sent alone.
-        #[serde(rename = "in_flight_mib", with = "Mib")]
-        #[schemars(range(min = 1, max = 65_536))]
-        pub in_flight_bytes_max: usize = 256 * MIB,
-        /// Maximum amount of a response body to read.
-        #[serde(rename = "response_max_kib", with = "Kib")]
-        #[schemars(range(min = 1, max = 65_536))]
-        pub response_bytes_max: usize = 64 * KIB,
         /// Non-public networks that outbound requests may reach, in CIDR notation (`10.20.0.0/16`). All other private,
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),
@@ -212,13 +173,6 @@ section! {
         /// PEM file of CA certificates to trust for destinations, in addition to the public roots.
         #[schemars(length(min = 1))]
         pub ca_file: Option<PathBuf> = None,
-        /// Maximum idle connections per destination.
-        #[schemars(range(min = 0, max = 1_024))]
-        pub idle_connections_max: usize = 64,
-        /// Time after which a connection is no longer reused. Bounds how long a DNS change goes unnoticed.
-        #[serde(rename = "connection_lifetime_seconds", with = "Seconds")]
-        #[schemars(range(min = 1, max = 3_600))]
-        pub connection_lifetime: Duration = Duration::from_secs(50),
     }
 }
 
@@ -248,37 +202,40 @@ section! {
 }
 
 section! {
-    /// Wasm engine limits.
-    pub struct GuestConfig {
-        /// Maximum concurrent guest instances. Further calls wait.
-        #[schemars(range(min = 1, max = 4_096))]
-        pub instances_max: u32 = 128,
-        /// Maximum memory that a pack can request.
-        #[serde(rename = "memory_max_mib", with = "Mib")]
-        #[schemars(range(min = 1, max = 4_096))]
-        pub memory_bytes_max: usize = 256 * MIB,
-        /// Maximum fuel that a pack can request, in millions of units. One unit is roughly one instruction.
-        #[schemars(range(min = 1, max = 1_000_000))]
-        pub fuel_max_millions: u64 = 100_000,
-        /// Maximum output per call that a pack can request.
-        #[serde(rename = "output_max_kib", with = "Kib")]
-        #[schemars(range(min = 1, max = MESSAGE_BYTES_MAX >> 10))]
-        pub output_bytes_max: usize = 30 * MIB,
-        /// Maximum messages per call that a pack can request.
-        #[schemars(range(min = 0, max = 1_024))]
-        pub messages_max: u32 = 1_024,
-        /// Maximum log output per call that a pack can request.
-        #[serde(rename = "log_max_kib", with = "Kib")]
-        #[schemars(range(min = 0, max = 1_024))]
-        pub log_bytes_max: usize = MIB,
-        /// Maximum concurrent pack compilations.
-        #[schemars(range(min = 1, max = 64))]
-        pub compilations_max: usize = 1,
-        /// Timeout for compiling a pack. Packs that exceed it are rejected. Compiled packs are cached.
-        // Compiling a guest that embeds a JavaScript engine takes about 5 s on a dedicated core.
-        #[serde(rename = "compilation_max_seconds", with = "Seconds")]
-        #[schemars(range(min = 1, max = 3_600))]
-        pub compilation_time_max: Duration = Duration::from_secs(300),
+    /// Memory limits.
+    pub struct MemoryConfig {
+        /// Size from which the host's buffers derive. Arriving bodies, requests waiting to be stored and in-flight
+        /// messages may each take a quarter of it. The caches of all shards get a sixteenth, as do the event bodies of
+        /// each pack. The host only uses this memory under load.
+        #[serde(rename = "buffers_mib", with = "Mib")]
+        #[schemars(range(min = 128, max = 262_144))]
+        pub(super) buffer_bytes: usize = 1_024 * MIB,
+        /// Maximum memory per call that a pack can request.
+        #[serde(rename = "guest_max_mib", with = "Mib")]
+        #[schemars(range(min = 1, max = 1_024))]
+        pub guest_bytes_max: usize = 256 * MIB,
+    }
+}
+
+impl MemoryConfig {
+    /// Returns the budget for bodies that are still arriving, and again for those that wait to be stored.
+    pub fn intake_bytes(&self) -> usize {
+        self.buffer_bytes / 4
+    }
+
+    /// Returns the budget for the bodies and headers of in-flight messages.
+    pub fn publish_bytes(&self) -> usize {
+        self.buffer_bytes / 4
+    }
+
+    /// Returns the budget for the caches and write buffers of all shards.
+    pub fn timeline_bytes(&self) -> usize {
+        self.buffer_bytes / 16
+    }
+
+    /// Returns the budget for the event bodies of one pack.
+    pub fn pack_bytes(&self) -> usize {
+        self.buffer_bytes / 16
     }
 }
 

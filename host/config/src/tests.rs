@@ -43,7 +43,7 @@ fn empty_file_uses_defaults() {
 fn invalid_urls_are_reported_with_line() {
     let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\
                 [destinations.c]\nurl = 'http://c.example:0/'\n[destinations.d]\nurl = 'http://256.1.1.1'\n\
-                [checkpoints]\nbucket = 'b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
+                [checkpoints]\nlocation = 's3://b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
                 secret_access_key = 's'\n";
     assert_rejected(
         file,
@@ -131,7 +131,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, guest, inbound, intake, log, tenant_weights, tenants, operational_events, proxy, publish, retention, send, shutdown, store, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, database, destinations, flow, forward, inbound, intake, log, memory, operational_events, proxy, publish, retention, send, shutdown, store, tenants, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],
@@ -177,7 +177,7 @@ fn no_key_echoes_a_credential() {
 #[test]
 fn debug_output_omits_credentials() {
     let file = "admin.token = 'hunter2-hunter2-hunter2'\ndatabase.url = 'mysql://u:hunter2@db/a'\n\
-                checkpoints = { bucket = 'b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
+                checkpoints = { location = 's3://b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
                 destinations.a.url = 'https://a.example/hunter2?key=hunter2'";
     let config = format!("{:?}", load(file, &[("FOREBAY_ADMIN_TOKNE", "hunter2")]).unwrap());
     assert!(!config.contains("hunter2"), "{config}");
@@ -216,21 +216,19 @@ fn toml_syntax_error_reports_line() {
 #[test]
 fn checks_cross_key_constraints() {
     assert_rejected(
-        "tenants = ['a', 'A', 'a']\n[intake]\nlisten = '127.0.0.1:9'\nbytes_max_mib = 10\n[store]\nqueue_max_mib = \
-         20\n[admin]\nlisten = '127.0.0.1:9'\n[inbound]\nlease_seconds = 12\nretry_initial_ms = 2\nretry_max_ms = 1\n\
+        "tenants = ['a', 'A', 'a']\n[intake]\nlisten = '127.0.0.1:9'\nbody_max_mib = 33\n[memory]\nbuffers_mib = \
+         128\n[admin]\nlisten = '127.0.0.1:9'\n[inbound]\nretry_initial_ms = 2\nretry_max_ms = 1\n\
          [publish]\nallow_networks = ['10.0.0.0/8', '10.0.0.1', '10.0.0.0/33', '::1/128']\n",
         &[],
         expect![[r#"
             invalid configuration:
               forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
               forebay.toml line 1: `tenants` contains `a` twice
-              forebay.toml line 2: `intake.body_max_mib` must not exceed `intake.bytes_max_mib`
-              forebay.toml line 2: `intake.body_max_mib` must not exceed `store.queue_max_mib`
+              forebay.toml line 4: `intake.body_max_mib` must not exceed a quarter of `memory.buffers_mib`
               forebay.toml line 8: `admin.listen` must differ from `intake.listen`
-              forebay.toml line 10: `inbound.lease_seconds` must be at least 15 (`flow.deadline_ms` plus 5 s)
-              forebay.toml line 11: `inbound.retry_initial_ms` must not exceed `inbound.retry_max_ms`
-              forebay.toml line 14: `publish.allow_networks` contains `10.0.0.1`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8
-              forebay.toml line 14: `publish.allow_networks` contains `10.0.0.0/33`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8"#]],
+              forebay.toml line 10: `inbound.retry_initial_ms` must not exceed `inbound.retry_max_ms`
+              forebay.toml line 13: `publish.allow_networks` contains `10.0.0.1`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8
+              forebay.toml line 13: `publish.allow_networks` contains `10.0.0.0/33`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8"#]],
     );
 }
 
@@ -290,7 +288,7 @@ fn permanent_statuses_accepts_only_failures() {
 // LAN-2
 #[test]
 fn destination_limits_cannot_exceed_half_of_host_limits() {
-    let file = "[publish]\nin_flight_max = 100\n[timeline]\nclaimed_max = 60\n[destinations.greedy]\nurl = 'http://a/'\n\
+    let file = "[publish]\nin_flight_max = 60\n[destinations.greedy]\nurl = 'http://a/'\n\
                 in_flight_messages = 31\n[destinations.default]\nurl = 'http://a/'\n[destinations.half]\nurl = 'http://a/'\n\
                 in_flight_messages = 30\n";
     assert_rejected(
@@ -298,21 +296,19 @@ fn destination_limits_cannot_exceed_half_of_host_limits() {
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 7: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 62
-              forebay.toml line 8: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 30, or raise both to at least 128"#]],
+              forebay.toml line 5: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max`: lower it to 30, or raise that limit to at least 62
+              forebay.toml line 6: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max`: lower it to 30, or raise that limit to at least 128"#]],
     );
-    let low_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "1024"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "127")];
-    assert!(load(file, &low_limits).is_err(), "the smaller limit should apply");
-    let high_limits = [("FOREBAY_TIMELINE_CLAIMED_MAX", "128"), ("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "128")];
-    assert_eq!(load(file, &high_limits).unwrap().destinations.len(), 3);
-    let file = "[publish]\nin_flight_mib = 30\n[destinations.greedy]\nurl = 'http://a/'\nin_flight_mib = 16\n\
-                [destinations.half]\nurl = 'http://a/'\nin_flight_mib = 15\n";
+    assert!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "127")]).is_err());
+    assert_eq!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "128")]).unwrap().destinations.len(), 3);
+    let file = "[memory]\nbuffers_mib = 128\n[destinations.greedy]\nurl = 'http://a/'\nin_flight_mib = 17\n\
+                [destinations.half]\nurl = 'http://a/'\nin_flight_mib = 16\n";
     assert_rejected(
         file,
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 5: `destinations.greedy.in_flight_mib` is 16, but must not exceed half of `publish.in_flight_mib`: lower it, or raise that limit to at least 32"#]],
+              forebay.toml line 5: `destinations.greedy.in_flight_mib` is 17, but must not exceed an eighth of `memory.buffers_mib`: lower it to 16, or raise that limit"#]],
     );
 }
 
@@ -346,28 +342,27 @@ fn non_loopback_admin_listener_requires_token() {
 }
 
 #[test]
-fn checkpoint_bucket_must_be_complete_and_exclusive() {
+fn checkpoint_bucket_must_be_complete() {
     assert_rejected(
-        "[checkpoints]\ndirectory = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
+        "[checkpoints]\nlocation = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
         &[],
         expect![[r#"
-        invalid configuration:
-          forebay.toml line 3: `checkpoints.endpoint` requires `checkpoints.bucket`"#]],
+            invalid configuration:
+              forebay.toml line 3: `checkpoints.endpoint` requires an `s3://` URL as `checkpoints.location`"#]],
     );
     assert_rejected(
-        "[checkpoints]\ndirectory = '/mnt/checkpoints'\nbucket = 'backups'\nendpoint = 's3.example.com'\n",
+        "[checkpoints]\nlocation = 's3://'\nendpoint = 's3.example.com'\n",
         &[("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id")],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `checkpoints.secret_access_key` is required with `checkpoints.bucket`
-              forebay.toml line 2: `checkpoints.directory` must not be set together with `checkpoints.bucket`
-              forebay.toml line 4: `checkpoints.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 1: `checkpoints.secret_access_key` is required for a bucket
+              forebay.toml line 2: `checkpoints.location` must name a bucket, as in `s3://BUCKET`
+              forebay.toml line 3: `checkpoints.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
     );
     let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
-    let config = load("[checkpoints]\nbucket = 'backups'\ninterval_seconds = 0\n", &keys).unwrap();
-    assert!(
-        matches!(&config.checkpoints.storage, CheckpointStorageConfig::Bucket(bucket) if bucket.region == "us-east-1")
-    );
+    let config = load("[checkpoints]\nlocation = 's3://backups/a/b'\ninterval_seconds = 0\n", &keys).unwrap();
+    assert!(matches!(&config.checkpoints.storage, CheckpointStorageConfig::Bucket(bucket) 
+            if [&bucket.bucket, &bucket.prefix, &bucket.region] == ["backups", "a/b", "us-east-1"]));
     assert_eq!(config.checkpoints.interval, None);
 }
 
@@ -377,7 +372,7 @@ fn debug_output_redacts_secrets() {
     let config = load("[admin]\ntoken = 'a-token-of-20-letters'\n", &[]).unwrap();
     assert!(!format!("{config:?}").contains("letters"));
     let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
-    let config = load("[checkpoints]\nbucket = 'backups'\n", &keys).unwrap();
+    let config = load("[checkpoints]\nlocation = 's3://backups'\n", &keys).unwrap();
     assert!(!format!("{config:?}").contains("letters"));
 }
 
@@ -466,24 +461,15 @@ fn validates_shard_weights() {
     }
 }
 
-// DRR-1
 #[test]
-fn validates_tenant_weights() {
-    let load_weights =
-        |weights: &str| load(&format!("tenants = ['acme', 'globex']\ntenant_weights = {weights}\n"), &[]);
-    let config = load_weights("['acme=4', 'globex = 1000']").unwrap();
-    let expected = [("acme".parse().unwrap(), 4), ("globex".parse().unwrap(), 1_000)];
-    assert_eq!(config.tenant_weights, expected.into());
-    for (invalid, reason) in [
-        ("['umbrella=2']", "contains `umbrella`, which is not listed in `tenants`"),
-        ("['acme=2', 'acme=3']", "contains `acme` twice"),
-        ("['acme=0']", "invalid entry `acme=0`: expected `tenant=weight` with a weight from 1 to 1000"),
-        ("['acme=1001']", "invalid entry `acme=1001`"),
-        ("['acme']", "invalid entry `acme`"),
-        ("['=4']", "invalid entry `=4`"),
-    ] {
-        let error = load_weights(invalid).unwrap_err().to_string();
-        assert!(error.contains(reason), "{invalid}: {error}");
+fn derives_leases_and_connections() {
+    for (deadline_ms, lease_seconds) in [("2000", 7), ("10000", 30), ("600000", 620)] {
+        let flow = load("", &[("FOREBAY_FLOW_DEADLINE_MS", deadline_ms)]).unwrap().flow;
+        assert_eq!(flow.lease(), Duration::from_secs(lease_seconds));
+    }
+    for (connections, expected) in [("11", (1, 1)), ("16", (2, 4)), ("72", (16, 32))] {
+        let store = load("", &[("FOREBAY_STORE_CONNECTIONS_MAX", connections)]).unwrap().store;
+        assert_eq!((store.writers(), store.read_connections()), expected);
     }
 }
 
@@ -499,7 +485,12 @@ fn forward_errors_name_the_keys_of_the_table() {
         "[forward.a]\nverify = 'github'\nto = ['x', 'x']\n[forward.b]\nverify = 'dropbox'\nto = ['x']\ntypes = ['a']\n\
          [forward.c]\nverify = 'plain'\nto = ['x']\norder_by = 'id'\n[forward.D]\nverify = 'plain'\nto = ['x']\n",
         &[],
-        expect![[r#""#]],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 3: `forward.a.to` contains `x` twice
+              forebay.toml line 7: `forward.b.types` cannot match, because events of `b` have no type: remove `types`
+              forebay.toml line 11: `forward.c.order_by` must be a JSON pointer such as `/data/id`, with `~0` for `~` and `~1` for `/` in a name
+              forebay.toml line 12: `forward.D` is invalid: `forward-D` is not a valid pack name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"#]],
     );
 }
 
@@ -544,7 +535,7 @@ fn api_destinations_follow_file_rules() {
         `destinations.crm.weight` must be an integer from 1 to 1000
         `destinations.crm.url` must not contain a user or a password: sign with `secret` instead
         `destinations.crm.secret` must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value
-        `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to 100, or raise both to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
+        `destinations.crm.in_flight_messages` is 101, but must not exceed half of `publish.in_flight_max`: lower it to 100, or raise that limit to at least 202"#]].assert_eq(&parse("crm", invalid).unwrap_err());
     for name in ["", "a.b.c", "Big", "timer:github", "a/b", &"x".repeat(64)] {
         let problem = parse(name, serde_json::json!({"url": "https://a/"})).unwrap_err();
         assert!(problem.contains("is not a valid destination name"), "{name}: {problem}");

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use forebay_config::{CheckpointStorageConfig, Config, ConfigError, RetentionConfig};
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::destinations;
 use forebay_inbound::intake::{ActiveGeneration, RouteTable};
 use forebay_platform::env::Env;
@@ -164,7 +165,7 @@ fn check_ca_files(config: &Config) -> Vec<Finding> {
 fn check_checkpoint_directory(config: &Config) -> Option<Finding> {
     let CheckpointStorageConfig::Directory(Some(directory)) = &config.checkpoints.storage else { return None };
     let reason = format!("is invalid: {}", directories::check_writable(directory).err()?);
-    Some(invalid_path("checkpoints", config, "checkpoints.directory", &reason))
+    Some(invalid_path("checkpoints", config, "checkpoints.location", &reason))
 }
 
 fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Finding> {
@@ -239,7 +240,7 @@ fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, Findi
     let generations: Vec<_> = packs.iter().map(to_generation).collect();
     let routes = RouteTable::empty();
     routes
-        .replace(&options::tenant_directory(config), &generations)
+        .replace(&TenantDirectory::new(config.tenants.clone()), &generations)
         .map_err(|error| Finding::critical("pack", error))?;
     Ok(routes)
 }

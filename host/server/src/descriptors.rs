@@ -10,12 +10,14 @@ use forebay_delivery::timeline;
 use forebay_platform::listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use forebay_config::{Config, PublishConfig};
+use forebay_config::Config;
 
 const NAME: &str = "file descriptors";
 
 /// Descriptors reserved for connections to destinations.
 const RESERVED_CHANNELS: usize = 32;
+/// Most connections that intake keeps open for each request that it can admit.
+const CONNECTIONS_PER_REQUEST_MAX: usize = 32;
 /// Allowance for listeners, tokio internals and standard streams.
 const OVERHEAD: usize = 24;
 /// Range of the limit for each kind of admin connection: anonymous, admin and send.
@@ -73,7 +75,6 @@ pub(super) struct DescriptorBudget {
     /// Descriptors needed for everything except destination connections.
     baseline: usize,
     in_flight_max: usize,
-    idle_connections_max: usize,
 }
 
 impl DescriptorBudget {
@@ -84,20 +85,18 @@ impl DescriptorBudget {
 
     fn with_limit(config: &Config, limit: Option<u64>) -> Self {
         let needed = ConnectionLimits::within(config, limit).required(config);
-        let PublishConfig { in_flight_max, idle_connections_max, .. } = config.publish;
         let baseline = needed.saturating_sub(reserved_channels(config));
-        Self { limit, baseline, in_flight_max, idle_connections_max }
+        Self { limit, baseline, in_flight_max: config.publish.in_flight_max }
     }
 
     /// Returns a warning if this many destinations could exhaust the limit at peak load.
     pub(super) fn check(&self, destinations: usize) -> Option<Finding> {
         let limit = self.limit?;
-        let peak = self.baseline + publish::channels_max(self.in_flight_max, destinations, self.idle_connections_max);
+        let peak = self.baseline + publish::channels_max(self.in_flight_max, destinations);
         (peak as u64 > limit).then(|| {
             Finding::warning(NAME, format_args!("too few file descriptors for peak load (need {peak}, limit {limit})"))
                 .with_remedy(
-                    "raise the limit (LimitNOFILE, ulimit -n), or lower intake.requests_max, publish.in_flight_max or \
-                     publish.idle_connections_max",
+                    "raise the limit (LimitNOFILE, ulimit -n), or lower intake.requests_max or publish.in_flight_max",
                 )
         })
     }
@@ -131,7 +130,7 @@ impl ConnectionLimits {
         let affordable = limits.admin + spare / forebay_admin::descriptors(1);
         limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, affordable);
         let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
-        limits.intake = config.intake.connections_max.clamp(limits.intake, limits.intake + spare / 2);
+        limits.intake = (CONNECTIONS_PER_REQUEST_MAX * config.intake.requests_max).min(limits.intake + spare / 2);
         limits
     }
 
@@ -146,7 +145,7 @@ impl ConnectionLimits {
 
 /// Returns the descriptors needed apart from client and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
-    forebay_store::descriptors_max(config.store.writers, config.store.readers)
+    forebay_store::descriptors_max(config.store.writers(), config.store.read_connections())
         + timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
         + OVERHEAD
 }

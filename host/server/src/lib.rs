@@ -32,6 +32,7 @@ use std::sync::Arc;
 pub use directories::DERIVED_DIRECTORIES;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::HostId;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::publish::{self, PublishError};
 use forebay_delivery::timeline::{self, TimelineError};
 use forebay_inbound::claim;
@@ -193,7 +194,7 @@ async fn start_services(
         operator: client.clone(),
         tenant: Client::new(&options::tenant_outbound(config, running.addresses()))?,
     };
-    let directory = options::tenant_directory(config);
+    let directory = TenantDirectory::new(config.tenants.clone());
     let tenants = Tenants::new(running.store().clone(), directory.clone(), secrets.clone(), clients, env.clone());
     let secrets = tenants.overlay(secrets);
     let registry =

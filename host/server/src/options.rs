@@ -18,11 +18,11 @@ use forebay_delivery::timeline::{
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
 use forebay_inbound::intake::IntakeOptions;
-use forebay_platform::outbound::ClientOptions;
+use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
-use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, long_calls_max};
+use forebay_wasm::{GuestHost, GuestOptions, long_calls_max};
 
 use super::RunningApp;
 use super::descriptors::DescriptorBudget;
@@ -32,6 +32,22 @@ use forebay_supervisor::{RetentionOptions, SuperviseOptions};
 
 /// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
 const DRAIN_FRACTION: f64 = 0.6;
+/// Minimum number of requests that the store's writer can queue.
+const QUEUE_REQUESTS_MIN: usize = 8_192;
+/// Timeout for acquiring a read connection.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of guest instances. A call only holds one while it computes.
+const GUEST_INSTANCES_MAX: u32 = 128;
+/// Timeout for compiling a pack. One that embeds a JavaScript engine takes about 5 s on a dedicated core.
+const COMPILATION_TIMEOUT: Duration = Duration::from_secs(600);
+/// Interval at which a shard looks for new messages when no notification arrives.
+const FEED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum number of messages that a shard can claim.
+const SHARD_CLAIMS_MIN: usize = 1_024;
+/// Publishing pauses while the clock's uncertainty exceeds this.
+const CLOCK_UNCERTAINTY_MAX: Duration = Duration::from_secs(1);
+/// Number of checkpoints retained per shard.
+const CHECKPOINTS_RETAINED: u32 = 3;
 
 pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreOptions, Finding> {
     Ok(StoreOptions {
@@ -39,27 +55,23 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         database_url: shared_database(config)?,
         lease_clock: LeaseClock::Database,
         shards: config.store.shards,
-        queue_requests_max: config.store.queue_requests_max,
-        queue_bytes_max: config.store.queue_bytes_max,
-        writers: config.store.writers,
-        readers: config.store.readers,
-        read_timeout: config.store.read_timeout,
+        // The queue has no per-tenant shares, so it must hold all that the budgets of webhooks and sends admit.
+        queue_requests_max: QUEUE_REQUESTS_MIN.max(2 * config.intake.requests_max),
+        queue_bytes_max: 2 * config.memory.intake_bytes(),
+        writers: config.store.writers(),
+        readers: config.store.read_connections(),
+        read_timeout: READ_TIMEOUT,
         timeouts: transaction_timeouts(config),
     })
 }
 
 fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
-    TransactionTimeouts::for_lease(config.inbound.lease.min(config.timeline.lease))
+    TransactionTimeouts::for_lease(config.flow.lease().min(config.timeline.lease))
 }
 
 /// Returns the time after a deletion by which the server has ended all transactions that still saw the tenant.
 pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
     if store.is_shared() { 2 * transaction_timeouts(config).total } else { Duration::ZERO }
-}
-
-/// Returns a new set of tenants that has only the configured ones.
-pub(super) fn tenant_directory(config: &Config) -> TenantDirectory {
-    config.tenants.iter().map(|name| (name.clone(), config.tenant_weights.get(name).copied().unwrap_or(1))).collect()
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
@@ -73,31 +85,21 @@ pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, Finding> 
 pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions {
     GuestOptions {
         cache_dir: directories.cache.clone(),
-        instances_max: config.guest.instances_max,
+        instances_max: GUEST_INSTANCES_MAX,
         long_calls_max: long_calls_max(),
-        memory_bytes_max: config.guest.memory_bytes_max as u64,
-        ceilings: LimitCeilings {
-            fuel: config.guest.fuel_max_millions.saturating_mul(1_000_000),
-            output_bytes: config.guest.output_bytes_max as u64,
-            messages: config.guest.messages_max,
-            log_bytes: config.guest.log_bytes_max as u64,
-        },
-        compilations_max: config.guest.compilations_max,
-        compilation_timeout: config.guest.compilation_time_max,
+        memory_bytes_max: config.memory.guest_bytes_max as u64,
+        compilation_timeout: COMPILATION_TIMEOUT,
     }
 }
 
 pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> PublishOptions {
     PublishOptions {
         in_flight_max: config.publish.in_flight_max,
-        in_flight_bytes_max: config.publish.in_flight_bytes_max as u64,
-        response_bytes_max: config.publish.response_bytes_max,
+        in_flight_bytes_max: config.memory.publish_bytes() as u64,
         allow_networks: config.publish.allow_networks.clone(),
         tenant_networks: config.publish.tenant_networks.clone(),
         ca_file: config.publish.ca_file.clone(),
         deny_addresses: deny_addresses.into(),
-        idle_connections_max: config.publish.idle_connections_max,
-        connection_lifetime: config.publish.connection_lifetime,
         proxy: config.proxy.clone(),
     }
 }
@@ -124,8 +126,7 @@ pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> Clie
         allow_networks: config.publish.allow_networks.clone(),
         ca_file: config.publish.ca_file.clone(),
         deny_addresses: deny_addresses.into(),
-        idle_connections_max: config.publish.idle_connections_max,
-        connection_lifetime: config.publish.connection_lifetime,
+        pool: PoolLimits::DEFAULT,
         proxy: config.proxy.clone(),
     }
 }
@@ -134,7 +135,7 @@ pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> Clie
 pub(super) fn tenant_outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
     ClientOptions {
         allow_networks: config.publish.tenant_networks.clone(),
-        idle_connections_max: 0,
+        pool: PoolLimits { idle_connections_max: 0, ..PoolLimits::DEFAULT },
         ..outbound(config, deny_addresses)
     }
 }
@@ -143,9 +144,9 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
     TimelineOptions {
         directory: directories.timeline.clone(),
         lease: config.timeline.lease,
-        poll: config.timeline.poll,
-        claimed_max: config.timeline.claimed_max,
-        memory_bytes: config.timeline.memory_bytes,
+        poll: FEED_POLL_INTERVAL,
+        claimed_max: SHARD_CLAIMS_MIN.max(2 * config.publish.in_flight_max),
+        memory_bytes: config.memory.timeline_bytes(),
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
         tenants: tenants.clone(),
@@ -154,7 +155,7 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
             .iter()
             .map(|(shard, weight)| (forebay_store::ShardId(*shard), *weight))
             .collect(),
-        clock_uncertainty_max: config.timeline.clock_uncertainty_max,
+        clock_uncertainty_max: CLOCK_UNCERTAINTY_MAX,
         checkpoints: checkpoints(config, directories),
     }
 }
@@ -166,11 +167,7 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
         }
         CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(s3_location(bucket)),
     };
-    CheckpointOptions {
-        location: storage,
-        interval: config.checkpoints.interval,
-        retained: config.checkpoints.retained,
-    }
+    CheckpointOptions { location: storage, interval: config.checkpoints.interval, retained: CHECKPOINTS_RETAINED }
 }
 
 pub(super) fn s3_location(config: BucketConfig) -> S3Location {
@@ -181,10 +178,9 @@ pub(super) fn s3_location(config: BucketConfig) -> S3Location {
 pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {
     IntakeOptions {
         connections_max: super::descriptors::ConnectionLimits::current(config).intake,
-        upload_bytes_max: config.intake.bytes_max,
-        // The store's queue has no per-tenant shares, so it must not be the tighter limit.
-        requests_max: config.intake.requests_max.min(config.store.queue_requests_max),
-        bytes_max: config.intake.bytes_max.min(config.store.queue_bytes_max),
+        upload_bytes_max: config.memory.intake_bytes(),
+        requests_max: config.intake.requests_max,
+        bytes_max: config.memory.intake_bytes(),
         tenants: tenants.clone(),
         body_bytes_max: config.intake.body_bytes_max,
         deadline: config.intake.deadline,
@@ -213,9 +209,9 @@ pub(super) fn supervise(
             slots: config.inbound.workers_per_pack,
             profile: profile(config.inbound.queue_profile),
             tenants: tenants.clone(),
-            bodies_bytes_max: config.inbound.bodies_bytes_max,
+            bodies_bytes_max: config.memory.pack_bytes(),
             deadline_max: config.flow.deadline,
-            lease: config.inbound.lease,
+            lease: config.flow.lease(),
             retry: RetryPolicy {
                 initial: config.inbound.retry_initial,
                 max: config.inbound.retry_max,
@@ -260,9 +256,8 @@ pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
         console = %forebay_admin::console_url(admin_scheme, running.admin_addr()),
         workers_per_pack,
         max_processing_rows,
-        store_readers = config.store.readers,
-        store_queue_requests_max = config.store.queue_requests_max,
-        guest_instances_max = config.guest.instances_max,
+        store_connections_max = config.store.connections_max,
+        guest_instances_max = GUEST_INSTANCES_MAX,
         publish_in_flight_max = config.publish.in_flight_max,
         shards,
         destinations = config.destinations.len(),

@@ -27,6 +27,8 @@ use serde_json::{Value, json};
 
 /// Maximum number of subjects listed in one message. The totals include the others.
 const ITEMS_MAX: usize = 50;
+/// Time after which a lasting condition is reported again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 type Incident<'a> = (&'a IncidentKey, &'a Occurrences);
 
@@ -39,8 +41,6 @@ pub struct OperationalEventOptions {
     pub destination: DestinationName,
     /// Minimum time between two reports.
     pub interval: Duration,
-    /// Time after which a lasting condition is reported again.
-    pub repeat: Duration,
 }
 
 /// The task that sends operational events.
@@ -73,7 +73,7 @@ impl OperationalEvents {
 
     async fn report(&self) -> Result<(), StoreError> {
         let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await].concat();
-        self.store.raise_incidents(conditions, self.options.repeat, self.env.now()).await?;
+        self.store.raise_incidents(conditions, REPEAT_INTERVAL, self.env.now()).await?;
         let pending = self.store.pending_incidents().await?;
         if pending.incidents.is_empty() {
             return Ok(());

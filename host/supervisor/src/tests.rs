@@ -18,7 +18,7 @@ use forebay_inbound::execute::{DisabledTransport, NoopFlow};
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::{pack, tenant};
-use forebay_wasm::{GuestHost, GuestOptions, LimitCeilings, PackFile};
+use forebay_wasm::{GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
 
 use super::{SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
@@ -33,8 +33,6 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         instances_max: 4,
         long_calls_max: 1,
         memory_bytes_max: 64 * 1024 * 1024,
-        ceilings: LimitCeilings::UNLIMITED,
-        compilations_max: 1,
         compilation_timeout: Duration::from_secs(120),
     };
     SupervisorDeps {

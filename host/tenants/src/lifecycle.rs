@@ -58,7 +58,7 @@ impl ResourceCache {
                 (false, true) => TenantState::Suspended,
                 (false, false) => TenantState::Active,
             },
-            weight: weight.unwrap_or_else(|| self.tenants().default_weight(tenant)).clamp(1, WEIGHT_MAX),
+            weight: weight.unwrap_or(1).clamp(1, WEIGHT_MAX),
             packs: packs.map(|packs| Arc::new(packs.iter().filter_map(|pack| pack.parse().ok()).collect())),
         }
     }

@@ -13,6 +13,8 @@ use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAlloc
 
 use super::{GuestOptions, LoadError};
 
+/// Maximum number of concurrent compilations.
+pub(super) const COMPILATIONS_MAX: u32 = 1;
 const BACKTRACE_FRAMES_MAX: usize = 32;
 /// Maximum native stack that wasm code may use.
 const WASM_STACK_BYTES: usize = 512 * 1024;
@@ -75,15 +77,14 @@ fn config() -> Config {
         .max_wasm_stack(WASM_STACK_BYTES)
         .async_stack_size(CALL_STACK_BYTES)
         .wasm_backtrace_max_frames(NonZeroUsize::new(BACKTRACE_FRAMES_MAX))
-        // Limit compilation to `compilations_max` cores, leaving the rest to serve requests.
+        // Limit compilation to `COMPILATIONS_MAX` cores, leaving the rest to serve requests.
         .parallel_compilation(false);
     config
 }
 
 fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
     // Each compilation needs an extra slot for its trial instantiation.
-    let trial_slots = u32::try_from(options.compilations_max).unwrap_or(u32::MAX);
-    let instances = options.instances_max.saturating_add(trial_slots);
+    let instances = options.instances_max.saturating_add(COMPILATIONS_MAX);
     let memory_bytes = usize::try_from(options.memory_bytes_max).map_err(|_| {
         LoadError(format!("guest memory limit of {} bytes exceeds the address space", options.memory_bytes_max))
     })?;

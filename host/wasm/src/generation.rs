@@ -25,7 +25,7 @@ use super::output::validate_reads;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{GuestOptions, Invocation, LimitCeilings, LoadError, RunOutcome, check, engine, forward};
+use super::{GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward};
 use http::header;
 use tokio::time::Instant;
 
@@ -45,7 +45,6 @@ struct SharedEngine {
     compilation_timeout: Duration,
     cache: ArtifactCache,
     memory_bytes_max: u64,
-    ceilings: LimitCeilings,
     instances_max: usize,
     /// Number of live [`LoadedGeneration`]s.
     loaded_generations: AtomicUsize,
@@ -72,11 +71,10 @@ impl GuestHost {
             engine,
         };
         let shared = SharedEngine {
-            compilations: Arc::new(Semaphore::new(options.compilations_max)),
+            compilations: Arc::new(Semaphore::new(engine::COMPILATIONS_MAX as usize)),
             compilation_timeout: options.compilation_timeout,
             cache: ArtifactCache::open(&options.cache_dir, &pool.engine, env)?,
             memory_bytes_max: options.memory_bytes_max,
-            ceilings: options.ceilings,
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
             pool,
@@ -101,7 +99,7 @@ impl GuestHost {
     ///
     /// # Errors
     ///
-    /// Fails if the manifest exceeds the host's limits, the component is invalid or cannot be instantiated, or
+    /// Fails if the manifest exceeds the host's memory limit, the component is invalid or cannot be instantiated, or
     /// compilation times out.
     pub async fn load(
         &self,
@@ -112,7 +110,7 @@ impl GuestHost {
         if manifest.forward.is_some() {
             return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None));
         }
-        self.shared.check_limits(&manifest)?;
+        self.shared.check_memory(&manifest)?;
         let shutdown_error = |_| LoadError("the host is shutting down".to_owned());
         let permit = Arc::clone(&self.shared.compilations).acquire_owned().await.map_err(shutdown_error)?;
         let shared = Arc::clone(&self.shared);
@@ -133,7 +131,7 @@ impl GuestHost {
             Err(_) => {
                 abandoned.store(true, Ordering::Relaxed);
                 Err(LoadError(format!(
-                    "compilation timed out after {} s: reduce the component's size or raise `guest.compilation_max_seconds`",
+                    "compilation timed out after {} s: reduce the component's size",
                     self.shared.compilation_timeout.as_secs()
                 )))
             }
@@ -147,26 +145,17 @@ impl GuestHost {
 }
 
 impl SharedEngine {
-    /// Checks that the manifest's limits do not exceed the host's.
-    fn check_limits(&self, manifest: &Manifest) -> Result<(), LoadError> {
-        let GuestLimits { fuel, memory_bytes, output_bytes, messages, log_bytes, .. } = manifest.limits;
-        let LimitCeilings { fuel: fuel_max, output_bytes: output_max, messages: messages_max, log_bytes: log_max } =
-            self.ceilings;
-        let checks = [
-            ("bytes of memory", memory_bytes, self.memory_bytes_max, "memory_mib", "memory_max_mib"),
-            ("units of fuel", fuel, fuel_max, "fuel", "fuel_max_millions"),
-            ("bytes of output", output_bytes, output_max, "output_kib", "output_max_kib"),
-            ("messages", messages.into(), messages_max.into(), "messages", "messages_max"),
-            ("bytes of log text", log_bytes, log_max, "log_kib", "log_max_kib"),
-        ];
-        match checks.into_iter().find(|(_, requested, allowed, ..)| requested > allowed) {
-            None => Ok(()),
-            Some((unit, requested, allowed, limit, key)) => Err(LoadError(format!(
-                "pack `{}` requests {requested} {unit}, but this host allows {allowed}: lower `limits.{limit}`, or raise the \
-                 host's `guest.{key}`",
-                manifest.name
-            ))),
+    /// Checks that the manifest's memory limit fits the instance pool.
+    fn check_memory(&self, manifest: &Manifest) -> Result<(), LoadError> {
+        let (requested, allowed) = (manifest.limits.memory_bytes, self.memory_bytes_max);
+        if requested <= allowed {
+            return Ok(());
         }
+        Err(LoadError(format!(
+            "pack `{}` requests {requested} bytes of memory, but this host allows {allowed}: lower \
+             `limits.memory_mib`, or raise the host's `memory.guest_max_mib`",
+            manifest.name
+        )))
     }
 }
 

@@ -71,33 +71,8 @@ pub struct GuestOptions {
     pub long_calls_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
-    /// Upper bounds on the manifest's other limits.
-    pub ceilings: LimitCeilings,
-    /// Maximum number of concurrent compilations.
-    pub compilations_max: usize,
     /// Compilation timeout. A pack that exceeds it is rejected.
     pub compilation_timeout: Duration,
-}
-
-/// Host-wide upper bounds on manifest limits.
-///
-/// Memory is configured separately because it sizes the instance pool. Deadlines are capped by the executor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LimitCeilings {
-    /// Maximum `limits.fuel`.
-    pub fuel: u64,
-    /// Maximum `limits.output_kib`, in bytes.
-    pub output_bytes: u64,
-    /// Maximum `limits.messages`.
-    pub messages: u32,
-    /// Maximum `limits.log_kib`, in bytes.
-    pub log_bytes: u64,
-}
-
-impl LimitCeilings {
-    /// Allows any valid manifest.
-    pub const UNLIMITED: LimitCeilings =
-        LimitCeilings { fuel: u64::MAX, output_bytes: u64::MAX, messages: u32::MAX, log_bytes: u64::MAX };
 }
 
 /// Error building or loading a pack. The message describes the problem and, where possible, the fix.

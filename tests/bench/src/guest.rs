@@ -18,7 +18,7 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
-use forebay_wasm::{GuestHost, GuestOptions, Invocation, LimitCeilings, LoadedGeneration, PackFile, long_calls_max};
+use forebay_wasm::{GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, long_calls_max};
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
 
@@ -128,8 +128,6 @@ fn options(cache: PathBuf) -> GuestOptions {
         instances_max: 64,
         long_calls_max: long_calls_max(),
         memory_bytes_max: 64 * 1024 * 1024,
-        ceilings: LimitCeilings::UNLIMITED,
-        compilations_max: 1,
         compilation_timeout: Duration::from_secs(600),
     }
 }

@@ -36,9 +36,9 @@ pub(super) struct Arguments {
     /// Number of hostile connections
     #[arg(long, value_name = "N", default_value_t = 5_000)]
     hostile: u32,
-    /// The host's `intake.connections_max`; a value below --hostile forces constant eviction
+    /// The host's `intake.requests_max`; a value below a 32nd of --hostile forces constant eviction
     #[arg(long, value_name = "N")]
-    connections_max: Option<u32>,
+    requests_max: Option<u32>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,10 +64,10 @@ struct Phase {
 }
 
 pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
-    let Arguments { load_args, hostile, connections_max } = args;
+    let Arguments { load_args, hostile, requests_max } = args;
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
-    let limit = connections_max.map(|limit| format!("intake.connections_max = {limit}")).unwrap_or_default();
+    let limit = requests_max.map(|limit| format!("intake.requests_max = {limit}")).unwrap_or_default();
     let settings = format!("inbound.workers_per_pack = 0\n{limit}\n");
     let binary = std::env::current_exe()?.with_file_name("forebay");
     let deployment = Deployment::new(binary, vec![load_args.pack.clone()], &settings)?;

@@ -21,7 +21,7 @@ use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, RunOptions, within};
 /// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
 const SETTINGS: &str = r#"
 flow.deadline_ms = 2_000
-inbound = { lease_seconds = 7, retry_initial_ms = 50, retry_max_ms = 200 }
+inbound = { retry_initial_ms = 50, retry_max_ms = 200 }
 timeline.lease_seconds = 2
 shutdown.timeout_seconds = 3
 store.shards = 2
@@ -69,7 +69,7 @@ impl Cluster {
             Engine::Mysql => Some(Database::start(Product::MySql)?),
         };
         let mut settings =
-            format!("{SETTINGS}[checkpoints]\ninterval_seconds = 5\ndirectory = {:?}\n", dir.join("checkpoints"));
+            format!("{SETTINGS}[checkpoints]\ninterval_seconds = 5\nlocation = {:?}\n", dir.join("checkpoints"));
         for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact")] {
             let extra = format!("ordering = '{ordering}'\nretry_initial_ms = 300\nretry_max_ms = 600");
             settings += &destination(name, receiver, &extra);

@@ -26,7 +26,7 @@ use http::StatusCode;
 use self::deliveries::{Expected, ScriptedWebhook};
 
 /// Short leases, so that the killed host's work is reclaimed quickly.
-const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n[inbound]\nlease_seconds = 7\n[timeline]\nlease_seconds = 2\n";
+const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n[timeline]\nlease_seconds = 2\n";
 
 const HELP: &str = "\
 Examples:

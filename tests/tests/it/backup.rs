@@ -89,7 +89,7 @@ async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()> {
     let checkpoints = tempfile::tempdir()?;
-    let settings = format!("[checkpoints]\ndirectory = {:?}\n", checkpoints.path());
+    let settings = format!("[checkpoints]\nlocation = {:?}\n", checkpoints.path());
     let mut harness = Harness::start_with(&["scripted"], &settings).await?;
     let (data, backup) = (harness.deployment.host.data.clone(), harness.deployment.path().join("backup"));
     operate(&harness, "lane set sink paused").await?;

@@ -40,7 +40,7 @@ async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
     const EVENTS: usize = 60;
-    let mut harness = start(("lease_seconds = 7", "lease_seconds = 7\nworkers_per_pack = 1")).await?;
+    let mut harness = start(("failures_max = 3", "failures_max = 3\nworkers_per_pack = 1")).await?;
     let mut events = Vec::new();
     for n in 0..EVENTS {
         // Each event exhausts its fuel and is then retried behind the others.

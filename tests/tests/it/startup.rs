@@ -119,7 +119,7 @@ async fn startup_logs_effective_limits() -> anyhow::Result<()> {
     for field in [
         "workers_per_pack=64",
         "max_processing_rows=192",
-        "store_readers=4",
+        "store_connections_max=16",
         "guest_instances_max=128",
         "publish_in_flight_max=512",
         "shards=1",

@@ -44,9 +44,9 @@ async fn start(packs: &[&str]) -> anyhow::Result<(Harness, HostProcess)> {
     let [chain, key] = ["tls.pem", "tls.key"].map(|name| harness.deployment.path().join(name));
     let tls = format!("tls_cert_file = {chain:?}\ntls_key_file = {key:?}\n");
     let host = &mut harness.deployment.host;
-    let settings = format!("[admin]\n{tls}[intake]\nconnections_max = 8\nrequests_max = 4\n{tls}");
+    let settings = format!("[admin]\n{tls}[intake]\nrequests_max = 4\n{tls}");
     std::fs::write(&host.config, std::fs::read_to_string(&host.config)? + &settings)?;
-    // Limits the admin listener to 64 anonymous connections.
+    // Limits the admin listener to 64 anonymous connections, and intake to its minimum of two per request.
     host.limits = Some("ulimit -n 1024".to_owned());
     let process = host.spawn()?;
     retry(&harness, "curl -fsS --cacert first.pem https://$admin/readyz").await?;

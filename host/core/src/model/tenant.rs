@@ -48,14 +48,14 @@ impl Tenant {
 
 /// The live set of a host's tenants. Clones share state.
 ///
-/// Collect it from the configured tenants and their weights. The default is for components that run without a
-/// configuration: it lists no tenant, and treats every tenant as configured.
+/// The default is for components that run without a configuration: it lists no tenant, and treats every tenant as
+/// configured.
 #[derive(Debug, Clone, Default)]
 pub struct TenantDirectory(Arc<RwLock<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    configured: Option<BTreeMap<TenantName, u32>>,
+    configured: Option<BTreeSet<TenantName>>,
     tenants: BTreeMap<TenantName, Tenant>,
     /// Indexed by [`TenantState`].
     by_state: [BTreeSet<TenantName>; TenantState::ALL.len()],
@@ -63,6 +63,14 @@ struct State {
 }
 
 impl TenantDirectory {
+    /// Creates a directory that has only the `configured` tenants.
+    pub fn new(configured: impl IntoIterator<Item = TenantName>) -> Self {
+        let tenants = Self::default();
+        tenants.0.write().configured = Some(BTreeSet::from_iter(configured));
+        tenants.configured().iter().for_each(|name| tenants.set(name, None));
+        tenants
+    }
+
     /// Returns a tenant in any state.
     pub fn get(&self, tenant: &TenantName) -> Option<Tenant> {
         self.0.read().tenants.get(tenant).cloned()
@@ -85,17 +93,12 @@ impl TenantDirectory {
 
     /// Returns `true` if the tenant is in the configuration file.
     pub fn is_configured(&self, tenant: &TenantName) -> bool {
-        self.0.read().configured.as_ref().is_none_or(|configured| configured.contains_key(tenant))
-    }
-
-    /// Returns the weight from the configuration file, or 1.
-    pub fn default_weight(&self, tenant: &TenantName) -> u32 {
-        self.0.read().configured_weight(tenant).unwrap_or(1)
+        self.0.read().configured.as_ref().is_none_or(|configured| configured.contains(tenant))
     }
 
     /// Returns the tenants in the configuration file, in order.
     pub fn configured(&self) -> Vec<TenantName> {
-        self.0.read().configured.iter().flat_map(BTreeMap::keys).cloned().collect()
+        self.0.read().configured.iter().flatten().cloned().collect()
     }
 
     /// Returns the names of the tenants in `state`, in order.
@@ -138,7 +141,7 @@ impl TenantDirectory {
         if let Some(previous) = state.tenants.remove(name) {
             state.by_state[previous.state as usize].remove(name);
         }
-        if let Some(tenant) = tenant.or_else(|| state.configured_weight(name).map(Tenant::with_weight)) {
+        if let Some(tenant) = tenant.or_else(|| state.lists(name).then(|| Tenant::with_weight(1))) {
             state.by_state[tenant.state as usize].insert(name.clone());
             state.tenants.insert(name.clone(), tenant);
         }
@@ -147,16 +150,17 @@ impl TenantDirectory {
 }
 
 impl State {
-    fn configured_weight(&self, tenant: &TenantName) -> Option<u32> {
-        self.configured.as_ref()?.get(tenant).copied()
+    fn lists(&self, tenant: &TenantName) -> bool {
+        self.configured.as_ref().is_some_and(|configured| configured.contains(tenant))
     }
 }
 
+/// Collects configured tenants whose weights have been set.
 impl FromIterator<(TenantName, u32)> for TenantDirectory {
     fn from_iter<T: IntoIterator<Item = (TenantName, u32)>>(weights: T) -> Self {
-        let tenants = Self::default();
-        tenants.0.write().configured = Some(BTreeMap::from_iter(weights));
-        tenants.configured().iter().for_each(|name| tenants.set(name, None));
+        let weights = BTreeMap::from_iter(weights);
+        let tenants = Self::new(weights.keys().cloned());
+        weights.iter().for_each(|(name, weight)| tenants.set(name, Some(Tenant::with_weight(*weight))));
         tenants
     }
 }

@@ -81,12 +81,12 @@ section! {
         permanent_statuses: Vec<String> = Vec::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
-        /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max` or
-        /// `timeline.claimed_max`; all lanes of the destination share that half.
+        /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max`; all lanes of the
+        /// destination share that half.
         #[schemars(range(min = 1, max = 32_768))]
         in_flight_messages: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
-        /// Maximum in-flight bytes per lane. Must not exceed half of `publish.in_flight_mib`; all lanes of the
-        /// destination share that half. A message larger than the limit is sent alone.
+        /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`; all lanes of the
+        /// destination share that amount. A message larger than the limit is sent alone.
         #[serde(rename = "in_flight_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 65_536))]
         in_flight_bytes: usize = DEFAULT_DELIVERY_POLICY.limits.bytes as usize,
@@ -304,8 +304,8 @@ fn check_message_share(messages: u32, in_flight_max: usize) -> Result<(), String
         return Ok(());
     }
     Err(format!(
-        "is {messages}, but must not exceed half of `publish.in_flight_max` or `timeline.claimed_max`: lower it to {}, \
-         or raise both to at least {required}",
+        "is {messages}, but must not exceed half of `publish.in_flight_max`: lower it to {}, \
+         or raise that limit to at least {required}",
         in_flight_max / DESTINATION_SHARE_DIVISOR
     ))
 }
@@ -317,9 +317,9 @@ fn check_byte_share(bytes: usize, in_flight_max: usize) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "is {}, but must not exceed half of `publish.in_flight_mib`: lower it, or raise that limit to at least {}",
+        "is {}, but must not exceed an eighth of `memory.buffers_mib`: lower it to {}, or raise that limit",
         bytes / MIB,
-        required / MIB
+        in_flight_max / DESTINATION_SHARE_DIVISOR / MIB
     ))
 }
 

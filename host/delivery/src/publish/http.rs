@@ -35,6 +35,8 @@ use super::attempt_result::{AttemptReport, AttemptResult};
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
 use super::{request, step};
 
+/// Maximum number of bytes to read of a response that no flow awaits.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
@@ -45,22 +47,15 @@ pub(super) struct HttpAdapter {
     /// from one that was processed, so it would be held or dropped although the destination is healthy.
     single_use: Pool<DeadlineBody>,
     dialer: Dialer,
-    response_bytes_max: usize,
     env: Env,
 }
 
 impl HttpAdapter {
-    /// Creates an adapter that reads at most `response_bytes_max` bytes of each response body.
-    pub(super) fn new(
-        dialer: Dialer,
-        tls: ClientConfig,
-        limits: PoolLimits,
-        response_bytes_max: usize,
-        env: Env,
-    ) -> Self {
+    /// Creates an adapter.
+    pub(super) fn new(dialer: Dialer, tls: ClientConfig, limits: PoolLimits, env: Env) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
-        Self { keep_alive, single_use, dialer, response_bytes_max, env }
+        Self { keep_alive, single_use, dialer, env }
     }
 
     /// Keeps connections to at most `hosts_max` hosts.
@@ -123,7 +118,7 @@ impl HttpAdapter {
                 let result =
                     AttemptResult::from_response(status, headers, &destination.permanent_statuses, self.env.now());
                 let result = if reports_uncertain { step::doubt_server_error(result) } else { result };
-                let response = drain(response.into_body(), self.response_bytes_max, deadline).await;
+                let response = drain(response.into_body(), RESPONSE_BYTES_MAX, deadline).await;
                 return AttemptReport {
                     result,
                     response: mask_url(access.mask_excerpt(response.into()).into(), url),

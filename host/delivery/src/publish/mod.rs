@@ -73,8 +73,6 @@ pub struct PublishOptions {
     pub in_flight_max: usize,
     /// Maximum total size of in-flight bodies and headers, in bytes.
     pub in_flight_bytes_max: u64,
-    /// Maximum number of response body bytes to read.
-    pub response_bytes_max: usize,
     /// Non-public networks that may be called, in CIDR notation.
     pub allow_networks: Vec<String>,
     /// Replaces `allow_networks` for tenants' own destinations.
@@ -83,10 +81,6 @@ pub struct PublishOptions {
     pub ca_file: Option<PathBuf>,
     /// The host's own listeners, which must never be called.
     pub deny_addresses: Vec<std::net::SocketAddr>,
-    /// Maximum number of idle connections per destination.
-    pub idle_connections_max: usize,
-    /// Time after which a connection is no longer reused.
-    pub connection_lifetime: Duration,
     /// Egress proxy, if any.
     pub proxy: Option<Proxy>,
 }
@@ -111,8 +105,6 @@ pub struct Publisher {
     /// Has its own guard, and its own connections, which are only checked when they are dialled.
     tenant_http: Arc<HttpAdapter>,
     in_flight_max: usize,
-    /// Maximum number of idle connections per destination.
-    idle_connections_max: usize,
     runtime: Handle,
     unsettled: TaskTracker,
 }
@@ -143,21 +135,11 @@ impl Publisher {
         env: Env,
         adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
     ) -> Result<Self, PublishError> {
-        let limits = PoolLimits {
-            idle_connections_max: options.idle_connections_max,
-            connection_lifetime: options.connection_lifetime,
-        };
         let tls = outbound::client_config("publish.ca_file", options.ca_file.as_deref()).map_err(PublishError)?;
         let client = |networks: &[String]| {
             let guard = Guard::new(networks, &options.deny_addresses).map_err(PublishError)?;
             let dialer = Dialer::new(guard, options.proxy.clone());
-            Ok::<_, PublishError>(HttpAdapter::new(
-                dialer,
-                tls.clone(),
-                limits,
-                options.response_bytes_max,
-                env.clone(),
-            ))
+            Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), PoolLimits::DEFAULT, env.clone()))
         };
         let shared = Arc::new(client(&options.allow_networks)?);
         let owned = Arc::new(client(&options.tenant_networks)?.with_hosts_max(TENANT_HOSTS_MAX));
@@ -185,7 +167,6 @@ impl Publisher {
             http,
             tenant_http,
             in_flight_max: in_flight_limits.messages,
-            idle_connections_max: options.idle_connections_max,
             runtime: Handle::current(),
             unsettled: TaskTracker::new(),
         })
@@ -261,7 +242,7 @@ impl Publisher {
     /// Returns the current resource usage.
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();
-        let channels_max = channels_max(self.in_flight_max, self.engine.routes.pool_count(), self.idle_connections_max);
+        let channels_max = channels_max(self.in_flight_max, self.engine.routes.pool_count());
         let channels = self.http.channels().open() + self.tenant_http.channels().open();
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
@@ -278,8 +259,8 @@ fn set_partitions(store: &Store, destinations: &Destinations) {
 }
 
 /// Returns the maximum number of outbound connections: one per in-flight message, plus each destination's idle pool.
-pub fn channels_max(in_flight_max: usize, destinations: usize, idle_connections_max: usize) -> usize {
-    in_flight_max.saturating_add(destinations.saturating_mul(idle_connections_max))
+pub fn channels_max(in_flight_max: usize, destinations: usize) -> usize {
+    in_flight_max.saturating_add(destinations.saturating_mul(PoolLimits::DEFAULT.idle_connections_max))
 }
 
 /// Error caused by invalid publisher options.

@@ -22,13 +22,10 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
     PublishOptions {
         in_flight_max,
         in_flight_bytes_max: 64 << 20,
-        response_bytes_max: 4_096,
         allow_networks: vec!["127.0.0.0/8".to_owned()],
         tenant_networks: Vec::new(),
         ca_file: None,
         deny_addresses: Vec::new(),
-        idle_connections_max: 64,
-        connection_lifetime: Duration::from_secs(60),
         proxy: None,
     }
 }

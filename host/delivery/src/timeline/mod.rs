@@ -275,7 +275,7 @@ impl ShardHandle {
 fn work_plan(options: &TimelineOptions, shards: u16) -> Result<WorkPlan, TimelineError> {
     session::plan(options.claimed_max, options.memory_bytes / usize::from(shards.max(1))).map_err(|error| {
         TimelineError(format!(
-            "invalid timeline limits: {error}; lower `timeline.claimed_max` or raise `timeline.memory_mib`"
+            "invalid timeline limits: {error}; lower `publish.in_flight_max` or raise `memory.buffers_mib`"
         ))
     })
 }

@@ -87,7 +87,7 @@ pub struct ExecuteOptions {
     pub profile: Profile,
     /// Source of the weights by which tenants share the slots and reader calls.
     pub tenants: TenantDirectory,
-    /// Per-pack memory budget for bodies, in bytes (`inbound.bodies_max_mib`). A larger body runs alone.
+    /// Per-pack memory budget for bodies, in bytes. A larger body runs alone.
     pub bodies_bytes_max: usize,
     /// Upper limit on any manifest's deadline (`flow.deadline_ms`).
     pub deadline_max: Duration,

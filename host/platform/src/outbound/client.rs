@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::header::HeaderMap;
@@ -22,10 +21,8 @@ pub struct ClientOptions {
     pub ca_file: Option<PathBuf>,
     /// The host's own listeners, which must never be called.
     pub deny_addresses: Vec<std::net::SocketAddr>,
-    /// Maximum number of idle connections per remote host.
-    pub idle_connections_max: usize,
-    /// Time after which a connection is no longer reused.
-    pub connection_lifetime: Duration,
+    /// Limits on the reuse of connections.
+    pub pool: PoolLimits,
     /// Egress proxy, if any.
     pub proxy: Option<Proxy>,
 }
@@ -80,11 +77,7 @@ impl Client {
     pub fn new(options: &ClientOptions) -> Result<Self, ClientError> {
         let guard = Guard::new(&options.allow_networks, &options.deny_addresses).map_err(ClientError)?;
         let tls = client_config("publish.ca_file", options.ca_file.as_deref()).map_err(ClientError)?;
-        let limits = PoolLimits {
-            idle_connections_max: options.idle_connections_max,
-            connection_lifetime: options.connection_lifetime,
-        };
-        Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, limits)) })
+        Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, options.pool)) })
     }
 
     /// Sends a request and reads a response body of at most `body_bytes_max` bytes.
@@ -117,8 +110,7 @@ impl Client {
             allow_networks: networks.iter().map(|network| (*network).to_owned()).collect(),
             ca_file: None,
             deny_addresses: Vec::new(),
-            idle_connections_max: 1,
-            connection_lifetime: Duration::from_secs(1),
+            pool: PoolLimits { idle_connections_max: 1, connection_lifetime: std::time::Duration::from_secs(1) },
             proxy: None,
         };
         Self::new(&options).unwrap()

@@ -35,6 +35,11 @@ pub struct PoolLimits {
     pub connection_lifetime: Duration,
 }
 
+impl PoolLimits {
+    /// The limits of a pool that keeps connections alive. The lifetime bounds how long a DNS change goes unnoticed.
+    pub const DEFAULT: Self = Self { idle_connections_max: 64, connection_lifetime: Duration::from_secs(50) };
+}
+
 /// Sends requests with bodies of type `B` over guarded connections.
 pub struct Pool<B> {
     connector: Connector,

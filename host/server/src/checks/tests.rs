@@ -110,7 +110,7 @@ async fn reports_every_invalid_path() {
     for file in ["timeline", "cache"] {
         std::fs::write(directory.path().join(file), "").unwrap();
     }
-    let keys = [("publish.ca_file", "/nope"), ("checkpoints.directory", "/proc/x")];
+    let keys = [("publish.ca_file", "/nope"), ("checkpoints.location", "/proc/x")];
     let findings = doctor(Ok(config(&keys)), &launch(directory.path())).await;
     let results = details(&findings, "data directory");
     for file in ["timeline", "cache"] {

@@ -179,8 +179,9 @@ impl Settings {
         let detail =
             format!("the server allows {limit} and a host uses up to {per_host}, which is enough for {hosts} hosts");
         Some(match hosts {
-            0 | 1 => Finding::warning(NAME, detail)
-                .with_remedy("raise max_connections, or lower store.readers and store.writers"),
+            0 | 1 => {
+                Finding::warning(NAME, detail).with_remedy("raise max_connections, or lower store.connections_max")
+            }
             _ => Finding::ok(NAME, detail),
         })
     }

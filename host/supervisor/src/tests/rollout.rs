@@ -45,8 +45,6 @@ impl TestHost {
             instances_max: 4,
             long_calls_max: 1,
             memory_bytes_max: 64 * 1024 * 1024,
-            ceilings: LimitCeilings::UNLIMITED,
-            compilations_max: 1,
             compilation_timeout: Duration::from_secs(120),
         };
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();

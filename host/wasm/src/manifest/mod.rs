@@ -125,7 +125,7 @@ enum Language {
 }
 
 section! {
-    /// Resource limits. A host rejects a pack that exceeds its `guest.*_max` settings.
+    /// Resource limits. A host rejects a pack that requests more memory than its `memory.guest_max_mib`.
     struct RawLimits {
         /// Computation per call, roughly in instructions. The maximum is about four minutes of CPU time.
         #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]

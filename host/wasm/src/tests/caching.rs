@@ -119,7 +119,7 @@ async fn timed_out_compilation_is_not_cached() {
     // The second load waits for the permit, which the first compilation holds until it finishes.
     for _ in 0..2 {
         let error = load(&zero_timeout, unique_component(1)).await.unwrap_err();
-        assert!(error.to_string().contains("`guest.compilation_max_seconds`"), "{error}");
+        assert!(error.to_string().contains("compilation timed out"), "{error}");
     }
     assert!(cache.artifacts().is_empty());
     load(&cache.engine(), unique_component(1)).await.unwrap();

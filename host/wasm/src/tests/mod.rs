@@ -61,8 +61,6 @@ fn options(cache: PathBuf) -> GuestOptions {
         instances_max: 4,
         long_calls_max: 1,
         memory_bytes_max: 512 * 1024 * 1024,
-        ceilings: LimitCeilings::UNLIMITED,
-        compilations_max: 1,
         compilation_timeout: 10 * LONG_TIMEOUT,
     }
 }

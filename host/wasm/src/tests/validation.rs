@@ -193,29 +193,7 @@ async fn rejects_memory_limit_above_host_maximum() {
     let PackFile { mut manifest, component, .. } = example("hostile");
     manifest.limits.memory_bytes = 513 * 1024 * 1024;
     let error = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap_err();
-    expect!["pack `hostile` requests 537919488 bytes of memory, but this host allows 536870912: lower `limits.memory_mib`, or raise the host's `guest.memory_max_mib`"].assert_eq(&error.to_string());
-}
-
-// GST-3
-#[tokio::test]
-async fn rejects_limits_above_host_ceilings() {
-    let ceilings = LimitCeilings { fuel: 1_000_000_000, output_bytes: 1024 * 1024, messages: 16, log_bytes: 8 * 1024 };
-    let cache = target_directory().join("guest-cache");
-    let engine = TestEngine::with_options(GuestOptions { ceilings, ..options(cache) });
-    type Change = fn(&mut Manifest);
-    let cases: [(&str, Change); 4] = [
-        ("`guest.fuel_max_millions`", |manifest| manifest.limits.fuel = 1_000_000_001),
-        ("`guest.output_max_kib`", |manifest| manifest.limits.output_bytes = 1024 * 1024 + 1),
-        ("`guest.messages_max`", |manifest| manifest.limits.messages = 17),
-        ("`guest.log_max_kib`", |manifest| manifest.limits.log_bytes = 8 * 1024 + 1),
-    ];
-    for (key, change) in cases {
-        let PackFile { mut manifest, component, .. } = example("hostile");
-        change(&mut manifest);
-        let error = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap_err();
-        assert!(error.to_string().contains(key), "{error}");
-    }
-    engine.load("hostile", |_| ()).await;
+    expect!["pack `hostile` requests 537919488 bytes of memory, but this host allows 536870912: lower `limits.memory_mib`, or raise the host's `memory.guest_max_mib`"].assert_eq(&error.to_string());
 }
 
 // GST-4

@@ -17,7 +17,6 @@ use super::*;
 
 /// Long enough to send a request on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(2);
-const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 const IDLE_CONNECTIONS_MAX: usize = 4;
 
 fn destination(url: &str) -> Destination {
@@ -28,7 +27,7 @@ fn adapter_with_guard(guard: Guard) -> HttpAdapter {
     let limits =
         PoolLimits { idle_connections_max: IDLE_CONNECTIONS_MAX, connection_lifetime: Duration::from_secs(60) };
     let tls = client_config("publish.ca_file", None).unwrap();
-    HttpAdapter::new(Dialer::new(guard, None), tls, limits, RESPONSE_BYTES_MAX, Env::system())
+    HttpAdapter::new(Dialer::new(guard, None), tls, limits, Env::system())
 }
 
 impl HttpAdapter {

@@ -180,13 +180,10 @@ impl Harness {
         let options = PublishOptions {
             in_flight_max: self.in_flight_max,
             in_flight_bytes_max: 64 << 20,
-            response_bytes_max: 1_024,
             allow_networks: vec!["127.0.0.0/8".to_owned()],
             tenant_networks: vec!["127.0.0.0/8".to_owned()],
             ca_file: None,
             deny_addresses: Vec::new(),
-            idle_connections_max: 8,
-            connection_lifetime: TIMEOUT,
             proxy: None,
         };
         let secrets = Secrets::open(&secrets_directory, env.clone()).unwrap();

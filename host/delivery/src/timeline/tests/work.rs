@@ -106,7 +106,7 @@ async fn infeasible_work_plan_is_rejected() {
     assert_eq!(
         plan_error(0, 64 << 20, 1),
         "invalid timeline limits: work class outcome_and_control: queue must be greater than 0; lower \
-         `timeline.claimed_max` or raise `timeline.memory_mib`"
+         `publish.in_flight_max` or raise `memory.buffers_mib`"
     );
     let overcommitted = plan_error(65_536, 8 << 20, 8);
     assert!(

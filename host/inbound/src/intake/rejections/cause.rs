@@ -91,14 +91,14 @@ fn general_advice(rejection: Rejection) -> &'static str {
         Rejection::Truncated => "The sender or a proxy closed the connection mid-body. Check their timeouts.",
         Rejection::BodyTimeout => "The body arrived too slowly. If the sender is genuine, raise `intake.deadline_ms`.",
         Rejection::ConnectionsFull => {
-            "Newer connections displaced this slow one. If the sender is genuine, raise `intake.connections_max`."
+            "Newer connections displaced this slow one. If the sender is genuine, raise `intake.requests_max`."
         }
         Rejection::UploadsFull => {
-            "Newer uploads displaced this slow one. If the sender is genuine, raise `intake.bytes_max_mib`."
+            "Newer uploads displaced this slow one. If the sender is genuine, raise `memory.buffers_mib`."
         }
         Rejection::RequestsFull | Rejection::BytesFull | Rejection::TenantFull | Rejection::StoreBusy => {
-            "Webhooks arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max`, \
-             `intake.bytes_max_mib` and the `store.queue_*` limits."
+            "Webhooks arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max` \
+             and `memory.buffers_mib`."
         }
         Rejection::Stopping => "The host was shutting down.",
         _ => "The webhook could not be stored, or its commit is unconfirmed. Check the host's log and the database.",
