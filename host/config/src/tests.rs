@@ -361,8 +361,8 @@ fn checkpoint_bucket_must_be_complete() {
     );
     let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
     let config = load("[checkpoints]\nlocation = 's3://backups/a/b'\ninterval_seconds = 0\n", &keys).unwrap();
-    assert!(matches!(&config.checkpoints.storage, CheckpointStorageConfig::Bucket(bucket) 
-            if [&bucket.bucket, &bucket.prefix, &bucket.region] == ["backups", "a/b", "us-east-1"]));
+    let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage else { panic!("expected a bucket") };
+    assert_eq!([&bucket.bucket, &bucket.prefix, &bucket.region], ["backups", "a/b", "us-east-1"]);
     assert_eq!(config.checkpoints.interval, None);
 }
 

@@ -1,14 +1,11 @@
 //! Data that a durable flow keeps between runs: its recorded input, its source's state and its timers.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::event::Event;
 use super::ids::MessageId;
-use super::journal::JournalUpdate;
+use super::journal::{JournalUpdate, RecordedInput};
 use super::names::{PackName, RouteName, TenantName};
 use super::time::Timestamp;
 
@@ -38,17 +35,6 @@ impl FlowChanges {
         let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
         steps.chain(old_state).chain(new_state).sum()
     }
-}
-
-/// The mutable inputs of a flow, as its first run saw them. Resumptions and previews see the same values.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordedInput {
-    /// Time of the first run, from which the flow's age is measured.
-    pub started_at: Timestamp,
-    /// State of the source, if it had any.
-    pub state: Option<Bytes>,
-    /// The tenant's overrides of the pack's settings.
-    pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 
 /// Identifies a source, and thereby its lane and its state.

@@ -5,18 +5,19 @@
 //! The replay of a dead WorkItem starts with a copy of its parent's steps. They are tentative until the replay first
 //! suspends, which discards those that it has not asked for. From then on the flow must repeat every request exactly.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::Method;
+use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::event::Header;
-use super::flow::RecordedInput;
 use super::ids::{MessageId, WorkItemId};
 use super::message::{Lifecycle, MessageState, NewMessage};
 use super::reading::Reading;
 use super::retry::RetryPolicy;
-use super::step::{JournalEntry, StepError, StepErrorKind, StepRequest, StepResponse};
+use super::step::{JournalEntry, StepCall, StepError, StepErrorKind, StepRequest, StepResponse, StepTag};
 use super::time::Timestamp;
 
 /// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
@@ -38,6 +39,17 @@ pub struct Journal {
     pub readings: Vec<Reading>,
     /// Steps, indexed by their number.
     pub steps: Vec<Step>,
+}
+
+/// The mutable inputs of a flow, as its first run saw them. Resumptions and previews see the same values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedInput {
+    /// Time of the first run, from which the flow's age is measured.
+    pub started_at: Timestamp,
+    /// State of the source, if it had any.
+    pub state: Option<Bytes>,
+    /// The tenant's overrides of the pack's settings.
+    pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 
 /// A request of a flow and, once it has finished, its outcome.
@@ -70,30 +82,6 @@ pub struct JournalUpdate {
     pub steps: Vec<Step>,
     /// Size of the journal after the update, including its batch reads.
     pub bytes: u64,
-}
-
-/// Marks a message as a step. Holds what the timeline needs to know about it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepTag {
-    /// Position in the journal of the message's WorkItem.
-    pub number: u32,
-    /// See [`StepRequest::report_uncertain`].
-    pub report_uncertain: bool,
-    /// Whether the Destination Lane must back off until the message is due.
-    pub throttles_lane: bool,
-}
-
-/// The step-specific fields of a message's payload.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StepCall {
-    /// Link to the journal, and delivery options.
-    pub tag: StepTag,
-    /// HTTP method.
-    pub method: Method,
-    /// Path and query to append to the destination's URL.
-    pub path: String,
-    /// Maximum size of the response body.
-    pub response_bytes_max: u64,
 }
 
 /// The WorkItem whose steps are being sent, and its limits.

@@ -28,6 +28,30 @@ pub struct StepRequest {
     pub report_uncertain: bool,
 }
 
+/// Marks a message as a step. Holds what the timeline needs to know about it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepTag {
+    /// Position in the journal of the message's WorkItem.
+    pub number: u32,
+    /// See [`StepRequest::report_uncertain`].
+    pub report_uncertain: bool,
+    /// Whether the Destination Lane must back off until the message is due.
+    pub throttles_lane: bool,
+}
+
+/// The step-specific fields of a message's payload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepCall {
+    /// Link to the journal, and delivery options.
+    pub tag: StepTag,
+    /// HTTP method.
+    pub method: Method,
+    /// Path and query to append to the destination's URL.
+    pub path: String,
+    /// Maximum size of the response body.
+    pub response_bytes_max: u64,
+}
+
 /// The response to a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepResponse {

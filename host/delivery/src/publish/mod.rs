@@ -36,7 +36,6 @@ mod tests;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};

@@ -1,7 +1,6 @@
 //! A publisher with in-process destinations, so that benchmarks can measure the timeline without network I/O.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
 use forebay_platform::env::Env;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState};
-use forebay_core::model::journal::{Journal, JournalUpdate, StepContext};
+use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::journal::{Journal, JournalUpdate, RecordedInput, StepContext};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
@@ -18,7 +18,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_tenants::Settings;
 use forebay_wasm::{Invocation, RunOutcome, StateChange};
 
-use super::inputs::{Input, check_journal_size};
+use super::input::{Input, check_journal_size};
 use super::outcome::ExecutionOutcome;
 
 /// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::durable::Execution;
 use super::flow::Flow;
-use super::inputs::Input;
+use super::input::Input;
 use super::leases::LeaseGuard;
 use super::metrics::{ExecutorMetrics, StageTimes};
 use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};

@@ -25,7 +25,7 @@ use forebay_wasm::{Invocation, Outcome, replay_reads};
 use tokio::time::Instant;
 
 use super::durable::Execution;
-use super::inputs::Input;
+use super::input::Input;
 use super::outcome::disposition;
 use super::{ExecuteOptions, Flow, ReadTransport, read_all};
 

@@ -17,7 +17,8 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::Disposition;
 
 use super::body_budget::{BodyBudget, BodyPermit};
-use super::inputs::{Input, InputLoader};
+use super::input::Input;
+use super::loader::InputLoader;
 
 /// Maximum number of items in a streak, including the head.
 pub const STREAK_ITEMS_MAX: u32 = 64;

@@ -14,7 +14,7 @@ use forebay_store::Disposition;
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
-use super::inputs::Input;
+use super::input::Input;
 
 /// Allowance for the names, keys and allocations of an Event or a step.
 const OVERHEAD_BYTES: usize = 512;

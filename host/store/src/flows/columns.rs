@@ -1,7 +1,6 @@
 //! Column encodings of steps.
 
-use forebay_core::model::journal::{StepCall, StepTag};
-use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::step::{StepCall, StepErrorKind, StepTag};
 
 use crate::engine::row::{Column, Columns, corrupt};
 

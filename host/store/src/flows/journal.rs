@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
-use forebay_core::model::flow::RecordedInput;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Journal, JournalUpdate, Step, StepOutcome};
+use forebay_core::model::journal::{Journal, JournalUpdate, RecordedInput, Step, StepOutcome};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepError, StepRequest, StepResponse};
 use forebay_core::model::time::Timestamp;

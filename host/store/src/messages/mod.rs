@@ -14,9 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::journal::{StepCall, StepOutcome};
+use forebay_core::model::journal::StepOutcome;
 pub use forebay_core::model::message::Resolution;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, TooLate};
+use forebay_core::model::step::StepCall;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 

@@ -19,10 +19,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::{StepOutcome, StepTag, step_error};
+use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{AttemptCompletion, Lifecycle, MessageState, RedriveRejection, Resolution};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::StepTag;
 use forebay_core::model::time::Timestamp;
 
 use super::actions;

@@ -1,4 +1,4 @@
-use bytes::Bytes;
+use http::Method;
 
 use super::*;
 

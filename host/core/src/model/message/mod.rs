@@ -30,10 +30,10 @@ pub use lifecycle::{
 
 use super::event::{EVENT_TYPE_BYTES_MAX, Header};
 use super::ids::{EventId, MessageId, WorkItemId};
-use super::journal::{StepCall, StepTag};
 use super::names::{DestinationName, PackName, TenantName};
 use super::pack::GenerationNumber;
 use super::retry::RetryPolicy;
+use super::step::{StepCall, StepTag};
 use super::time::Timestamp;
 use super::trace::TraceContext;
 use crate::named_enum;

@@ -2,7 +2,8 @@
 
 use forebay_api::ServiceWindow;
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
+use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
+use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;

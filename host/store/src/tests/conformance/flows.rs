@@ -1,8 +1,8 @@
 //! Suspension and resumption of flows, source state and timers.
 
 use forebay_api::DrainOutcome;
-use forebay_core::model::flow::{FlowChanges, RecordedInput, SourceId, SourceState, TimerKey};
-use forebay_core::model::journal::{Journal, StepContext};
+use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
+use forebay_core::model::journal::{Journal, RecordedInput, StepContext};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retention::{DAY, RetentionPeriods};

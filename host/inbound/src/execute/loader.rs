@@ -6,24 +6,21 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::journal::Journal;
-use forebay_core::model::message::DueAction;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
-use forebay_store::{FlowQuery, Follower, LoadedFlows, Store, StoreError};
+use forebay_store::{FlowQuery, Follower, Store, StoreError};
 use futures_util::FutureExt;
 use metrics::{Counter, counter};
 
 use super::ExecutorDeps;
 use super::catalog::Generations;
+use super::input::{Input, check_journal_size};
 use super::suspended::SuspendedFlows;
 use crate::service::EventLoader;
 
@@ -35,35 +32,6 @@ const CACHE_DIVISOR: u64 = 8;
 const LOAD_ATTEMPTS_MAX: u32 = 6;
 /// Delay before the first retry. Doubles with each attempt.
 const LOAD_BACKOFF_INITIAL: Duration = Duration::from_millis(50);
-
-/// The loaded input of one execution.
-pub(super) struct Input {
-    pub(super) event: Event,
-    /// Set if the WorkItem applies an action.
-    pub(super) action: Option<DueAction>,
-    /// Whether the action's timer was cancelled or replaced before its flow started.
-    pub(super) is_obsolete: bool,
-    /// Current state of the Event's source.
-    pub(super) state: Option<Bytes>,
-    pub(super) journal: Journal,
-}
-
-impl Input {
-    fn new(item: &ClaimedWorkItem, event: Event, action: Option<DueAction>, flows: &mut LoadedFlows) -> Self {
-        let LoadedFlows { journals, states, current_timers, .. } = flows;
-        let journal = journals.remove(&item.id).unwrap_or_default();
-        let is_obsolete =
-            journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
-        let source = if states.is_empty() { None } else { SourceId::of(&event) };
-        let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
-        Self { event, action, is_obsolete, state, journal }
-    }
-
-    /// Returns the size of the Event's and the action's bodies.
-    pub(super) fn body_bytes(&self) -> u64 {
-        (self.event.body.len() + self.action.as_ref().map_or(0, |action| action.body.len())) as u64
-    }
-}
 
 /// Error loading execution inputs.
 pub(super) enum LoadError {
@@ -244,16 +212,6 @@ impl Inputs {
             WorkType::WorkflowActionApply => "Event or action not found in the store",
         })
     }
-}
-
-/// Checks the size of a journal. The responses to one round can exceed the limit; such a journal is never loaded.
-pub(super) fn check_journal_size(bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
-    let limit = manifest.limits.journal_bytes;
-    if bytes <= limit {
-        return Ok(());
-    }
-    let message = format!("the steps and reads total {bytes} bytes: `limits.journal_kib` allows {limit}");
-    Err(Failure::new(FailureClass::FlowLimit, message))
 }
 
 fn event_ids(items: &[&ClaimedWorkItem]) -> Vec<EventId> {
