@@ -133,8 +133,8 @@ async fn invalid_requests_return_descriptive_errors() {
         404 {"error":{"code":"not_found","message":"path not found"}}
         405 {"error":{"code":"method_not_allowed","message":"method not allowed for this path"}}
         400 {"error":{"code":"invalid","message":"`42` is not an event id: expected `evt_` and 32 hex digits"}}
-        400 {"error":{"code":"invalid","message":"`evt_00000000000000000000000000000000` is not a work item id: expected `run_` and 32 hex digits"}}
-        400 {"error":{"code":"invalid","message":"parameter `state`: must be one of ready, delayed, blocked, processing, waiting, done, dead"}}
+        400 {"error":{"code":"invalid","message":"`evt_00000000000000000000000000000000` is not a run id: expected `run_` and 32 hex digits"}}
+        400 {"error":{"code":"invalid","message":"parameter `state`: unknown variant `finished`, expected one of `ready`, `delayed`, `blocked`, `processing`, `waiting`, `done`, `dead`"}}
         400 {"error":{"code":"invalid","message":"parameter `tenant`: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}

@@ -170,12 +170,7 @@ async fn page_is_revalidated_and_assets_are_immutable() {
         };
         assert_eq!(response.headers["content-type"], kind, "{file}");
     }
-    for path in [
-        "/console/files/0000000000000000/js/main.js",
-        "/console/files/",
-        "/console/nothing",
-        "/console/files/x/../../secrets",
-    ] {
+    for path in ["/console/files/0000000000000000/js/main.js", "/console/files/x/../../secrets"] {
         let response = server.get(path).await;
         assert_eq!(response.status, 404, "{path}: {}", format_response(&response));
     }

@@ -186,7 +186,7 @@ async fn only_dead_head_can_be_skipped() {
     let head = server.fixture.claim(1).await.remove(0);
     let path = format!("/api/v1/work-items/{}/skip", head.id);
     let rejection = server.post(&path, "").await;
-    expect![[r#"409 {"error":{"code":"not_skippable","message":"the work item is processing: only a dead work item that blocks its lane can be skipped","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
+    expect![[r#"409 {"error":{"code":"not_skippable","message":"the run is processing: only a dead run that blocks its lane can be skipped","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
     let dead = Disposition::Dead { failure, leaves_lane: false, changes: None };
     assert_eq!(server.fixture.finish(&head, dead).await, FinishOutcome::Applied);
@@ -208,7 +208,7 @@ async fn replay_is_idempotent() {
     let item = server.fixture.claim(1).await.remove(0);
     let path = format!("/api/v1/work-items/{}/replay", item.id);
     let rejection = server.post(&path, "").await;
-    expect![[r#"409 {"error":{"code":"not_finished","message":"the work item is processing: only a work item that is done or dead can be replayed","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
+    expect![[r#"409 {"error":{"code":"not_finished","message":"the run is processing: only a run that is done or dead can be replayed","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
     server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true, changes: None }).await;
 

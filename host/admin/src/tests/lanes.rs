@@ -221,5 +221,5 @@ async fn shard_list_includes_checkpoint_and_withdrawals() {
     // The timeline is not running, and only shard 0 exists.
     assert_eq!(server.post("/api/v1/shards/0/checkpoint", "").await.status, 503);
     assert_eq!(server.post("/api/v1/shards/77/checkpoint", "").await.status, 404);
-    assert_eq!(server.post("/api/v1/shards/x/checkpoint", "").await.status, 404);
+    assert_eq!(server.post("/api/v1/shards/x/checkpoint", "").await.status, 400);
 }

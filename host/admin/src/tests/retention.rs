@@ -37,7 +37,7 @@ async fn not_found_errors_mention_retention_period() {
     let server = TestServer::start(None).await;
     for (path, resource, days) in [
         ("events/evt_", "event evt_", "30 days (retention.events_days)"),
-        ("work-items/run_", "work item run_", "30 days (retention.events_days)"),
+        ("work-items/run_", "run run_", "30 days (retention.events_days)"),
         ("messages/msg_", "message msg_", "20 days (retention.messages_days)"),
     ] {
         let id = "01".repeat(16);
