@@ -10,7 +10,7 @@
 //! | `Pools` | the executor pools and their preconditions |
 //! | `Reconciler` | the set of loaded generations |
 //! | [`Rollouts`] | installation, activation and the upload limit |
-//! | [`Previewer`], [`Verifier`] | dry runs of past events |
+//! | [`DryRunner`] | previews and verifications of past events |
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
@@ -20,6 +20,7 @@
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
 pub mod history;
+mod dry_run;
 mod loader;
 pub mod operational_events;
 mod pool;
@@ -60,8 +61,9 @@ use forebay_store::{Store, StoreError};
 use forebay_tenants::ResourceCache;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
+pub use dry_run::DryRunner;
 pub use pool::Pool;
-pub use preview::{PreviewBaseline, Previewer, REPORTED_DIFFERENCES_MAX};
+pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
 pub use rollout::{InstalledPack, RolloutError, Rollouts, UploadPermit};
@@ -69,7 +71,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-pub use verify::Verifier;
 
 use self::loader::Loader;
 use self::pools::Pools;
@@ -196,8 +197,7 @@ struct Shared {
     pools: Arc<Pools>,
     reconciler: Arc<Reconciler>,
     rollouts: Rollouts,
-    previewer: Previewer,
-    verifier: Verifier,
+    dry_runner: DryRunner,
     /// Notified to run a tick before the reconcile interval elapses.
     wakeup: Notify,
     sweeper: Sweeper,
@@ -255,8 +255,7 @@ impl Supervisor {
             Arc::clone(&pools),
             tasks.clone(),
         ));
-        let previewer = Previewer::new(&deps, loader.clone(), options.execute.deadline_max);
-        let verifier = Verifier::new(&deps, loader.clone(), options.execute.deadline_max);
+        let dry_runner = DryRunner::new(&deps, loader.clone(), options.execute.deadline_max);
         let rollouts =
             Rollouts::new(deps.store.clone(), deps.env.clone(), loader, Arc::clone(&routes), Arc::clone(&reconciler));
         let shared = Shared {
@@ -267,8 +266,7 @@ impl Supervisor {
             pools,
             reconciler,
             rollouts,
-            previewer,
-            verifier,
+            dry_runner,
             wakeup: Notify::new(),
             sweeper: Sweeper::new(),
             probes,
@@ -284,14 +282,9 @@ impl Supervisor {
         &self.shared.rollouts
     }
 
-    /// Returns the component that compares generations on past events.
-    pub fn previewer(&self) -> &Previewer {
-        &self.shared.previewer
-    }
-
-    /// Returns the component that checks past runs for determinism.
-    pub fn verifier(&self) -> &Verifier {
-        &self.shared.verifier
+    /// Returns the component that runs past events again without side effects.
+    pub fn dry_runner(&self) -> &DryRunner {
+        &self.shared.dry_runner
     }
 
     /// Activates the generations that were staged at startup, in order. Waits out store outages, but never overrides an

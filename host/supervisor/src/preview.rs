@@ -1,43 +1,29 @@
 //! Previews a generation by running past events through it and through a baseline, and comparing the outcomes.
 //!
-//! Invariants:
-//! - A preview has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
-//!   so re-running them is safe.
-//! - State, settings, reads and step responses come from the recording of the original run. No provider is called.
-//! - Event count, duration, reported differences and flow concurrency are bounded. Only one preview runs at a time.
+//! The number of reported differences and of concurrent flows is bounded. Only one preview runs at a time.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::{Cost, Difference, PREVIEW_EVENTS_MAX, Preview};
-use forebay_core::model::event::Event;
+use forebay_api::{Cost, Difference, Preview};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_inbound::execute::simulation::FlowTrace;
-use forebay_platform::env::{self, Env};
-use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
-use forebay_tenants::ResourceCache;
+use forebay_platform::env;
+use forebay_store::{EventDetail, StoreError};
 use forebay_wasm::{DryRunResult, Invocation, LoadedGeneration, RunOutcome};
 use futures_util::{StreamExt, stream};
 
-use super::loader::{GenerationKey, GenerationLoadError, Loader};
+use super::Recording;
+use super::dry_run::{DryRunner, GenerationCache, RecentEvents};
 use super::rollout::{RolloutError, UploadPermit, parse_pack_file, require_generation};
-use super::{Recording, SupervisorDeps};
-use tokio::runtime::Handle;
 
 /// Maximum number of differences reported in detail. The rest are only counted.
 pub const REPORTED_DIFFERENCES_MAX: usize = 100;
-/// Time limit for a preview. A partial result is returned when it is exceeded.
-pub(super) const PREVIEW_TIMEOUT: Duration = Duration::from_secs(240);
-/// Number of events loaded into memory at a time.
-pub(super) const EVENTS_PER_PAGE: u32 = 50;
 /// Maximum number of concurrent flows. Kept low to leave capacity for live events.
-pub(super) const CONCURRENT_FLOWS_MAX: usize = 2;
-/// Maximum number of baseline generations cached during a preview.
-const BASELINES_MAX: usize = 8;
+const CONCURRENT_FLOWS_MAX: usize = 2;
 
 /// Selects the generation that a preview compares against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,29 +36,7 @@ pub enum PreviewBaseline {
     Generation(GenerationNumber),
 }
 
-/// Runs previews.
-#[derive(Clone)]
-pub struct Previewer {
-    store: Store,
-    resources: Option<Arc<ResourceCache>>,
-    env: Env,
-    guest_runtime: Handle,
-    loader: Loader,
-    deadline_max: Duration,
-}
-
-impl Previewer {
-    pub(super) fn new(deps: &SupervisorDeps, loader: Loader, deadline_max: Duration) -> Self {
-        Self {
-            store: deps.store.clone(),
-            resources: deps.resources.clone(),
-            env: deps.env.clone(),
-            guest_runtime: deps.guest_runtime.clone(),
-            loader,
-            deadline_max,
-        }
-    }
-
+impl DryRunner {
     /// Previews an installed generation on the `last` most recent events of its pack.
     pub async fn preview_generation(
         &self,
@@ -83,7 +47,7 @@ impl Previewer {
         permit: &UploadPermit,
     ) -> Result<Preview, RolloutError> {
         require_generation(&self.store, pack, number).await?;
-        let candidate = load_for_dry_run(&self.loader, &(pack.clone(), number)).await?;
+        let candidate = GenerationCache::new(self).get((pack.clone(), number)).await?;
         self.preview(candidate, against, last, permit).await
     }
 
@@ -108,9 +72,7 @@ impl Previewer {
         _permit: &UploadPermit,
     ) -> Result<Preview, RolloutError> {
         let pack = candidate.manifest().name.clone();
-        let mut baselines = BaselineCache { previewer: self, against, loaded: BTreeMap::new(), active: None };
-        baselines.resolve_active(&pack).await?;
-        let deadline = self.env.clock.monotonic() + PREVIEW_TIMEOUT;
+        let baseline = self.resolve(&pack, against).await?;
         let mut preview = Preview {
             pack: pack.clone(),
             events: 0,
@@ -120,27 +82,33 @@ impl Previewer {
             after: Cost::default(),
             timed_out: false,
         };
-        let filter = EventFilter { pack: Some(pack), ..EventFilter::default() };
-        let mut remaining = last.clamp(1, PREVIEW_EVENTS_MAX);
-        let mut after = None;
-        while remaining > 0 {
-            let limit = remaining.min(EVENTS_PER_PAGE);
-            let page = self.store.list_events(&filter, PageRequest { after, limit }).await?;
-            let mut pairs = Vec::with_capacity(page.items.len());
-            for event in &page.items {
-                if let Some(detail) = self.store.event(event.id).await? {
-                    pairs.push((baselines.for_event(&detail.event).await?, detail));
-                }
+        let (mut events, mut baselines) = (RecentEvents::new(self, Some(pack.clone()), last), GenerationCache::new(self));
+        while let Some(page) = events.next_page().await? {
+            let mut pairs = Vec::with_capacity(page.len());
+            for detail in page {
+                let number = baseline.unwrap_or(detail.event.generation);
+                pairs.push((baselines.get((pack.clone(), number)).await?, detail));
             }
-            remaining -= u32::try_from(pairs.len()).unwrap_or(remaining).min(remaining);
-            self.compare_page(&candidate, pairs, deadline, &mut preview).await?;
-            preview.timed_out = self.env.clock.monotonic() > deadline;
-            after = page.next;
-            if after.is_none() || preview.timed_out {
-                break;
-            }
+            self.compare_page(&candidate, pairs, events.deadline, &mut preview).await?;
         }
-        Ok(preview)
+        Ok(Preview { timed_out: events.timed_out(), ..preview })
+    }
+
+    /// Returns the baseline's generation, or `None` if it depends on the event.
+    async fn resolve(&self, pack: &PackName, against: PreviewBaseline) -> Result<Option<GenerationNumber>, RolloutError> {
+        match against {
+            PreviewBaseline::Recorded => return Ok(None),
+            PreviewBaseline::Generation(number) => return Ok(Some(number)),
+            PreviewBaseline::Active => {}
+        }
+        let serving = self.store.serving_generations().await?;
+        match serving.into_iter().find(|serving| serving.active && serving.pack == *pack) {
+            Some(active) => Ok(Some(active.number)),
+            None => Err(RolloutError::Conflict(format!(
+                "pack `{pack}` has no active generation: use against=recorded (--against recorded) to compare with the \
+                 generations that admitted the events"
+            ))),
+        }
     }
 
     async fn compare_page(
@@ -151,11 +119,11 @@ impl Previewer {
         preview: &mut Preview,
     ) -> Result<(), StoreError> {
         let flows = pairs.into_iter().map(|(baseline, detail)| {
-            let (previewer, candidate) = (self.clone(), Arc::clone(candidate));
+            let (runner, candidate) = (self.clone(), Arc::clone(candidate));
             let remaining = deadline.saturating_sub(self.env.clock.monotonic());
             // Guests may be CPU-bound, so run them on their dedicated runtime.
             env::spawn_on(&self.guest_runtime, "preview", async move {
-                tokio::time::timeout(remaining, previewer.compare(&baseline, &candidate, &detail)).await
+                tokio::time::timeout(remaining, runner.compare(&baseline, &candidate, &detail)).await
             })
         });
         let mut results = stream::iter(flows).buffered(CONCURRENT_FLOWS_MAX);
@@ -254,19 +222,6 @@ struct Comparison {
     difference: Option<Difference>,
 }
 
-/// Loads a generation for a dry run, without registering it for execution.
-pub(super) async fn load_for_dry_run(
-    loader: &Loader,
-    key: &GenerationKey,
-) -> Result<Arc<LoadedGeneration>, RolloutError> {
-    loader.load_stored(key).await.map_err(|error| match error {
-        GenerationLoadError::Store(error) => error.into(),
-        GenerationLoadError::Permanent(reason) => {
-            RolloutError::Rejected(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
-        }
-    })
-}
-
 impl Comparison {
     fn add_to(self, preview: &mut Preview) {
         preview.events += 1;
@@ -276,48 +231,5 @@ impl Comparison {
         if preview.differences.len() < REPORTED_DIFFERENCES_MAX {
             preview.differences.extend(self.difference);
         }
-    }
-}
-
-/// Lazily populated cache of baseline generations.
-struct BaselineCache<'s> {
-    previewer: &'s Previewer,
-    against: PreviewBaseline,
-    active: Option<GenerationNumber>,
-    loaded: BTreeMap<GenerationNumber, Arc<LoadedGeneration>>,
-}
-
-impl BaselineCache<'_> {
-    /// Looks up the active generation if it is the selected baseline.
-    async fn resolve_active(&mut self, pack: &PackName) -> Result<(), RolloutError> {
-        if self.against != PreviewBaseline::Active {
-            return Ok(());
-        }
-        let serving = self.previewer.store.serving_generations().await?;
-        let active = serving.into_iter().find(|serving| serving.active && serving.pack == *pack);
-        let active = active.ok_or_else(|| {
-            RolloutError::Conflict(format!(
-                "pack `{pack}` has no active generation: use against=recorded (--against recorded) to compare with the generations that admitted the events"
-            ))
-        })?;
-        self.active = Some(active.number);
-        Ok(())
-    }
-
-    async fn for_event(&mut self, event: &Event) -> Result<Arc<LoadedGeneration>, RolloutError> {
-        let number = match self.against {
-            PreviewBaseline::Active => self.active.unwrap_or(event.generation),
-            PreviewBaseline::Recorded => event.generation,
-            PreviewBaseline::Generation(number) => number,
-        };
-        if let Some(loaded) = self.loaded.get(&number) {
-            return Ok(Arc::clone(loaded));
-        }
-        if self.loaded.len() == BASELINES_MAX {
-            self.loaded.pop_first();
-        }
-        let loaded = load_for_dry_run(&self.previewer.loader, &(event.pack.clone(), number)).await?;
-        self.loaded.insert(number, Arc::clone(&loaded));
-        Ok(loaded)
     }
 }

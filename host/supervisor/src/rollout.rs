@@ -161,8 +161,8 @@ impl Rollouts {
         self.finish_switch(pack, Some(number), result).await
     }
 
-    /// Activates generation `to`, or by default the newest earlier generation that has ever been active.
-    pub async fn rollback(&self, pack: &PackName, to: Option<GenerationNumber>) -> Result<Activation, RolloutError> {
+    /// Activates the newest earlier generation that has ever been active.
+    pub async fn rollback(&self, pack: &PackName) -> Result<Activation, RolloutError> {
         let generations = self.store.generations(pack).await?;
         if generations.is_empty() {
             return Err(RolloutError::NotFound(format!("pack `{pack}`")));
@@ -175,7 +175,7 @@ impl Rollouts {
         };
         let older = generations.iter();
         let older = older.filter(|generation| generation.number < active && generation.activated_at.is_some());
-        let target = to.or_else(|| older.map(|generation| generation.number).max()).ok_or_else(|| {
+        let target = older.map(|generation| generation.number).max().ok_or_else(|| {
             RolloutError::Conflict(format!(
                 "cannot roll back pack `{pack}` from generation {active}: no earlier generation was ever active"
             ))

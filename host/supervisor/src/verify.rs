@@ -1,66 +1,32 @@
-//! Verifies determinism by re-running completed work items and comparing output digests. Each run uses its original
-//! generation and its recorded state, settings, reads and steps.
+//! Verifies determinism by repeating completed runs on their original generation, and comparing each output with the
+//! recorded digest. Unlike a preview, it runs a flow once, with exactly the recorded steps.
 //!
-//! Invariants:
-//! - Verification has no side effects: nothing is stored, sent or fetched, and guest logs are discarded.
-//! - A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
+//! A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-use forebay_api::{PREVIEW_EVENTS_MAX, Run, RunComparison, Verification, VerifiedRun, hex};
+use forebay_api::{Run, RunComparison, Verification, VerifiedRun, hex};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::execute::simulation::FlowTrace;
-use forebay_platform::env::{self, Env};
-use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
+use forebay_platform::env;
+use forebay_store::{EventDetail, StoreError};
 use forebay_wasm::{LoadedGeneration, RunOutcome};
 
-use super::loader::{GenerationKey, Loader};
-use super::preview::{EVENTS_PER_PAGE, PREVIEW_TIMEOUT, load_for_dry_run};
+use super::Recording;
+use super::dry_run::{DryRunner, GenerationCache, RecentEvents};
 use super::rollout::{RolloutError, UploadPermit};
-use super::{Recording, SupervisorDeps};
-use tokio::runtime::Handle;
 
 /// Maximum number of runs reported in detail. The rest are only counted.
 const REPORTED_RUNS_MAX: usize = 100;
-/// Maximum number of generations cached during a verification.
-const CACHED_GENERATIONS_MAX: usize = 8;
 
-/// Lazily populated cache of generations and their load errors.
-#[derive(Default)]
-struct GenerationCache(BTreeMap<GenerationKey, Result<Arc<LoadedGeneration>, String>>);
-
-/// Runs verifications.
-#[derive(Clone)]
-pub struct Verifier {
-    store: Store,
-    env: Env,
-    guest_runtime: Handle,
-    loader: Loader,
-    deadline_max: Duration,
-}
-
-impl Verifier {
-    pub(super) fn new(deps: &SupervisorDeps, loader: Loader, deadline_max: Duration) -> Self {
-        Self {
-            store: deps.store.clone(),
-            env: deps.env.clone(),
-            guest_runtime: deps.guest_runtime.clone(),
-            loader,
-            deadline_max,
-        }
-    }
-
+impl DryRunner {
     /// Verifies all runs of an event. Returns `None` if the event does not exist.
     pub async fn verify_event(&self, id: EventId) -> Result<Option<Verification>, RolloutError> {
         let Some(detail) = self.store.event(id).await? else { return Ok(None) };
         let mut verification = Verification::default();
-        for run in self.verify_detail(detail, &mut GenerationCache::default()).await? {
+        for run in self.verify_detail(detail, &mut GenerationCache::new(self)).await? {
             count(&mut verification, run, true);
         }
         Ok(Some(verification))
@@ -73,34 +39,22 @@ impl Verifier {
         last: u32,
         _permit: &UploadPermit,
     ) -> Result<Verification, RolloutError> {
-        let filter = EventFilter { pack, ..EventFilter::default() };
-        let deadline = self.env.clock.monotonic() + PREVIEW_TIMEOUT;
-        let (mut verification, mut cache) = (Verification::default(), GenerationCache::default());
-        let mut remaining = last.clamp(1, PREVIEW_EVENTS_MAX);
-        let mut after = None;
-        while remaining > 0 {
-            let limit = remaining.min(EVENTS_PER_PAGE);
-            let page = self.store.list_events(&filter, PageRequest { after, limit }).await?;
-            for event in &page.items {
-                let Some(detail) = self.store.event(event.id).await? else { continue };
+        let (mut events, mut cache) = (RecentEvents::new(self, pack, last), GenerationCache::new(self));
+        let mut verification = Verification::default();
+        while let Some(page) = events.next_page().await? {
+            for detail in page {
                 for run in self.verify_detail(detail, &mut cache).await? {
                     count(&mut verification, run, false);
                 }
             }
-            remaining -= u32::try_from(page.items.len()).unwrap_or(remaining).min(remaining);
-            verification.timed_out = self.env.clock.monotonic() > deadline;
-            after = page.next;
-            if after.is_none() || verification.timed_out {
-                break;
-            }
         }
-        Ok(verification)
+        Ok(Verification { timed_out: events.timed_out(), ..verification })
     }
 
     async fn verify_detail(
         &self,
         detail: EventDetail,
-        cache: &mut GenerationCache,
+        cache: &mut GenerationCache<'_>,
     ) -> Result<Vec<VerifiedRun>, StoreError> {
         let mut runs = Vec::new();
         for item in &detail.work_items {
@@ -109,11 +63,11 @@ impl Verifier {
             };
             let compare = async {
                 let recorded = recorded_digest(item, &recording)?;
-                let (flow, verifier) =
-                    (cache.get(&self.loader, (item.pack.clone(), item.generation)).await?, self.clone());
+                let flow = cache.get((item.pack.clone(), item.generation)).await.map_err(|error| error.to_string())?;
+                let runner = self.clone();
                 // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
                 let task = env::spawn_on(&self.guest_runtime, "verify", async move {
-                    verifier.rerun(&flow, &recording, recorded).await
+                    runner.rerun(&flow, &recording, recorded).await
                 });
                 task.await.map_err(|_| "the host panicked during the re-run".to_owned())
             };
@@ -156,19 +110,6 @@ fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> 
         RecordedReads::TooLarge { count, bytes } => {
             Err(format!("the run's {count} reads were too large to record ({bytes} bytes)"))
         }
-    }
-}
-
-impl GenerationCache {
-    async fn get(&mut self, loader: &Loader, key: GenerationKey) -> Result<Arc<LoadedGeneration>, String> {
-        if !self.0.contains_key(&key) {
-            if self.0.len() == CACHED_GENERATIONS_MAX {
-                self.0.pop_first();
-            }
-            let result = load_for_dry_run(loader, &key).await.map_err(|error| error.to_string());
-            self.0.insert(key.clone(), result);
-        }
-        self.0[&key].clone()
     }
 }
 

@@ -22,12 +22,12 @@ async fn identical_generation_has_no_differences_or_side_effects() {
     for against in
         [PreviewBaseline::Active, PreviewBaseline::Recorded, PreviewBaseline::Generation(GenerationNumber(1))]
     {
-        let preview = host.supervisor.previewer().preview_file(version(2), against, 100, &permit).await.unwrap();
+        let preview = host.supervisor.dry_runner().preview_file(version(2), against, 100, &permit).await.unwrap();
         assert_eq!((preview.events, preview.changed, preview.timed_out), (5, 0, false));
         assert!(preview.before.fuel > 0 && preview.before.fuel == preview.after.fuel, "{preview:?}");
     }
     let limited =
-        host.supervisor.previewer().preview_file(version(2), PreviewBaseline::Active, 3, &permit).await.unwrap();
+        host.supervisor.dry_runner().preview_file(version(2), PreviewBaseline::Active, 3, &permit).await.unwrap();
     assert_eq!(limited.events, 3);
     assert_eq!(host.fixture.store.stats().await.unwrap(), before);
     assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1);
@@ -47,7 +47,7 @@ async fn differences_include_both_outcomes() {
     let renamed = with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""));
     for (file, reason) in [(low_fuel, "out_of_fuel"), (renamed, "does not declare the route")] {
         let preview =
-            host.supervisor.previewer().preview_file(file, PreviewBaseline::Active, 100, &permit).await.unwrap();
+            host.supervisor.dry_runner().preview_file(file, PreviewBaseline::Active, 100, &permit).await.unwrap();
         assert_eq!((preview.events, preview.changed), (5, 5));
         assert_eq!((preview.before.failures, preview.after.failures), (0, 5));
         let difference = &preview.differences[0];
@@ -64,7 +64,7 @@ async fn unreadable_recording_fails_the_preview() {
     let mut database = forebay_store::testing::RawConnection::open(&host.fixture).await;
     database.execute("ALTER TABLE step RENAME TO unreadable").await;
     let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
-    let result = host.supervisor.previewer().preview_file(version(2), PreviewBaseline::Active, 5, &permit).await;
+    let result = host.supervisor.dry_runner().preview_file(version(2), PreviewBaseline::Active, 5, &permit).await;
     assert!(matches!(result, Err(RolloutError::Store(_))), "{result:?}");
     host.supervisor.drain().await;
 }

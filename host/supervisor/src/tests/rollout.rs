@@ -152,13 +152,12 @@ async fn rollback_activates_earlier_generation() {
     let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
     let rollback =
-        async |to: Option<u32>| host.supervisor.rollouts().rollback(&hostile(), to.map(GenerationNumber)).await;
-    assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(2), Some(3)));
+        async || host.supervisor.rollouts().rollback(&hostile()).await;
+    assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(2), Some(3)));
     host.deliver_until_done(2, "after the rollback").await;
-    assert_eq!(active_and_previous(&rollback(None).await.unwrap()), (Some(1), Some(2)));
-    let error = rollback(None).await.unwrap_err().to_string();
+    assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));
+    let error = rollback().await.unwrap_err().to_string();
     assert!(error.ends_with("no earlier generation was ever active"), "{error}");
-    assert_eq!(active_and_previous(&rollback(Some(3)).await.unwrap()), (Some(3), Some(1)));
     host.supervisor.drain().await;
 }
 
@@ -225,7 +224,7 @@ async fn startup_activates_new_file_but_preserves_rollback() {
     while host.active().await != Some(2) {
         tokio::task::yield_now().await;
     }
-    host.supervisor.rollouts().rollback(&hostile(), None).await.unwrap();
+    host.supervisor.rollouts().rollback(&hostile()).await.unwrap();
     host.supervisor.drain().await;
 
     let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
@@ -277,7 +276,7 @@ async fn activation_propagates_to_all_hosts() {
         second.deliver_until_done(number, &format!("d-{number}")).await;
     }
     assert_eq!(
-        active_and_previous(&second.supervisor.rollouts().rollback(&hostile(), None).await.unwrap()),
+        active_and_previous(&second.supervisor.rollouts().rollback(&hostile()).await.unwrap()),
         (Some(2), Some(3))
     );
     first.supervisor.tick().await;

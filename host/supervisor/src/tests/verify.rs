@@ -33,15 +33,15 @@ async fn completed_runs_reproduce_on_original_generation() {
     host.deliver_until_done(2, "later").await;
     let before = host.fixture.store.stats().await.unwrap();
     let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
-    let all = host.supervisor.verifier().verify_last(Some(hostile()), 100, &permit).await.unwrap();
+    let all = host.supervisor.dry_runner().verify_last(Some(hostile()), 100, &permit).await.unwrap();
     assert_eq!((counts(&all), all.runs.len(), all.timed_out), ([4, 0, 0], 0, false));
-    let limited = host.supervisor.verifier().verify_last(None, 2, &permit).await.unwrap();
+    let limited = host.supervisor.dry_runner().verify_last(None, 2, &permit).await.unwrap();
     assert_eq!(counts(&limited), [2, 0, 0]);
-    let single = host.supervisor.verifier().verify_event(newest_event(&host).await).await.unwrap().unwrap();
+    let single = host.supervisor.dry_runner().verify_event(newest_event(&host).await).await.unwrap().unwrap();
     assert_eq!((counts(&single), single.runs[0].generation), ([1, 0, 0], GenerationNumber(2)));
     assert!(matches!(single.runs[0].result, RunComparison::Same));
     assert_eq!(host.fixture.store.stats().await.unwrap(), before, "verification has no side effects");
-    assert!(host.supervisor.verifier().verify_event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
+    assert!(host.supervisor.dry_runner().verify_event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
     host.supervisor.drain().await;
 }
 
@@ -50,7 +50,7 @@ async fn completed_runs_reproduce_on_original_generation() {
 async fn dead_work_item_is_not_comparable() {
     let host = start_host().await;
     host.deliver_until_dead(1, "rejected", r#"{"do":"reject","reason":"no"}"#).await;
-    let verification = host.supervisor.verifier().verify_event(newest_event(&host).await).await.unwrap().unwrap();
+    let verification = host.supervisor.dry_runner().verify_event(newest_event(&host).await).await.unwrap().unwrap();
     assert_eq!(counts(&verification), [0, 0, 1]);
     let RunComparison::Unknown { reason } = &verification.runs[0].result else { panic!("{verification:?}") };
     assert_eq!(reason, "the work item is dead: only successful runs have an output");

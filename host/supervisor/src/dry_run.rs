@@ -1,0 +1,124 @@
+//! Runs past events again, for a preview or a verification.
+//!
+//! Invariants:
+//! - A dry run has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
+//!   so running them again is safe.
+//! - State, settings, reads and step responses come from the recording of the original run. No provider is called.
+//! - The number of events, the duration and the number of loaded generations are bounded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_api::PREVIEW_EVENTS_MAX;
+use forebay_core::model::ids::EventId;
+use forebay_core::model::names::PackName;
+use forebay_platform::env::Env;
+use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
+use forebay_tenants::ResourceCache;
+use forebay_wasm::LoadedGeneration;
+use tokio::runtime::Handle;
+
+use super::SupervisorDeps;
+use super::loader::{GenerationKey, GenerationLoadError, Loader};
+use super::rollout::RolloutError;
+
+/// Time after which a partial result is returned.
+const TIMEOUT: Duration = Duration::from_secs(240);
+/// Number of events loaded into memory at a time.
+const EVENTS_PER_PAGE: u32 = 50;
+const CACHED_GENERATIONS_MAX: usize = 8;
+
+/// Previews generations, and verifies that past runs are deterministic.
+#[derive(Clone)]
+pub struct DryRunner {
+    pub(super) store: Store,
+    pub(super) resources: Option<Arc<ResourceCache>>,
+    pub(super) env: Env,
+    pub(super) guest_runtime: Handle,
+    pub(super) loader: Loader,
+    pub(super) deadline_max: Duration,
+}
+
+impl DryRunner {
+    pub(super) fn new(deps: &SupervisorDeps, loader: Loader, deadline_max: Duration) -> Self {
+        Self {
+            store: deps.store.clone(),
+            resources: deps.resources.clone(),
+            env: deps.env.clone(),
+            guest_runtime: deps.guest_runtime.clone(),
+            loader,
+            deadline_max,
+        }
+    }
+}
+
+/// A cursor over the most recent events, newest first. It ends early when the time is up.
+pub(super) struct RecentEvents<'a> {
+    runner: &'a DryRunner,
+    filter: EventFilter,
+    after: Option<EventId>,
+    remaining: u32,
+    /// Monotonic time.
+    pub(super) deadline: Duration,
+}
+
+impl<'a> RecentEvents<'a> {
+    pub(super) fn new(runner: &'a DryRunner, pack: Option<PackName>, last: u32) -> Self {
+        Self {
+            runner,
+            filter: EventFilter { pack, ..EventFilter::default() },
+            after: None,
+            remaining: last.clamp(1, PREVIEW_EVENTS_MAX),
+            deadline: runner.env.clock.monotonic() + TIMEOUT,
+        }
+    }
+
+    pub(super) fn timed_out(&self) -> bool {
+        self.runner.env.clock.monotonic() > self.deadline
+    }
+
+    pub(super) async fn next_page(&mut self) -> Result<Option<Vec<EventDetail>>, StoreError> {
+        if self.remaining == 0 || self.timed_out() {
+            return Ok(None);
+        }
+        let request = PageRequest { after: self.after, limit: self.remaining.min(EVENTS_PER_PAGE) };
+        let page = self.runner.store.list_events(&self.filter, request).await?;
+        let mut details = Vec::with_capacity(page.items.len());
+        for event in &page.items {
+            details.extend(self.runner.store.event(event.id).await?);
+        }
+        self.after = page.next;
+        self.remaining = if self.after.is_some() { self.remaining.saturating_sub(details.len() as u32) } else { 0 };
+        Ok(Some(details))
+    }
+}
+
+/// Loads generations without registering them for execution. It also remembers those that can never be loaded.
+pub(super) struct GenerationCache<'a> {
+    loader: &'a Loader,
+    entries: BTreeMap<GenerationKey, Result<Arc<LoadedGeneration>, String>>,
+}
+
+impl<'a> GenerationCache<'a> {
+    pub(super) fn new(runner: &'a DryRunner) -> Self {
+        Self { loader: &runner.loader, entries: BTreeMap::new() }
+    }
+
+    pub(super) async fn get(&mut self, key: GenerationKey) -> Result<Arc<LoadedGeneration>, RolloutError> {
+        if !self.entries.contains_key(&key) {
+            if self.entries.len() == CACHED_GENERATIONS_MAX {
+                self.entries.pop_first();
+            }
+            let entry = match self.loader.load_stored(&key).await {
+                Ok(loaded) => Ok(loaded),
+                Err(GenerationLoadError::Store(error)) => return Err(error.into()),
+                Err(GenerationLoadError::Permanent(reason)) => {
+                    Err(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
+                }
+            };
+            self.entries.insert(key.clone(), entry);
+        }
+        self.entries[&key].clone().map_err(RolloutError::Rejected)
+    }
+}
