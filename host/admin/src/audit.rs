@@ -6,14 +6,16 @@
 //! - Values are recorded only if the operation lists them in [`Operation::audit_values`]. Until the handler has accepted
 //!   them, whatever resembles a misplaced secret is redacted too.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use axum::extract::Query;
 use forebay_api::AuditEntry;
+use forebay_api::BATCH_IDS_MAX;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
-use forebay_store::{Store, StoreError};
+use forebay_store::{RowId, Store, StoreError};
 use http::StatusCode;
 use http::request::Parts;
 use serde_json::{Map, Value};
@@ -64,6 +66,9 @@ impl<'a> Audit<'a> {
     pub(crate) async fn begin(&mut self, tenant: Option<TenantName>, json: &[u8]) -> Result<(), ApiError> {
         let fields: Map<String, Value> = serde_json::from_slice(json).unwrap_or_default();
         self.entry.tenant = tenant.or_else(|| fields.get("tenant")?.as_str()?.parse().ok());
+        if let (None, Some(Value::Array(ids))) = (&self.entry.tenant, fields.get("ids")) {
+            self.entry.tenant = self.batch_owner(ids).await?;
+        }
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
@@ -81,6 +86,14 @@ impl<'a> Audit<'a> {
         if let Err(error) = self.store.save_audit(entry).await {
             tracing::warn!(%error, "failed to record the status of an audited request");
         }
+    }
+
+    /// Returns the tenant that owns the rows of a batch, if there is only one.
+    async fn batch_owner(&self, ids: &[Value]) -> Result<Option<TenantName>, StoreError> {
+        let row = |id: &str| id.parse().map(RowId::Message).or_else(|_| id.parse().map(RowId::WorkItem)).ok();
+        let rows: Vec<_> = ids.iter().filter_map(Value::as_str).filter_map(row).take(BATCH_IDS_MAX).collect();
+        let mut owners: BTreeSet<_> = self.store.owners(&rows).await?.into_iter().flatten().collect();
+        Ok(owners.pop_first().filter(|_| owners.is_empty()))
     }
 
     fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {

@@ -66,16 +66,16 @@ impl<Id: Display + Copy> Batch<Id> {
         Ok(batch)
     }
 
-    /// Returns the result of the batch. `check` turns an item's outcome into the single-item operation's error.
-    pub(crate) fn summarize<Outcome, T>(
+    /// Returns the result of the batch. `check` turns an item's outcome into the reason why it was skipped.
+    pub(crate) fn summarize<Outcome>(
         self,
         outcomes: Vec<Outcome>,
-        check: impl Fn(Id, Outcome) -> Result<T, ApiError>,
+        mut check: impl FnMut(Id, Outcome) -> Result<(), ApiError>,
     ) -> api::BatchResult {
         let mut result = api::BatchResult { applied: 0, skipped: self.skipped };
         for (id, outcome) in self.ids.into_iter().zip(outcomes) {
             match check(id, outcome) {
-                Ok(_) => result.applied += 1,
+                Ok(()) => result.applied += 1,
                 Err(error) => result.skipped.push(skipped(id, &error)),
             }
         }

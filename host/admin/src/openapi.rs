@@ -54,8 +54,12 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
 
 fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {
     let mut spec = json!({"operationId": operation.id, "summary": operation.summary});
-    let description = operation.description.map(str::to_owned).into_iter().chain([describe_access(operation)]);
-    spec["description"] = description.collect::<Vec<_>>().join("\n\n").into();
+    let mut description = Vec::from_iter(operation.description.map(str::to_owned));
+    description.push(describe_access(operation));
+    if !operation.skips.is_empty() {
+        description.push(format!("An ID may be skipped with one of these errors:\n{}", list_codes(operation.skips)));
+    }
+    spec["description"] = description.join("\n\n").into();
     if operation.class == Class::Public {
         spec["security"] = json!([]);
     } else {
@@ -100,10 +104,13 @@ fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Val
         }
     }
     for (status, codes) in by_status {
-        let lines: Vec<String> = codes.iter().map(|code| format!("- `{}`: {}", code.name, code.description)).collect();
-        responses.insert(status.to_string(), json!({"description": lines.join("\n"), "content": error}));
+        responses.insert(status.to_string(), json!({"description": list_codes(&codes), "content": error}));
     }
     responses.into()
+}
+
+fn list_codes(codes: &[Code]) -> String {
+    codes.iter().map(|code| format!("- `{}`: {}", code.name, code.description)).collect::<Vec<_>>().join("\n")
 }
 
 /// Component schemas, keyed by name.

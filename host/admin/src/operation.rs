@@ -36,6 +36,8 @@ pub(crate) struct Operation {
     pub(crate) responses: Vec<(StatusCode, Content)>,
     /// Error codes in addition to those common to all operations.
     pub(crate) errors: Vec<Code>,
+    /// Error codes with which a batch operation skips an ID.
+    pub(crate) skips: &'static [Code],
     pub(crate) class: Class,
     /// Role that a token needs, or `None` if any token will do.
     pub(crate) role: Option<Role>,
@@ -149,6 +151,7 @@ impl Operation {
             body: None,
             responses: Vec::new(),
             errors: if is_change { error_codes::WRITE_ERRORS.to_vec() } else { Vec::new() },
+            skips: &[],
             class: Class::Operator,
             role: Some(Role::Admin),
             scope: Scope::Host,
@@ -180,6 +183,10 @@ impl Operation {
     pub(crate) fn errors(mut self, codes: &[Code]) -> Self {
         self.errors.extend_from_slice(codes);
         self
+    }
+
+    pub(crate) fn skips(self, skips: &'static [Code]) -> Self {
+        Self { skips, ..self }
     }
 
     /// Declares who may call the operation. By default, only an admin of all tenants may.

@@ -30,6 +30,6 @@ pub struct BatchResult {
 pub struct Skipped {
     /// ID from the request.
     pub id: String,
-    /// The error that the single-item operation returns.
+    /// Why the operation did not apply.
     pub error: ErrorDetail,
 }

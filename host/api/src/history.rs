@@ -3,7 +3,7 @@
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
 
-/// Response to `GET /api/v1/stats/history`.
+/// The throughput, failures and latency of all hosts over time.
 #[apply(response!)]
 pub struct History {
     /// Length of each interval, in seconds.

@@ -60,7 +60,7 @@ pub struct LaneView {
     pub blocked_by: Option<BlockReason>,
 }
 
-/// Response to `GET /api/v1/lanes/gaps`.
+/// The longest waits of ready lanes for service.
 #[apply(response!)]
 pub struct ServiceGaps {
     /// Up to 100 periods from all hosts, longest gap first.

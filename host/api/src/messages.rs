@@ -132,7 +132,18 @@ pub struct Resolve {
     pub resolution: Resolution,
 }
 
-/// Response to `GET /api/v1/messages/{id}/why`.
+/// Response to `GET /api/v1/messages/{id}`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DiagnosedMessage {
+    /// The message.
+    #[serde(flatten)]
+    pub message: MessageDetail,
+    /// Present only with `why=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diagnosis: Option<MessageDiagnosis>,
+}
+
+/// Why a message has not been sent.
 #[apply(response!)]
 pub struct MessageDiagnosis {
     /// Message ID.

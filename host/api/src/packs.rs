@@ -6,6 +6,7 @@ use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
+use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -71,16 +72,26 @@ pub struct Activation {
 #[serde(deny_unknown_fields)]
 pub struct Activate {
     /// The generation to activate.
-    pub generation: GenerationNumber,
+    pub generation: ActivationTarget,
 }
 
-/// Optional request body of `POST /api/v1/packs/{pack}/rollback`.
-#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Rollback {
-    /// Generation to roll back to. Defaults to the newest earlier generation that has been active.
-    #[serde(default)]
-    pub to: Option<GenerationNumber>,
+/// The generation that becomes active.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected a generation number, `previous` or `none`")]
+pub enum ActivationTarget {
+    /// A generation by number.
+    Number(GenerationNumber),
+    /// A generation by keyword.
+    Keyword(ActivationKeyword),
+}
+
+/// Selects a generation without its number.
+#[apply(named_enum!)]
+pub enum ActivationKeyword {
+    /// The newest generation before the active one that has ever been active.
+    Previous,
+    /// No generation, which closes the pack's routes.
+    None,
 }
 
 /// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `dead_letter` must be set.

@@ -6,7 +6,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-/// Response to `GET /api/v1/retention`: the retention policy and this host's progress in enforcing it.
+/// The retention policy and this host's progress in enforcing it.
 #[apply(response!)]
 pub struct Retention {
     /// Retention periods.

@@ -9,8 +9,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-use crate::{Reads, Step};
+use crate::{BatchResult, Journal, Reads, Step};
 
 /// A run.
 #[apply(response!)]
@@ -67,13 +69,36 @@ pub struct Run {
     pub steps: Vec<Step>,
 }
 
-/// Response to `POST /api/v1/runs/{id}/replay`.
+/// Response to `GET /api/v1/runs/{id}`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RunDetail {
+    /// The run.
+    #[serde(flatten)]
+    pub run: Run,
+    /// Present only with `journal=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journal: Option<Journal>,
+}
+
+/// Response to `POST /api/v1/runs/replay`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Replays {
+    /// The number of replays, and the runs that have none.
+    #[serde(flatten)]
+    pub result: BatchResult,
+    /// The replays, in the order of the request.
+    pub replays: Vec<Replay>,
+}
+
+/// The replay of a run.
 #[apply(response!)]
 pub struct Replay {
-    /// Whether the replay existed before this request.
+    /// ID from the request.
+    pub replay_of: WorkItemId,
+    /// ID of the new run.
+    pub run_id: WorkItemId,
+    /// Whether the new run existed before this request.
     pub already_replayed: bool,
-    /// The run created by the replay.
-    pub run: Run,
 }
 
 /// Status of a run within its source's projection.

@@ -10,11 +10,16 @@ use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::ServiceGaps;
+
 /// Response to `GET /api/v1/shards`.
-#[apply(response!)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Shards {
     /// All shards, sorted by number.
     pub items: Vec<Shard>,
+    /// Present only with `gap_hours=N`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gaps: Option<ServiceGaps>,
 }
 
 /// A Delay Shard.

@@ -10,7 +10,23 @@ use strum::VariantArray;
 use utoipa::openapi::ObjectBuilder;
 use utoipa::{PartialSchema, ToSchema};
 
-/// Response to `GET /api/v1/stats`. Includes a count for every state.
+use crate::{History, Retention};
+
+/// Response to `GET /api/v1/stats`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct StatsReport {
+    /// The current counts.
+    #[serde(flatten)]
+    pub stats: Stats,
+    /// Present only with `history=RANGE`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
+    /// Present only with `retention=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
+}
+
+/// Counts of runs and messages, for every state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Stats {
     /// Runs by state.

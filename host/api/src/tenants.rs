@@ -36,7 +36,7 @@ pub struct Erasure {
     pub messages: u64,
 }
 
-/// Request body for `PUT` and `PATCH`. Null selects a key's default.
+/// Changes to a tenant. An omitted key is unchanged, and null resets `weight` or `packs` to its default.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
@@ -47,6 +47,10 @@ pub struct TenantSettings {
     /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub packs: Option<Option<Vec<PackName>>>,
+    /// `suspended` holds the tenant's messages, steps, timers and schedules, and `active` releases them. Webhooks and
+    /// messages are accepted in either state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<TenantState>,
 }
 
 /// Distinguishes a null from an omitted key.

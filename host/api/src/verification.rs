@@ -10,14 +10,18 @@ use utoipa::ToSchema;
 
 use crate::{Body, Outcome};
 
-/// Request body of `POST /api/v1/events/verify`.
+/// Request body of `POST /api/v1/events/verify`. Exactly one of `event` and `last` must be set.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VerifyRequest {
+    /// The event to verify.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub event: Option<EventId>,
     /// Number of most recent events to verify.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10000)]
-    pub last: u32,
-    /// Restricts verification to this pack.
+    pub last: Option<u32>,
+    /// Restricts `last` to this pack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pack: Option<PackName>,
 }

@@ -13,7 +13,7 @@ use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::{Client, HostArguments, Query};
+use super::client::{ApiResponse, Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{print, print_json, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
@@ -34,6 +34,16 @@ pub(super) struct ReplayOptions {
 impl ReplayOptions {
     pub(super) fn query(self, path: &str) -> Query {
         Query::new(path).param("generation", self.generation).param("from_start", self.from_start.then_some(true))
+    }
+}
+
+/// Applies a batch operation to a single ID, and fails if that is skipped.
+pub(super) async fn apply_one(client: &Client, path: &str, id: impl ToString) -> Result<ApiResponse, CliError> {
+    let response = client.post_json(path, &api::Batch { ids: vec![id.to_string()] }).await?;
+    match response.json::<api::BatchResult>()?.skipped.pop().map(|skipped| skipped.error) {
+        None => Ok(response),
+        Some(error) if error.code == "not_found" => Err(CliError::NotFound(error.message)),
+        Some(error) => Err(CliError::Conflict(error.message)),
     }
 }
 
@@ -90,7 +100,7 @@ impl<'a> Bulk<'a> {
         if let Some(newest) = targets.iter().map(|target| &target.id).max().filter(|_| !self.dry_run) {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
-        let path = options.query("/api/v1/work-items/replay");
+        let path = options.query("/api/v1/runs/replay");
         self.apply(path.as_str(), &targets, "runs", "replayed").await
     }
 

@@ -1,5 +1,6 @@
 //! HTTP client for the admin API.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use http_body_util::{BodyExt, Limited};
 use reqwest::Certificate;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
 use super::exit::CliError;
 use super::output::print;
@@ -249,6 +251,13 @@ impl ApiResponse {
     ) -> Result<(), CliError> {
         let text = if host.json { self.text() } else { render(self.json()?) };
         Ok(print(&text)?)
+    }
+
+    /// Narrows the response to one field of its body.
+    pub(super) fn field(&self, name: &str) -> Result<Self, CliError> {
+        let fields: BTreeMap<String, Box<RawValue>> = self.json()?;
+        let field = fields.get(name).ok_or_else(|| CliError::Failed(format!("the response has no `{name}`")))?;
+        Ok(Self { body: field.get().to_owned().into() })
     }
 
     /// Returns the raw body with a trailing newline.

@@ -11,12 +11,13 @@ use forebay_api as api;
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
-use super::bulk::{Bulk, ReplayOptions};
+use super::bulk::{Bulk, ReplayOptions, apply_one};
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::message::message_table;
 use super::output::{
-    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional,
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional, print,
+    print_json,
 };
 use super::run::format_run;
 use super::search::{self, EventFilter};
@@ -155,7 +156,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 async fn prioritize(PrioritizeArguments { id, host }: PrioritizeArguments) -> Result<(), CliError> {
-    let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/run")).await?;
+    let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/prioritize")).await?;
     response.print(&host, |item: api::Run| format_run(&item))
 }
 
@@ -170,11 +171,17 @@ async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArgumen
             event.runs.into_iter().rfind(|run| run.replayed_at.is_none()).ok_or_else(missing)?.id
         }
     };
-    let response = client.post(options.query(&format!("/api/v1/work-items/{id}/replay")).as_str()).await?;
-    response.print(host, |api::Replay { already_replayed, run }: api::Replay| {
-        let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
-        format!("{outcome}\n{}", format_run(&run))
-    })
+    let api::Replays { replays, .. } =
+        apply_one(&client, options.query("/api/v1/runs/replay").as_str(), id).await?.json()?;
+    let [api::Replay { run_id, already_replayed, .. }] = replays[..] else {
+        return Err(CliError::Failed("the host did not report the replay".to_owned()));
+    };
+    let run: api::Run = client.get(&format!("/api/v1/runs/{run_id}")).await?.json()?;
+    if host.json {
+        return Ok(print_json(&serde_json::json!({"already_replayed": already_replayed, "run": run}))?);
+    }
+    let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
+    Ok(print(&format!("{outcome}\n{}", format_run(&run)))?)
 }
 
 fn event_table(events: &[api::EventSummary]) -> String {

@@ -109,8 +109,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Show(ShowArguments { lane: Some(lane), host, .. }) => show(lane, &host).await,
         Command::Show(ShowArguments { gaps: true, hours, host, .. }) => {
-            let query = Query::new("/api/v1/lanes/gaps").param("hours", Some(hours));
-            Client::new(&host)?.get(query.as_str()).await?.print(&host, |gaps: api::ServiceGaps| gap_table(&gaps))
+            let query = Query::new("/api/v1/shards").param("gap_hours", Some(hours));
+            Client::new(&host)?.get(query.as_str()).await?.field("gaps")?.print(&host, |gaps| gap_table(&gaps))
         }
         Command::Show(ShowArguments { tenant, destination, degraded, host, .. }) => {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));

@@ -11,7 +11,7 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_store::Resolution;
 
-use super::bulk::Bulk;
+use super::bulk::{Bulk, apply_one};
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::output::{
@@ -195,12 +195,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             response.print(&host, format_message)
         }
         Command::Why(TargetArguments { id, host }) => {
-            let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}/why")).await?;
-            response.print(&host, |diagnosis: api::MessageDiagnosis| format_diagnosis(&diagnosis))
+            let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
+            response.field("diagnosis")?.print(&host, |diagnosis| format_diagnosis(&diagnosis))
         }
         Command::Redrive(SelectionArguments { id: Some(id), host, .. }) => {
-            let response = Client::new(&host)?.post(&format!("/api/v1/messages/{id}/redrive")).await?;
-            response.print(&host, format_message)
+            let client = Client::new(&host)?;
+            apply_one(&client, "/api/v1/messages/redrive", id).await?;
+            client.get(&format!("/api/v1/messages/{id}")).await?.print(&host, format_message)
         }
         Command::Redrive(SelectionArguments { id: None, filter, dry_run, host }) => {
             Bulk::new(&host, dry_run)?.redrive(filter).await

@@ -58,7 +58,7 @@ pub(super) struct ShowArguments {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Show(ShowArguments { id: Some(id), host, .. }) => {
-            Client::new(&host)?.get(&format!("/api/v1/work-items/{id}")).await?.print(&host, |run| format_run(&run))
+            Client::new(&host)?.get(&format!("/api/v1/runs/{id}")).await?.print(&host, |run| format_run(&run))
         }
         Command::Show(ShowArguments { pack: Some(pack), limit, host, .. }) => {
             let query = Query::new(format!("/api/v1/packs/{pack}/queue")).param("limit", Some(limit));
@@ -66,7 +66,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         }
         Command::Show(_) => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
         Command::Skip { id, host } => {
-            let response = Client::new(&host)?.post(&format!("/api/v1/work-items/{id}/skip")).await?;
+            let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
             response.print(&host, |run| format_run(&run))
         }
     }

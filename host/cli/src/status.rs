@@ -55,8 +55,8 @@ enum Report {
 pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let history = async |range: &str| {
-        let query = Query::new("/api/v1/stats/history").param("range", Some(range));
-        client.get(query.as_str()).await?.print(&host, |history| format_history(&history))
+        let query = Query::new("/api/v1/stats").param("history", Some(range));
+        client.get(query.as_str()).await?.field("history")?.print(&host, |history| format_history(&history))
     };
     match report {
         None => {
@@ -70,7 +70,8 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
             client.get("/api/v1/shards").await?.print(&host, |list: api::Shards| shards::shard_table(&list.items))
         }
         Some(Report::Retention) => {
-            client.get("/api/v1/retention").await?.print(&host, |status| retention::format_retention(&status))
+            let response = client.get("/api/v1/stats?retention=true").await?;
+            response.field("retention")?.print(&host, |status| retention::format_retention(&status))
         }
     }
 }

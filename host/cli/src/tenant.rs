@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use forebay_api::{Erasure, Tenant, TenantSettings};
 use forebay_core::model::names::{ParseNameError, TenantName};
+use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 
 use crate::client::{ApiResponse, Client, HostArguments, Query};
@@ -71,16 +73,16 @@ pub(super) struct SetArguments {
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
     /// Suspend or resume an existing tenant; suspension holds its deliveries, timers and schedules, but not its webhooks
-    #[arg(long, value_parser = ["active", "suspended"])]
-    state: Option<String>,
+    #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended"]).try_map(|name| name.parse::<TenantState>()))]
+    state: Option<TenantState>,
     /// Fail if the tenant already exists
     #[arg(long, conflicts_with = "state")]
     new: bool,
 }
 
 impl Target {
-    fn path(&self, suffix: &str) -> String {
-        format!("/api/v1/tenants/{}{suffix}", self.name)
+    fn path(&self) -> String {
+        format!("/api/v1/tenants/{}", self.name)
     }
 
     fn client(&self) -> Result<Client, CliError> {
@@ -88,7 +90,7 @@ impl Target {
     }
 
     async fn find(&self) -> Result<Option<Tenant>, CliError> {
-        match self.client()?.get(&self.path("")).await {
+        match self.client()?.get(&self.path()).await {
             Err(CliError::NotFound(_)) => Ok(None),
             response => response?.json().map(Some),
         }
@@ -99,7 +101,11 @@ impl SetArguments {
     fn settings(&self) -> Result<TenantSettings, ParseNameError> {
         let packs: Option<Vec<_>> =
             self.packs.as_ref().map(|names| names.split_terminator(',').map(str::parse).collect()).transpose()?;
-        Ok(TenantSettings { weight: self.weight.map(Some), packs: packs.map(Some).or(self.all_packs.then_some(None)) })
+        Ok(TenantSettings {
+            weight: self.weight.map(Some),
+            packs: packs.map(Some).or(self.all_packs.then_some(None)),
+            state: self.state,
+        })
     }
 }
 
@@ -111,11 +117,11 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         }
         Command::Show { name: Some(name), host, .. } => {
             let target = Target { name, host };
-            target.client()?.get(&target.path("")).await?.print(&target.host, |tenant| format_tenant(&tenant))
+            target.client()?.get(&target.path()).await?.print(&target.host, |tenant| format_tenant(&tenant))
         }
         Command::Set(args) => set(&args).await?.print(&args.target.host, |tenant| format_tenant(&tenant)),
         Command::Delete { target, no_wait, .. } => {
-            let response = target.client()?.delete(&target.path("")).await?;
+            let response = target.client()?.delete(&target.path()).await?;
             if no_wait {
                 response.print(&target.host, |tenant| format_tenant(&tenant))
             } else {
@@ -126,21 +132,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 async fn set(args: &SetArguments) -> Result<ApiResponse, CliError> {
-    let (target, settings) = (&args.target, args.settings().map_err(|error| CliError::Usage(error.to_string()))?);
-    let client = target.client()?;
-    let response = match target.find().await? {
-        Some(Tenant { name, state, .. }) if args.new => {
-            return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
-        }
-        // Suspending a mistyped name must fail instead of creating a tenant.
-        None if args.state.is_none() => client.put(&target.path(""), &settings).await?,
-        _ => client.patch(&target.path(""), &settings).await?,
-    };
-    match args.state.as_deref() {
-        Some("suspended") => client.post(&target.path("/suspend")).await,
-        Some(_) => client.post(&target.path("/resume")).await,
-        None => Ok(response),
+    let settings = args.settings().map_err(|error| CliError::Usage(format!("--packs: {error}")))?;
+    if args.new
+        && let Some(Tenant { name, state, .. }) = args.target.find().await?
+    {
+        return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
     }
+    args.target.client()?.patch(&args.target.path(), &settings).await
 }
 
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {

@@ -29,15 +29,6 @@ impl HistoryRange {
     /// All ranges, shortest first.
     pub const ALL: [Self; 3] = [Self::Hour, Self::Day, Self::Week];
 
-    /// Returns the name used in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Hour => "hour",
-            Self::Day => "day",
-            Self::Week => "week",
-        }
-    }
-
     /// Returns the length of one interval.
     pub fn step(self) -> Duration {
         Duration::from_secs(match self {

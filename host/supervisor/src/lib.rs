@@ -19,8 +19,8 @@
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
-pub mod history;
 mod dry_run;
+pub mod history;
 mod loader;
 pub mod operational_events;
 mod pool;
@@ -46,6 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::start::CONFIGURED_VERSION;
+pub use dry_run::DryRunner;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
@@ -61,7 +62,6 @@ use forebay_store::{Store, StoreError};
 use forebay_tenants::ResourceCache;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
-pub use dry_run::DryRunner;
 pub use pool::Pool;
 pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;

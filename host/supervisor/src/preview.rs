@@ -82,7 +82,8 @@ impl DryRunner {
             after: Cost::default(),
             timed_out: false,
         };
-        let (mut events, mut baselines) = (RecentEvents::new(self, Some(pack.clone()), last), GenerationCache::new(self));
+        let (mut events, mut baselines) =
+            (RecentEvents::new(self, Some(pack.clone()), last), GenerationCache::new(self));
         while let Some(page) = events.next_page().await? {
             let mut pairs = Vec::with_capacity(page.len());
             for detail in page {
@@ -95,7 +96,11 @@ impl DryRunner {
     }
 
     /// Returns the baseline's generation, or `None` if it depends on the event.
-    async fn resolve(&self, pack: &PackName, against: PreviewBaseline) -> Result<Option<GenerationNumber>, RolloutError> {
+    async fn resolve(
+        &self,
+        pack: &PackName,
+        against: PreviewBaseline,
+    ) -> Result<Option<GenerationNumber>, RolloutError> {
         match against {
             PreviewBaseline::Recorded => return Ok(None),
             PreviewBaseline::Generation(number) => return Ok(Some(number)),

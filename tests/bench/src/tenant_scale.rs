@@ -123,7 +123,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         let destination =
             json!({"url": format!("http://{}/", receiver.address), "secret": "signing", "subscribe": ["*"]});
         let create = [
-            ("PUT", "tenants/NAME", json!({})),
+            ("PATCH", "tenants/NAME", json!({})),
             ("PUT", "tenants/NAME/secrets/signing", json!({"values": [DESTINATION_SECRET]})),
             ("PUT", "destinations/NAME.hooks", destination),
         ];

@@ -146,14 +146,14 @@ impl Stream<'_> {
     /// Creates a tenant with a destination, sends messages before and during a suspension, and deletes it.
     async fn cycle_tenant(&mut self, name: &str) -> anyhow::Result<()> {
         let (history, position) = (&self.run.history, self.run.history.position());
-        let tenant = |method, action| api(method, &format!("tenants/{name}{action}"), &json!({}));
+        let tenant = |settings| api(Method::PATCH, &format!("tenants/{name}"), &settings);
         let url = format!("http://{}/", self.run.receiver.address());
         let destination = json!({"url": url, "subscribe": ["chaos.*"]});
-        self.client.call(api(Method::PUT, &format!("tenants/{name}"), &json!({"packs": []}))?, &[200]).await?;
+        self.client.call(tenant(json!({"packs": []}))?, &[200]).await?;
         self.client.call(api(Method::PUT, &format!("destinations/{name}.hooks"), &destination)?, &[200, 201]).await?;
         for seq in 0..MESSAGES_PER_TENANT {
             if seq == MESSAGES_PER_TENANT / 2 {
-                self.client.call(tenant(Method::POST, "/suspend")?, &[200]).await?;
+                self.client.call(tenant(json!({"state": "suspended"}))?, &[200]).await?;
             }
             let message = json!({"type": "chaos.test", "ordering_key": name});
             self.send(name, Operation::new(Feature::Tenant, name, seq), message).await?;
@@ -164,7 +164,7 @@ impl Stream<'_> {
         let delivered = within(RECOVERY_TIMEOUT, async {
             // Repeated, because an abandoned attempt to suspend may take effect late.
             loop {
-                self.client.call(tenant(Method::POST, "/resume")?, &[200]).await?;
+                self.client.call(tenant(json!({"state": "active"}))?, &[200]).await?;
                 if within(30 * POLL_INTERVAL, history.wait_for(position, is_last)).await.is_ok() {
                     return Ok(());
                 }

@@ -119,7 +119,7 @@ async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1", Backend::current().create_database());
     let ((_first_host, first), (_second_host, second)) = (start(&[], &settings).await?, start(&[], &settings).await?);
     let client = second.with_token(&first.create_token("ci --role operate --tenant demo").token);
-    client.expect(404, &format!("POST messages/msg_{:032}/redrive", 0), Value::Null).await;
+    client.expect(404, &format!("POST messages/msg_{:032}/cancel", 0), Value::Null).await;
     assert_eq!(first.get("audit?actor=demo/ci").await["items"][0]["status"], 404);
     assert_eq!(second.get("audit?operation=create_token").await["items"][0]["status"], 200);
     assert_eq!(first.cli("token delete ci --tenant demo").0, 0);
@@ -155,7 +155,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         (403, "POST messages", json!({"destination": "sink", "body": 1})),
         (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
         (404, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
-        (403, "POST work-items/replay?generation=1", json!({})),
+        (403, "POST runs/replay?generation=1", json!({"ids": []})),
     ] {
         tenant.expect(status, line, body).await;
     }
@@ -193,7 +193,7 @@ async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyho
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::Postgres.create_database());
     let hosts = [start(&[], &settings).await?, start(&[], &settings).await?];
     for (number, (_, root)) in hosts.iter().cycle().take(6).enumerate() {
-        root.expect(200, &format!("PUT tenants/t{number}"), json!({})).await;
+        root.expect(200, &format!("PATCH tenants/t{number}"), json!({})).await;
         let tenant = root.create_token(&format!("app --role send --tenant t{number}"));
         root.expect(200, &format!("PUT destinations/sink/bindings/t{number}"), json!({})).await;
         tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
@@ -209,12 +209,12 @@ async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyho
 async fn lists_are_paged_across_tenants() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     for name in ["b0", "b-1", "b", "a"] {
-        root.expect(200, &format!("PUT tenants/{name}"), json!({})).await;
+        root.expect(200, &format!("PATCH tenants/{name}"), json!({})).await;
         root.expect(200, &format!("PUT destinations/sink/bindings/{name}"), json!({})).await;
         root.expect(200, &format!("PUT credentials/crm?tenant={name}"), json!({"type": "bearer", "token": "t"})).await;
         root.create_token(&format!("app --role send --tenant {name}"));
     }
-    root.expect(200, "POST tenants/b-1/suspend", Value::Null).await;
+    root.expect(200, "PATCH tenants/b-1", json!({"state": "suspended"})).await;
     for (path, field, expected) in [
         ("tenants?", "name", json!(["a", "b", "b-1", "b0", "demo"])),
         ("tenants?prefix=b&state=active&", "name", json!(["b", "b0"])),
@@ -253,7 +253,7 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
     tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
     assert_eq!(state().await?, "dead");
     assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
-    root.expect(200, &format!("POST {path}/redrive"), Value::Null).await;
+    root.expect(200, "POST messages/redrive", json!({"ids": [root.get(&path).await["id"]]})).await;
     assert_eq!(state().await?, "published");
     Ok(())
 }
@@ -329,7 +329,7 @@ async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> a
         let gate = json!({"destination": destination, "tenant": tenant, "gate": "paused", "reason": reason});
         root.expect(200, "POST lanes/gate", gate).await;
     }
-    for path in [path.as_str(), &format!("{path}/why"), "messages", "lanes"] {
+    for path in [path.as_str(), &format!("{path}?why=true"), "messages", "lanes"] {
         assert!(!tenant.get(path).await.to_string().contains("confidential"), "{path}");
     }
     assert_eq!(tenant.get("lanes").await["gates"][0]["reason"], "own");
@@ -350,7 +350,7 @@ async fn lost_encryption_key_is_not_replaced_silently() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    root.expect(200, "PUT tenants/acme", json!({})).await;
+    root.expect(200, "PATCH tenants/acme", json!({})).await;
     let tenant = root.create_token("owner --role admin --tenant acme");
     tenant.get("whoami").await;
     root.expect(200, "DELETE tenants/acme", Value::Null).await;
@@ -358,7 +358,7 @@ async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     assert_eq!(root.cli("token create late --role read --tenant acme").0, 3);
     let status = async || Ok(root.call("GET tenants/acme", Value::Null).await.0);
     wait::until("the tenant is erased", status, |status| *status == 404).await?;
-    root.expect(200, "PUT tenants/acme", json!({})).await;
+    root.expect(200, "PATCH tenants/acme", json!({})).await;
     tenant.expect(401, "GET whoami", Value::Null).await;
     assert_eq!(root.get("audit?operation=delete_tenant").await["items"][0]["tenant"], "acme");
     Ok(())

@@ -101,8 +101,8 @@ async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
     let detail = harness.admin().event(&rejected).await?;
     let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
     assert_eq!((&item["state"], &item["failure"]["class"]), (&json!("dead"), &json!("rejected")), "{detail}");
-    let path = format!("/api/v1/work-items/{}/replay", item["id"].as_str().unwrap_or_default());
-    assert_eq!(harness.admin().post(&path, json!({})).await?.status, StatusCode::OK);
+    let replayed = harness.admin().post("/api/v1/runs/replay", json!({"ids": [item["id"]]})).await?;
+    assert_eq!(replayed.json()?["applied"], 1);
     harness.settle().await?;
     assert_eq!(action_items(&harness.admin().event(&rejected).await?).len(), 2);
     assert!(harness.stop().await?.success());

@@ -62,11 +62,11 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
     assert_eq!(harness.admin().metric("forebay_lane_repairs_total").await?, Some(0.0));
     // A superseded item can still be replayed.
     let superseded = lanes["s-1"][1].0["id"].as_str().unwrap_or_default().to_owned();
-    let response = harness.admin().post(&format!("/api/v1/work-items/{superseded}/replay"), json!({})).await?;
+    let response = harness.admin().post("/api/v1/runs/replay", json!({"ids": [superseded]})).await?;
     assert_eq!(response.status, StatusCode::OK, "{:?}", response.body);
     harness.settle().await?;
-    let replay = response.json()?["run"]["id"].as_str().unwrap_or_default().to_owned();
-    let replay = harness.admin().get(&format!("/api/v1/work-items/{replay}")).await?;
+    let replay = response.json()?["replays"][0]["run_id"].as_str().unwrap_or_default().to_owned();
+    let replay = harness.admin().get(&format!("/api/v1/runs/{replay}")).await?;
     assert_executed(&replay, lanes["s-1"][1].1);
     assert!(harness.stop().await?.success());
     Ok(())

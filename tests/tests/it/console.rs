@@ -341,7 +341,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
         harness.restart().await?;
     }
     for (range, intervals) in [("hour", 60), ("day", 96), ("week", 84)] {
-        let history = harness.admin().get(&format!("/api/v1/stats/history?range={range}")).await?;
+        let history = harness.admin().get(&format!("/api/v1/stats?history={range}")).await?["history"].take();
         let total = &history["total"];
         let counts = ["accepted", "rejected", "processed", "failed_runs", "delivered", "failed_attempts"];
         assert_eq!(counts.map(|name| total[name].clone()), [4, 2, 2, 2, 2, 0], "{total}");

@@ -52,8 +52,9 @@ async fn results(host: &Harness, event: &str) -> anyhow::Result<Vec<String>> {
 async fn assert_held(hosts: &[&Harness], reason: &str) -> anyhow::Result<()> {
     let explain = async || {
         let message = hosts[0].admin().scheduled_messages().await?.pop().context("no scheduled message")?;
-        let path = format!("/api/v1/messages/{}/why", message["id"].as_str().context("no ID")?);
+        let path = format!("/api/v1/messages/{}?why=true", message["id"].as_str().context("no ID")?);
         let diagnoses = try_join_all(hosts.iter().map(async |host| host.admin().get(&path).await)).await?;
+        let diagnoses: Vec<_> = diagnoses.iter().map(|message| &message["diagnosis"]).collect();
         Ok((json!(diagnoses).to_string(), message))
     };
     let (_, message) = wait::until(reason, explain, |(text, _)| text.contains(reason)).await?;

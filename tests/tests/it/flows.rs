@@ -163,8 +163,8 @@ async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result
 
     let item = env.finished(&event, 0).await?;
     assert!(item["attempt"] == 2 && item["failures"] == 1, "{item}");
-    let path = format!("/api/v1/work-items/{}/journal", item["id"].as_str().unwrap());
-    let journal = env.harness.admin().get(&path).await?;
+    let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
+    let journal = env.harness.admin().get(&path).await?["journal"].take();
     assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
     assert!(!journal.to_string().contains("cookie"));
 
@@ -352,8 +352,8 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     env.forebay("lane set sink open").await?;
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
     let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
-    let journal = format!("/api/v1/work-items/{}/journal", failed["id"].as_str().unwrap());
-    assert_eq!(env.harness.admin().get(&journal).await?["state"]["data"], "\"12\"");
+    let journal = format!("/api/v1/runs/{}?journal=true", failed["id"].as_str().unwrap());
+    assert_eq!(env.harness.admin().get(&journal).await?["journal"]["state"]["data"], "\"12\"");
     let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
     assert_eq!(env.results(&intruder).await?, [""]);
     let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;

@@ -53,7 +53,7 @@ async fn missing_secret_is_logged_and_explains_retries() -> anyhow::Result<()> {
         |page| page["items"].as_array().is_some_and(|items| !items.is_empty()),
     );
     let id = messages.await?["items"][0]["id"].as_str().expect("missing message ID").to_owned();
-    let diagnosis = harness.admin().get(&format!("/api/v1/messages/{id}/why")).await?;
+    let diagnosis = harness.admin().get(&format!("/api/v1/messages/{id}?why=true")).await?["diagnosis"].take();
     let explanation = diagnosis["explanation"].as_str().expect("missing explanation");
     assert!(
         explanation.starts_with("This host cannot send the message: missing secret `notifications`"),

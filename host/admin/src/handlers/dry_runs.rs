@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, PREVIEW_EVENTS_MAX};
-use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_store::RowId;
@@ -31,16 +30,11 @@ pub(super) fn operations() -> Vec<Operation> {
             .timeout(PACK_TIMEOUT)
             .summary("Previews a pack file on past events without side effects")
             .errors(ROLLOUT_ERRORS),
-        post("/api/v1/events/{id}/verify", "verify_event", verify)
+        post("/api/v1/events/verify", "verify_events", verify)
             .requires(Role::Operate, Scope::Host)
             .unaudited()
             .timeout(PACK_TIMEOUT)
-            .summary("Repeats an event's completed runs without side effects and compares the outputs"),
-        post("/api/v1/events/verify", "verify_events", verify_last)
-            .requires(Role::Operate, Scope::Host)
-            .unaudited()
-            .timeout(PACK_TIMEOUT)
-            .summary("Repeats the completed runs of recent events without side effects and compares the outputs")
+            .summary("Repeats the completed runs of one event, or of recent ones, without side effects and compares the outputs")
             .errors(&[codes::NOT_FOUND]),
     ]
 }
@@ -54,7 +48,7 @@ async fn preview_generation(
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     Ok(Json(
-        supervisor.previewer().preview_generation(&pack, number, against, check_last(request.last)?, &permit).await?,
+        supervisor.dry_runner().preview_generation(&pack, number, against, check_last(request.last)?, &permit).await?,
     ))
 }
 
@@ -80,24 +74,25 @@ async fn preview_file(
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     let file = upload.read(&deps, &permit).await?;
-    Ok(Json(supervisor.previewer().preview_file(file, against, options.last.0, &permit).await?))
+    Ok(Json(supervisor.dry_runner().preview_file(file, against, options.last.0, &permit).await?))
 }
 
-async fn verify(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Verification> {
-    match deps.services()?.supervisor.verifier().verify_event(id).await? {
-        Some(verification) => Ok(Json(verification)),
-        None => Err(deps.not_found(RowId::Event(id))),
-    }
-}
-
-async fn verify_last(State(deps): Deps, JsonBody(request): JsonBody<api::VerifyRequest>) -> Reply<api::Verification> {
+async fn verify(State(deps): Deps, JsonBody(request): JsonBody<api::VerifyRequest>) -> Reply<api::Verification> {
     let supervisor = &deps.services()?.supervisor;
-    if let Some(pack) = &request.pack {
-        deps.check_installed(pack).await?;
+    match request {
+        api::VerifyRequest { event: Some(id), last: None, pack: None } => {
+            supervisor.dry_runner().verify_event(id).await?.map(Json).ok_or_else(|| deps.not_found(RowId::Event(id)))
+        }
+        api::VerifyRequest { event: None, last: Some(last), pack } => {
+            if let Some(pack) = &pack {
+                deps.check_installed(pack).await?;
+            }
+            // A bulk verification is as expensive as a preview, so they share the same permit.
+            let permit = supervisor.rollouts().try_acquire_upload()?;
+            Ok(Json(supervisor.dry_runner().verify_last(pack, check_last(last)?, &permit).await?))
+        }
+        _ => Err(ApiError::Unprocessable("specify either `event`, or `last` and optionally `pack`".to_owned())),
     }
-    // A bulk verification is as expensive as a preview, so they share the same permit.
-    let permit = supervisor.rollouts().try_acquire_upload()?;
-    Ok(Json(supervisor.verifier().verify_last(request.pack, check_last(request.last)?, &permit).await?))
 }
 
 /// Checks the number of events to preview or verify.

@@ -36,7 +36,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It is a `NAME.request.json` with the complete event, state, settings, records and responses.")
             .response(StatusCode::OK, Content::Other("application/json")),
-        post("/api/v1/events/{id}/run", "run_event", expedite)
+        post("/api/v1/events/{id}/prioritize", "prioritize_event", prioritize)
             .requires(Role::Operate, Scope::Host)
             .summary("Starts an event's run on this host, ahead of all others")
             .description(
@@ -108,7 +108,7 @@ async fn export_fixture(
     Ok(Json(api::fixture::Scenario::from(recording.ok_or_else(no_run)?)).into_response())
 }
 
-async fn expedite(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {
+async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {
     let target = unfinished_work_item(&deps, id).await?;
     if target.state == WorkState::Blocked {
         return Err(not_claimable(&target));

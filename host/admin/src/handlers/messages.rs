@@ -39,9 +39,6 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/api/v1/messages/{id}", "show_message", show)
             .requires(Role::Read, Scope::Message)
             .summary("Returns a message"),
-        get("/api/v1/messages/{id}/why", "why_message", why)
-            .requires(Role::Read, Scope::Message)
-            .summary("Explains why a message has not been sent"),
         post("/api/v1/messages/{id}/cancel", "cancel_message", cancel)
             .requires(Role::Send, Scope::Message)
             .class(Class::Application)
@@ -52,22 +49,20 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Send, Scope::Handler)
             .class(Class::Application)
             .audit_values(&["ids"])
-            .summary("Cancels a batch of messages"),
+            .summary("Cancels a batch of messages")
+            .skips(&[codes::NOT_FOUND, codes::TOO_LATE]),
         post("/api/v1/messages/{id}/reschedule", "reschedule_message", reschedule)
             .requires(Role::Send, Scope::Message)
             .class(Class::Application)
             .audit_values(&["due_at", "delay_ms"])
             .summary("Changes a message's due time before publishing starts")
             .errors(&[codes::TOO_LATE]),
-        post("/api/v1/messages/{id}/redrive", "redrive_message", redrive)
-            .requires(Role::Operate, Scope::Message)
-            .summary("Redrives a dead message with its original idempotency key")
-            .errors(&[codes::NOT_DEAD, codes::EXPIRED]),
-        post("/api/v1/messages/redrive", "redrive_messages", redrive_batch)
+        post("/api/v1/messages/redrive", "redrive_messages", redrive)
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids"])
-            .summary("Redrives a batch of dead messages in lane order")
-            .description("To keep the order across batches, sort the messages of a search by `position`."),
+            .summary("Redrives dead messages in lane order, with their original idempotency keys")
+            .description("To keep the order across batches, sort the messages of a search by `position`.")
+            .skips(&[codes::NOT_FOUND, codes::NOT_DEAD, codes::EXPIRED]),
         post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
             .requires(Role::Operate, Scope::Message)
             .audit_values(&["as"])
@@ -111,18 +106,29 @@ async fn list(
     Ok(Paged(deps.store.list_messages(&filter, page.into()).await?.into()))
 }
 
-async fn why(State(deps): Deps, Path(id): Path<MessageId>) -> Reply<api::MessageDiagnosis> {
-    Ok(Json(diagnose(&deps, &find(&deps, id).await?).await?))
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ShowOptions {
+    /// Include the reason why the message has not been sent, and a suggested action.
+    #[serde(default)]
+    why: bool,
 }
 
-async fn show(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
-    detail(&deps, &caller, id).await
+async fn show(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<MessageId>,
+    Query(options): Query<ShowOptions>,
+) -> Reply<api::DiagnosedMessage> {
+    let message = find(&deps, id).await?;
+    let diagnosis = if options.why { Some(diagnose(&deps, &message).await?) } else { None };
+    Ok(Json(api::DiagnosedMessage { message: redact(&caller, message), diagnosis }))
 }
 
 async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
-    detail(&deps, &caller, id).await
+    Ok(Json(redact(&caller, find(&deps, id).await?)))
 }
 
 async fn cancel_batch(
@@ -162,32 +168,22 @@ async fn reschedule(
         RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
         RescheduleOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    detail(&deps, &caller, id).await
+    Ok(Json(redact(&caller, find(&deps, id).await?)))
 }
 
-async fn redrive(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
-    let results = deps.store.redrive(vec![id], deps.env.now()).await?;
-    check_redrive(&deps, id, results.first().copied().unwrap_or(RedriveOutcome::NotFound))?;
-    detail(&deps, &caller, id).await
-}
-
-async fn redrive_batch(
+async fn redrive(
     State(deps): Deps,
     caller: Caller,
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
-    Ok(Json(batch.summarize(outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
-}
-
-fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Result<(), ApiError> {
-    match outcome {
+    Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
         RedriveOutcome::NotDead(state) => Err(ApiError::NotDead(state)),
         RedriveOutcome::Expired(at) => Err(ApiError::Expired(at)),
         RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
-    }
+    })))
 }
 
 async fn resolve(
@@ -201,7 +197,7 @@ async fn resolve(
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
         ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    detail(&deps, &caller, id).await
+    Ok(Json(redact(&caller, find(&deps, id).await?)))
 }
 
 /// Requested due time of a message.
@@ -237,14 +233,13 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, S
 /// Returns a message as the caller may see it.
 ///
 /// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
-async fn detail(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Reply<api::MessageDetail> {
-    let message = find(deps, id).await?;
+fn redact(caller: &Caller, message: MessageDetail) -> api::MessageDetail {
     let is_hidden = !caller.manages(&message.summary.entry.destination);
     let mut detail = api::MessageDetail::from(message);
     if is_hidden {
         detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());
     }
-    Ok(Json(detail))
+    detail
 }
 
 async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use forebay_api as api;
+use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
@@ -37,17 +37,8 @@ pub(super) fn operations() -> Vec<Operation> {
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
             .audit_values(&["generation"])
             .timeout(PACK_TIMEOUT)
-            .summary("Activates a generation")
+            .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
             .description("New events use this generation. Existing events finish on the generation that admitted them.")
-            .errors(ROLLOUT_ERRORS),
-        post("/api/v1/packs/{pack}/rollback", "rollback_pack", rollback)
-            .audit_values(&["to"])
-            .timeout(PACK_TIMEOUT)
-            .summary("Rolls back to an earlier generation")
-            .errors(ROLLOUT_ERRORS),
-        post("/api/v1/packs/{pack}/deactivate", "deactivate_pack", deactivate)
-            .timeout(PACK_TIMEOUT)
-            .summary("Deactivates a pack and closes its routes")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
             .audit_values(&["generation", "to", "dead_letter"])
@@ -102,19 +93,13 @@ async fn activate(
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::Activate>,
 ) -> Reply<api::Activation> {
-    Ok(Json(deps.services()?.supervisor.rollouts().activate(&pack, request.generation, None).await?))
-}
-
-async fn rollback(
-    State(deps): Deps,
-    Path(pack): Path<PackName>,
-    JsonBody(request): JsonBody<api::Rollback>,
-) -> Reply<api::Activation> {
-    Ok(Json(deps.services()?.supervisor.rollouts().rollback(&pack, request.to).await?))
-}
-
-async fn deactivate(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Activation> {
-    Ok(Json(deps.services()?.supervisor.rollouts().deactivate(&pack).await?))
+    let services = deps.services()?;
+    let rollouts = services.supervisor.rollouts();
+    Ok(Json(match request.generation {
+        ActivationTarget::Number(number) => rollouts.activate(&pack, number, None).await?,
+        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack).await?,
+        ActivationTarget::Keyword(ActivationKeyword::None) => rollouts.deactivate(&pack).await?,
+    }))
 }
 
 async fn drain(

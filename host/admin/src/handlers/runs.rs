@@ -19,36 +19,36 @@ use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/work-items/{id}", "show_work_item", show)
-            .requires(Role::Read, Scope::WorkItem)
-            .summary("Returns a run"),
-        get("/api/v1/work-items/{id}/journal", "show_journal", journal)
-            .requires(Role::Read, Scope::WorkItem)
-            .summary("Returns the state that a run saw, and the requests and responses of its steps"),
-        post("/api/v1/work-items/{id}/skip", "skip_work_item", skip)
+        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::WorkItem).summary("Returns a run"),
+        post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::WorkItem)
             .summary("Skips a dead run to unblock its lane")
             .errors(&[codes::NOT_SKIPPABLE]),
-        post("/api/v1/work-items/{id}/replay", "replay_work_item", replay)
-            .requires(Role::Operate, Scope::WorkItem)
-            .audit_values(&["generation", "from_start"])
-            .summary("Replays a finished run as a new run, at most once")
-            .errors(&[codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
-        post("/api/v1/work-items/replay", "replay_work_items", replay_batch)
+        post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids", "generation", "from_start"])
-            .summary("Replays a batch of runs in the given order, each at most once")
-            .description("For source order, sort the events of a search by `position` and send their `run_ids`."),
+            .summary("Replays finished runs as new runs, in the given order and each at most once")
+            .description("For source order, sort the events of a search by `position` and send their `run_ids`.")
+            .skips(&[codes::NOT_FOUND, codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
     ]
 }
 
-async fn show(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
-    Ok(Json(find(&deps, id).await?))
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ShowOptions {
+    /// Include the state that the run saw, and the complete requests and responses of its steps.
+    #[serde(default)]
+    journal: bool,
 }
 
-async fn journal(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Journal> {
-    find(&deps, id).await?;
-    Ok(Json(deps.store.journal(id).await?.into()))
+async fn show(
+    State(deps): Deps,
+    Path(id): Path<WorkItemId>,
+    Query(options): Query<ShowOptions>,
+) -> Reply<api::RunDetail> {
+    let run = find(&deps, id).await?;
+    let journal = if options.journal { Some(deps.store.journal(id).await?.into()) } else { None };
+    Ok(Json(api::RunDetail { run, journal }))
 }
 
 async fn skip(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
@@ -70,37 +70,32 @@ struct ReplayOptions {
     from_start: bool,
 }
 
-impl ReplayOptions {
-    fn check(&self, caller: &Caller) -> Result<(), ApiError> {
-        if self.generation.is_some() { caller.require_host("choose the generation") } else { Ok(()) }
-    }
-}
-
 async fn replay(
     State(deps): Deps,
     caller: Caller,
-    Path(id): Path<WorkItemId>,
-    Query(options): Query<ReplayOptions>,
-) -> Reply<api::Replay> {
-    options.check(&caller)?;
-    let ReplayOptions { generation, from_start } = options;
-    let outcome = submit_replays(&deps, &[id], generation, from_start).await?.pop().unwrap_or(ReplayOutcome::NotFound);
-    let child = check_replay(&deps, id, generation, outcome)?;
-    let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(child);
-    Ok(Json(api::Replay { already_replayed, run: find(&deps, child).await? }))
-}
-
-async fn replay_batch(
-    State(deps): Deps,
-    caller: Caller,
-    Query(options): Query<ReplayOptions>,
+    Query(ReplayOptions { generation, from_start }): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
-) -> Reply<api::BatchResult> {
-    options.check(&caller)?;
-    let ReplayOptions { generation, from_start } = options;
+) -> Reply<api::Replays> {
+    if generation.is_some() {
+        caller.require_host("choose the generation")?;
+    }
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let outcomes = submit_replays(&deps, &batch.ids, generation, from_start).await?;
-    Ok(Json(batch.summarize(outcomes, |id, outcome| check_replay(&deps, id, generation, outcome))))
+    let mut replays = Vec::new();
+    let result = batch.summarize(outcomes, |id, outcome| match outcome {
+        ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
+            let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(run_id);
+            replays.push(api::Replay { replay_of: id, run_id, already_replayed });
+            Ok(())
+        }
+        ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
+        ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
+        ReplayOutcome::NoGeneration => {
+            Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
+        }
+        ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
+    });
+    Ok(Json(api::Replays { result, replays }))
 }
 
 async fn submit_replays(
@@ -125,24 +120,6 @@ async fn submit_replays(
         services.supervisor.request_load(&item.pack, item.generation);
     }
     Ok(outcomes)
-}
-
-/// Returns the child of `id`, or the reason why it has none.
-fn check_replay(
-    deps: &AdminDeps,
-    id: WorkItemId,
-    generation: Option<GenerationNumber>,
-    outcome: ReplayOutcome,
-) -> Result<WorkItemId, ApiError> {
-    match outcome {
-        ReplayOutcome::Replayed(child) | ReplayOutcome::AlreadyReplayed(child) => Ok(child),
-        ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
-        ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
-        ReplayOutcome::NoGeneration => {
-            Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
-        }
-        ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
-    }
 }
 
 async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::error::ApiError;
-use crate::extract::{Count, Deps, Path, Query, Reply};
+use crate::extract::{Deps, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Role, Scope};
 
@@ -23,9 +23,6 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/api/v1/shards", "list_shards", list)
             .requires(Role::Read, Scope::Host)
             .summary("Lists the Delay Shards with their owners, progress and checkpoints"),
-        get("/api/v1/lanes/gaps", "list_service_gaps", gaps)
-            .requires(Role::Read, Scope::Host)
-            .summary("Lists the longest waits of ready lanes for service, as recorded by all hosts"),
         post("/api/v1/shards/{shard}/checkpoint", "checkpoint_shard", checkpoint)
             .requires(Role::Operate, Scope::Host)
             .summary("Creates a checkpoint of a shard")
@@ -33,24 +30,15 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-type Hours = Count<24, 65_535>;
-
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct GapOptions {
-    /// How far to look back. Records are kept for seven days.
-    #[serde(default)]
-    #[param(inline)]
-    hours: Hours,
+struct ListOptions {
+    /// Include the longest waits of ready lanes for service during this many hours. Records are kept for seven days.
+    #[param(maximum = 65535)]
+    gap_hours: Option<u16>,
 }
 
-async fn gaps(State(deps): Deps, Query(options): Query<GapOptions>) -> Reply<api::ServiceGaps> {
-    let since = deps.env.now() - Duration::from_hours(options.hours.0.into());
-    let items = deps.store.service_windows(since, GAPS_LISTED_MAX).await?;
-    Ok(Json(api::ServiceGaps { items }))
-}
-
-async fn list(State(deps): Deps) -> Reply<api::Shards> {
+async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<api::Shards> {
     let (snapshots, faults) = match deps.services() {
         Ok(services) => (services.timeline.inspect().await, services.timeline.faults()),
         Err(_) => (Vec::new(), Vec::new()),
@@ -76,7 +64,12 @@ async fn list(State(deps): Deps) -> Reply<api::Shards> {
             local: local_views.remove(&row.shard),
         }
     });
-    Ok(Json(api::Shards { items: shards.collect() }))
+    let items = shards.collect();
+    let gaps = match options.gap_hours.map(|hours| deps.env.now() - Duration::from_hours(hours.into())) {
+        Some(since) => Some(api::ServiceGaps { items: deps.store.service_windows(since, GAPS_LISTED_MAX).await? }),
+        None => None,
+    };
+    Ok(Json(api::Shards { items, gaps }))
 }
 
 async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<api::CheckpointResponse> {

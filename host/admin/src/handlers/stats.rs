@@ -1,18 +1,17 @@
 //! Statistics: counts by state, traffic over time and the progress of retention.
 
-use forebay_api as api;
-use forebay_core::model::time::Timestamp;
-use forebay_platform::traffic::{Count, Latency};
 use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use forebay_api as api;
 use forebay_core::model::names::PackName;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::traffic::{Count, Latency};
 use forebay_store::{HistoryRange, SeriesCounts};
 use serde::Deserialize;
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
-use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, Query, Reply};
 use crate::operation::{Operation, get};
@@ -22,15 +21,8 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/stats", "stats", stats)
             .requires(Role::Read, Scope::Host)
-            .summary("Counts runs and messages by state")
+            .summary("Counts runs and messages by state, and reports on traffic and retention")
             .errors(&[codes::NOT_FOUND]),
-        get("/api/v1/stats/history", "history", history)
-            .requires(Role::Read, Scope::Host)
-            .summary("Returns the throughput, failures and latency of all hosts over time")
-            .description("Hosts report every ten seconds. One that crashes loses what it had not yet reported."),
-        get("/api/v1/retention", "retention", retention)
-            .requires(Role::Read, Scope::Host)
-            .summary("Returns the retention periods, the deletion backlog and this host's progress"),
     ]
 }
 
@@ -43,35 +35,43 @@ struct StatsOptions {
     /// of rows.
     #[serde(default)]
     exact: bool,
+    /// Include the traffic of all hosts during this period. Hosts report every ten seconds, so one that crashes loses
+    /// what it had not yet reported.
+    #[param(inline)]
+    history: Option<Range>,
+    /// Include the retention periods, the deletion backlog and this host's progress.
+    #[serde(default)]
+    retention: bool,
 }
 
-async fn stats(State(deps): Deps, Query(StatsOptions { pack, exact }): Query<StatsOptions>) -> Reply<api::Stats> {
-    if let Some(pack) = &pack {
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Range {
+    Hour,
+    Day,
+    Week,
+}
+
+async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<api::StatsReport> {
+    let (pack, now) = (options.pack.as_ref(), deps.env.now());
+    if let Some(pack) = pack {
         deps.check_installed(pack).await?;
     }
-    Ok(Json(match exact {
-        true => deps.store.exact_stats(pack.as_ref(), deps.env.now()).await?.into(),
-        false => deps.store.cheap_stats(pack.as_ref(), deps.env.now()).await?.into(),
-    }))
-}
-
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-struct HistoryOptions {
-    /// Period to cover. Defaults to `day`.
-    #[param(pattern = "^(hour|day|week)$")]
-    range: Option<String>,
-}
-
-async fn history(State(deps): Deps, Query(options): Query<HistoryOptions>) -> Reply<api::History> {
-    let range = options.range.as_deref().unwrap_or("day");
-    let range = HistoryRange::ALL.into_iter().find(|known| known.as_str() == range);
-    let range = range.ok_or_else(|| ApiError::invalid("parameter `range`: must be one of hour, day, week"))?;
-    Ok(Json(summarize(range, &deps.store.history(range, deps.env.now()).await?)))
-}
-
-async fn retention(State(deps): Deps) -> Reply<api::Retention> {
-    Ok(Json(deps.retention.status().await?))
+    let stats = match options.exact {
+        true => deps.store.exact_stats(pack, now).await?.into(),
+        false => deps.store.cheap_stats(pack, now).await?.into(),
+    };
+    let range = options.history.map(|range| match range {
+        Range::Hour => HistoryRange::Hour,
+        Range::Day => HistoryRange::Day,
+        Range::Week => HistoryRange::Week,
+    });
+    let history = match range {
+        Some(range) => Some(summarize(range, &deps.store.history(range, now).await?)),
+        None => None,
+    };
+    let retention = if options.retention { Some(deps.retention.status().await?) } else { None };
+    Ok(Json(api::StatsReport { stats, history, retention }))
 }
 
 fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>) -> api::History {

@@ -16,7 +16,7 @@ use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
-use crate::operation::{Operation, delete, get, patch, post, put};
+use crate::operation::{Operation, delete, get, patch};
 use crate::scope::{Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -25,21 +25,10 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/api/v1/tenants/{tenant}", "show_tenant", show)
             .requires(Role::Read, Scope::Tenant)
             .summary("Returns a tenant"),
-        put("/api/v1/tenants/{tenant}", "put_tenant", replace)
-            .audit_values(&["weight", "packs"])
-            .summary("Creates a tenant or replaces its settings")
-            .description("Omitted keys are reset to their defaults. A suspended tenant stays suspended.")
-            .errors(&[codes::CONFLICT]),
-        patch("/api/v1/tenants/{tenant}", "patch_tenant", modify)
-            .audit_values(&["weight", "packs"])
-            .summary("Changes some of a tenant's settings")
-            .errors(&[codes::CONFLICT]),
-        post("/api/v1/tenants/{tenant}/suspend", "suspend_tenant", set_suspended::<true>)
-            .summary("Holds a tenant's messages, steps, timers and schedules")
-            .description("Its webhooks and messages are still accepted.")
-            .errors(&[codes::CONFLICT]),
-        post("/api/v1/tenants/{tenant}/resume", "resume_tenant", set_suspended::<false>)
-            .summary("Resumes a suspended tenant")
+        patch("/api/v1/tenants/{tenant}", "set_tenant", set)
+            .audit_values(&["weight", "packs", "state"])
+            .summary("Creates, changes, suspends or resumes a tenant")
+            .description("A tenant that does not exist is created, unless `state` is set.")
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/tenants/{tenant}", "delete_tenant", remove)
             .summary("Irrevocably deletes a tenant and all of its data")
@@ -101,46 +90,30 @@ async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Ten
     describe_one(&deps, &*deps.synced_services().await?, name).await
 }
 
-async fn replace(
+async fn set(
     State(deps): Deps,
     Path(name): Path<TenantName>,
-    JsonBody(settings): JsonBody<api::TenantSettings>,
+    JsonBody(api::TenantSettings { weight, packs, state }): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
-    let TenantUpdate { weight, packs, .. } = parse_update(&deps, settings).await?;
-    let (weight, packs) = (Some(weight.flatten()), Some(packs.flatten()));
-    apply(&deps, name, TenantUpdate { create: true, suspended: None, weight, packs }).await
-}
-
-async fn modify(
-    State(deps): Deps,
-    Path(name): Path<TenantName>,
-    JsonBody(settings): JsonBody<api::TenantSettings>,
-) -> Reply<api::Tenant> {
-    apply(&deps, name, parse_update(&deps, settings).await?).await
-}
-
-async fn set_suspended<const SUSPENDED: bool>(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
-    apply(&deps, name, TenantUpdate { suspended: Some(SUSPENDED), ..TenantUpdate::default() }).await
-}
-
-/// Rejects unknown packs, because a typo would make intake refuse the tenant's webhooks.
-async fn parse_update(
-    deps: &AdminDeps,
-    api::TenantSettings { weight, packs }: api::TenantSettings,
-) -> Result<TenantUpdate, ApiError> {
+    if state == Some(TenantState::Deleting) {
+        return Err(ApiError::Unprocessable("`state` must be `active` or `suspended`".to_owned()));
+    }
+    // A mistyped pack would make intake refuse the tenant's webhooks.
     for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
         if deps.store.generation(pack, GenerationNumber(1)).await?.is_none() {
             return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
         }
     }
-    let packs = packs.map(|packs| packs.map(FromIterator::from_iter));
-    Ok(TenantUpdate { weight, packs, ..TenantUpdate::default() })
-}
-
-async fn apply(deps: &AdminDeps, name: TenantName, update: TenantUpdate) -> Reply<api::Tenant> {
+    let update = TenantUpdate {
+        // Suspending a mistyped name must fail instead of creating a tenant.
+        create: state.is_none(),
+        suspended: state.map(|state| state == TenantState::Suspended),
+        weight,
+        packs: packs.map(|packs| packs.map(FromIterator::from_iter)),
+    };
     let services = deps.synced_services().await?;
     services.resources().update_tenant(&name, &update).await?;
-    describe_one(deps, &services, name).await
+    describe_one(&deps, &services, name).await
 }
 
 async fn remove(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {

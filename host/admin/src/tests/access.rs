@@ -106,7 +106,7 @@ async fn invalid_requests_return_descriptive_errors() {
         ("GET", "/api/v1/events/", ""),
         ("DELETE", "/api/v1/events", ""),
         ("GET", "/api/v1/events/42", ""),
-        ("GET", "/api/v1/work-items/evt_00000000000000000000000000000000", ""),
+        ("GET", "/api/v1/runs/evt_00000000000000000000000000000000", ""),
         ("GET", "/api/v1/events?state=finished", ""),
         ("GET", "/api/v1/events?tenant=A", ""),
         ("GET", "/api/v1/events?limit=0", ""),

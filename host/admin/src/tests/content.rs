@@ -108,7 +108,7 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!(actual["messages"][0]["id"], message.to_string());
 
     let item = actual["runs"][0]["id"].as_str().unwrap();
-    assert_eq!(get_json(&server, &format!("/api/v1/work-items/{item}")).await, actual["runs"][0]);
+    assert_eq!(get_json(&server, &format!("/api/v1/runs/{item}")).await, actual["runs"][0]);
     let page = get_json(&server, &format!("/api/v1/messages?event={event}&destination=crm&state=scheduled")).await;
     assert_eq!(page["items"], actual["messages"]);
     let detail = get_json(&server, &format!("/api/v1/messages/{message}")).await;
@@ -184,7 +184,7 @@ async fn only_dead_head_can_be_skipped() {
     server.deliver("delivery-1", b"{}").await;
     server.deliver("delivery-2", b"{}").await;
     let head = server.fixture.claim(1).await.remove(0);
-    let path = format!("/api/v1/work-items/{}/skip", head.id);
+    let path = format!("/api/v1/runs/{}/skip", head.id);
     let rejection = server.post(&path, "").await;
     expect![[r#"409 {"error":{"code":"not_skippable","message":"the run is processing: only a dead run that blocks its lane can be skipped","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
@@ -196,7 +196,7 @@ async fn only_dead_head_can_be_skipped() {
     assert_eq!(response.status, 200, "{}", format_response(&response));
     assert_eq!(response.json().unwrap()["failure"], json!({"class": "rejected", "message": "not today"}));
     assert_eq!(get_json(&server, "/api/v1/stats").await["runs"]["ready"], 1);
-    let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/skip", "").await;
+    let unknown = server.post("/api/v1/runs/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);
 }
 
@@ -206,21 +206,20 @@ async fn replay_is_idempotent() {
     let server = TestServer::start(None).await;
     let event = server.deliver("delivery-1", b"{}").await;
     let item = server.fixture.claim(1).await.remove(0);
-    let path = format!("/api/v1/work-items/{}/replay", item.id);
-    let rejection = server.post(&path, "").await;
-    expect![[r#"409 {"error":{"code":"not_finished","message":"the run is processing: only a run that is done or dead can be replayed","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
+    let replay =
+        async |id: &str| server.post("/api/v1/runs/replay", &json!({"ids": [id]}).to_string()).await.json().unwrap();
+    let id = item.id.to_string();
+    expect![[r#"{"code":"not_finished","message":"the run is processing: only a run that is done or dead can be replayed","state":"processing"}"#]].assert_eq(&replay(&id).await["skipped"][0]["error"].to_string());
     let failure = Failure::new(FailureClass::Rejected, "not today");
     server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true, changes: None }).await;
 
-    let first = server.post(&path, "").await.json().unwrap();
-    assert_eq!((&first["already_replayed"], &first["run"]["replay_of"]), (&json!(false), &json!(item.id.to_string())));
-    let second = server.post(&path, "").await.json().unwrap();
-    assert_eq!((&second["already_replayed"], &second["run"]), (&json!(true), &first["run"]));
+    let (first, second) = (replay(&id).await, replay(&id).await);
     let detail = get_json(&server, &format!("/api/v1/events/{event}")).await;
-    assert_eq!(detail["runs"][0]["replayed_at"], "2030-01-01T00:00:00.000Z");
-    assert_eq!(detail["runs"][1], first["run"]);
-    let unknown = server.post("/api/v1/work-items/run_00000000000000000000000000000000/replay", "").await;
-    assert_eq!(unknown.status, 404);
+    let (parent, child) = (&detail["runs"][0], &detail["runs"][1]);
+    assert_eq!((&parent["replayed_at"], &child["replay_of"]), (&json!("2030-01-01T00:00:00.000Z"), &json!(id)));
+    assert_eq!(first["replays"], json!([{"replay_of": id, "run_id": child["id"], "already_replayed": false}]));
+    assert_eq!(second["replays"], json!([{"replay_of": id, "run_id": child["id"], "already_replayed": true}]));
+    assert_eq!(replay("run_00000000000000000000000000000000").await["skipped"][0]["error"]["code"], "not_found");
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ impl TestServer {
     }
 
     async fn diagnosis(&self, id: MessageId) -> Value {
-        self.json(&format!("/api/v1/messages/{id}/why")).await
+        self.json(&format!("/api/v1/messages/{id}?why=true")).await["diagnosis"].take()
     }
 }
 
@@ -119,11 +119,11 @@ async fn redrive_single_message_and_batch_in_lane_order() {
         server.record_attempt(id, AfterAttempt::Dead).await;
         ids.push(id);
     }
-    let single = server.post(&format!("/api/v1/messages/{}/redrive", ids[0]), "").await;
-    let single: Value = single.json().unwrap();
+    server.post("/api/v1/messages/redrive", &json!({"ids": [ids[0]]}).to_string()).await;
+    let single = server.json(&format!("/api/v1/messages/{}", ids[0])).await;
     assert_eq!((&single["state"], &single["generation"]), (&json!("scheduled"), &json!(2)));
-    let repeat = server.post(&format!("/api/v1/messages/{}/redrive", ids[0]), "").await;
-    assert_eq!(repeat.status, 409, "{}", format_response(&repeat));
+    let audit = server.json("/api/v1/audit?operation=redrive_messages").await;
+    assert_eq!(audit["items"][0]["tenant"], single["tenant"], "a batch is audited under the tenant of its rows");
     let batch = json!({"ids": ids.iter().map(ToString::to_string).collect::<Vec<_>>()}).to_string();
     let result: Value = server.post("/api/v1/messages/redrive", &batch).await.json().unwrap();
     assert_eq!((&result["applied"], &result["skipped"][0]["error"]["code"]), (&json!(9), &json!("not_dead")));

@@ -14,7 +14,7 @@ async fn retention_reports_backlog_and_deletions() {
         let item = server.fixture.claim(1).await.pop().unwrap();
         server.fixture.finish(&item, done(vec![])).await;
     }
-    let status = async || server.get("/api/v1/retention").await.json().unwrap();
+    let status = async || server.get("/api/v1/stats?retention=true").await.json().unwrap()["retention"].take();
     let before = status().await;
     assert_eq!(before["days"], serde_json::json!({"events": 30, "messages": 20, "failed": null}));
     let expected = serde_json::json!({"overdue": 0, "oldest": "2030-01-01T00:00:00.000Z"});
@@ -37,7 +37,7 @@ async fn not_found_errors_mention_retention_period() {
     let server = TestServer::start(None).await;
     for (path, resource, days) in [
         ("events/evt_", "event evt_", "30 days (retention.events_days)"),
-        ("work-items/run_", "run run_", "30 days (retention.events_days)"),
+        ("runs/run_", "run run_", "30 days (retention.events_days)"),
         ("messages/msg_", "message msg_", "20 days (retention.messages_days)"),
     ] {
         let id = "01".repeat(16);

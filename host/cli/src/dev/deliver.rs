@@ -122,7 +122,7 @@ impl FixtureSender {
                 text.extend(item.steps.iter().map(format_step));
                 if item.state == WorkState::Dead {
                     // Unblock the source for the next try. This is refused if the item blocks nothing.
-                    let _ = self.client.post(&format!("/api/v1/work-items/{}/skip", item.id)).await;
+                    let _ = self.client.post(&format!("/api/v1/runs/{}/skip", item.id)).await;
                 }
                 for message in &detail.messages {
                     if item.steps.iter().any(|step| step.message_id == message.id) {

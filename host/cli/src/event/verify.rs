@@ -40,14 +40,8 @@ pub(crate) struct Arguments {
 
 pub(super) async fn verify(args: Arguments) -> Result<(), CliError> {
     let Arguments { id, last, pack, host } = args;
-    let client = Client::new(&host)?;
-    let response = match id {
-        Some(id) => client.post(&format!("/api/v1/events/{id}/verify")).await?,
-        None => {
-            let request = api::VerifyRequest { last: last.unwrap_or(PREVIEW_EVENTS_MAX), pack };
-            client.post_json("/api/v1/events/verify", &request).await?
-        }
-    };
+    let request = api::VerifyRequest { event: id, last, pack };
+    let response = Client::for_packs(&host)?.post_json("/api/v1/events/verify", &request).await?;
     let verification: api::Verification = response.json()?;
     if host.json {
         print(&response.text())?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use forebay_api as api;
+use forebay_api::{self as api, ActivationTarget};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 
@@ -82,18 +82,18 @@ pub(crate) struct ActivateArguments {
 }
 
 #[derive(Debug, Clone)]
-enum Target {
-    Generation(GenerationName),
-    Previous(PackName),
-    None(PackName),
+struct Target {
+    pack: PackName,
+    generation: ActivationTarget,
 }
 
 fn parse_target(text: &str) -> Result<Target, String> {
-    match text.split_once('@') {
-        Some((pack, "previous")) => pack.parse().map(Target::Previous).map_err(|error| error.to_string()),
-        Some((pack, "none")) => pack.parse().map(Target::None).map_err(|error| error.to_string()),
-        _ => text.parse().map(Target::Generation),
+    if let Some((pack, Ok(keyword))) = text.split_once('@').map(|(pack, keyword)| (pack, keyword.parse())) {
+        let pack = pack.parse::<PackName>().map_err(|error| error.to_string())?;
+        return Ok(Target { pack, generation: ActivationTarget::Keyword(keyword) });
     }
+    let GenerationName { pack, number } = text.parse()?;
+    Ok(Target { pack, generation: ActivationTarget::Number(GenerationNumber(number)) })
 }
 
 #[derive(Debug, Args)]
@@ -151,21 +151,9 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn activate(ActivateArguments { target, host }: ActivateArguments) -> Result<(), CliError> {
-    let client = Client::for_packs(&host)?;
-    let response = match target {
-        Target::Generation(GenerationName { pack, number }) => {
-            client
-                .post_json(
-                    &format!("/api/v1/packs/{pack}/activate"),
-                    &api::Activate { generation: GenerationNumber(number) },
-                )
-                .await?
-        }
-        Target::Previous(pack) => {
-            client.post_json(&format!("/api/v1/packs/{pack}/rollback"), &api::Rollback { to: None }).await?
-        }
-        Target::None(pack) => client.post(&format!("/api/v1/packs/{pack}/deactivate")).await?,
-    };
+    let (path, request) =
+        (format!("/api/v1/packs/{}/activate", target.pack), api::Activate { generation: target.generation });
+    let response = Client::for_packs(&host)?.post_json(&path, &request).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
 }

@@ -151,8 +151,7 @@ async fn rollback_activates_earlier_generation() {
     }
     let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
-    let rollback =
-        async || host.supervisor.rollouts().rollback(&hostile()).await;
+    let rollback = async || host.supervisor.rollouts().rollback(&hostile()).await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(2), Some(3)));
     host.deliver_until_done(2, "after the rollback").await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));

@@ -23,17 +23,17 @@ const ROLES: [(&str, &str); 4] = [
 const POLICY: &[(&str, bool, &str)] = &[
     ("public", true, "health readiness"),
     ("any", true, "whoami openapi"),
-    ("read", false, "metrics stats retention list_service_gaps list_shards list_packs peek_queue list_bindings"),
-    ("read", false, "history show_cutover list_legacy_events list_tenants"),
-    ("read", true, "list_rejections list_events show_event export_fixture show_work_item show_journal list_states"),
-    ("read", true, "show_state list_messages show_message why_message list_lanes list_credentials show_credential"),
+    ("read", false, "metrics stats list_shards list_packs peek_queue list_bindings"),
+    ("read", false, "show_cutover list_legacy_events list_tenants"),
+    ("read", true, "list_rejections list_events show_event export_fixture show_run list_states"),
+    ("read", true, "show_state list_messages show_message list_lanes list_credentials show_credential"),
     ("read", true, "show_settings list_routes"),
     ("read", true, "list_destinations show_destination show_tenant list_secrets"),
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message"),
-    ("operate", false, "verify_events verify_event run_event checkpoint_shard preview_pack"),
+    ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event"),
-    ("operate", true, "skip_work_item replay_work_item replay_work_items delete_state set_gate"),
-    ("operate", true, "redrive_message redrive_messages resolve_message"),
+    ("operate", true, "skip_run replay_runs delete_state set_gate"),
+    ("operate", true, "redrive_messages resolve_message"),
     ("admin", true, "set_credential remove_credential begin_authorization finish_authorization patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
     ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
@@ -55,7 +55,7 @@ impl Attack {
         let id = spec["operationId"].as_str().unwrap().to_owned();
         let row = match template.split('/').nth(3) {
             Some("events") => &message["event_id"],
-            Some("work-items") => &message["run_id"],
+            Some("runs") => &message["run_id"],
             _ => &message["id"],
         };
         let (mut line, mut tenant) = (format!("{} {template}?", method.to_uppercase()), String::new());
@@ -73,6 +73,8 @@ impl Attack {
                 line = line.replace(&format!("{{{name}}}"), value);
             } else if name == "tenant" {
                 tenant = format!("&tenant={VICTIM}");
+            } else if matches!(name, "journal" | "why") {
+                line += &format!("&{name}=true");
             } else if parameter["required"] == true {
                 line += &format!("&{name}={value}");
             }
@@ -134,7 +136,7 @@ async fn snapshot(root: &Client) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;
-    root.expect(200, "PUT tenants/intruder", json!({})).await;
+    root.expect(200, "PATCH tenants/intruder", json!({})).await;
     let mut callers = Vec::new();
     for (role, meets) in ROLES {
         for tenant in [None, Some(VICTIM), Some("intruder")] {

@@ -10,14 +10,14 @@ const BATCH_IDS_MAX = 256;
 const TARGETS_MAX = 200_000;
 
 export const REPLAY = {
-  operation: "replay_work_items",
+  operation: "replay_runs",
   name: "Replay",
   verb: "replayed",
   kind: "primary",
   subject: "event",
   noun: "run",
   states: ["dead", "done"],
-  submit: (ids) => post("/api/v1/work-items/replay", {}, { ids }),
+  submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
 };
 

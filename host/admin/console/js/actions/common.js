@@ -21,5 +21,10 @@ export function actionButton(text, kind, { operation, ...options }) {
 /** Renders "<subject> is <state>." with the state as a badge. */
 export const stateMessage = (subject, state) => h("p", null, subject, " is ", badge(state), ".");
 
+/** Throws the error of a batch that consisted of one ID, if that was skipped. @param {Schema<"BatchResult">} result */
+export function checkApplied({ skipped }) {
+  if (skipped.length > 0) throw new Error(skipped[0].error.message);
+}
+
 /** Quotes a command-line argument for a POSIX shell, if necessary. */
 export const shellQuote = (text) => (/^[\w.:/=,-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);

@@ -4,7 +4,7 @@ import { post } from "../api.js";
 import { badge } from "../components.js";
 import { h } from "../dom.js";
 import { absolute, relative } from "../format.js";
-import { actionButton, stateMessage } from "./common.js";
+import { actionButton, checkApplied, stateMessage } from "./common.js";
 
 /** Returns the button that cancels a pending message. @param {Schema<"MessageDetail">} message */
 export function cancelMessage(message) {
@@ -60,15 +60,17 @@ function parseDuration(text) {
 /** Returns the button that redrives a dead message. @param {Schema<"MessageDetail">} message */
 export function redriveMessage(message) {
   return actionButton("Redrive…", "primary", {
-    operation: "redrive_message",
+    operation: "redrive_messages",
     title: `Redrive message ${message.id}`,
     paragraphs: [
       `Resends the message to ${message.destination} with its original idempotency key, so that the receiver can detect a duplicate.`,
     ],
     command: `forebay message redrive ${message.id}`,
     label: "Redrive",
-    run: async () =>
-      stateMessage("The message", (await post("/api/v1/messages/{id}/redrive", { id: message.id })).state),
+    run: async () => {
+      checkApplied(await post("/api/v1/messages/redrive", {}, { ids: [message.id] }));
+      return stateMessage("The message", "scheduled");
+    },
   });
 }
 

@@ -4,11 +4,12 @@ import { post } from "../api.js";
 import { plural } from "../format.js";
 import { actionButton } from "./common.js";
 
-/** @param {Schema<"Activation">} activation */
-const describeActivation = ({ pack, active, previous }) => {
+/** Sets a pack's active generation, and describes the result. @param {Schema<"Activate">["generation"]} generation */
+async function activate(pack, generation) {
+  const { active, previous } = await post("/api/v1/packs/{pack}/activate", { pack }, { generation });
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;
   return active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
-};
+}
 
 /** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
 export function activateGeneration(generation) {
@@ -20,36 +21,33 @@ export function activateGeneration(generation) {
       "The generation is loaded first, and nothing changes if that fails. New events will use it. Existing events finish on the generation that admitted them.",
     ],
     command: `forebay pack activate ${name}`,
-    run: async () =>
-      describeActivation(
-        await post("/api/v1/packs/{pack}/activate", { pack: generation.pack }, { generation: generation.generation }),
-      ),
+    run: () => activate(generation.pack, generation.generation),
   });
 }
 
 /** Returns the button that rolls back to the newest earlier generation that has been active. */
 export function rollbackPack(pack) {
   return actionButton("Roll back…", "danger", {
-    operation: "rollback_pack",
+    operation: "activate_pack",
     title: `Roll back pack ${pack}`,
     paragraphs: [
       "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
     ],
     command: `forebay pack activate ${pack}@previous`,
-    run: async () => describeActivation(await post("/api/v1/packs/{pack}/rollback", { pack }, {})),
+    run: () => activate(pack, "previous"),
   });
 }
 
 /** Returns the button that deactivates a pack. */
 export function deactivatePack(pack) {
   return actionButton("Deactivate…", "danger", {
-    operation: "deactivate_pack",
+    operation: "activate_pack",
     title: `Deactivate pack ${pack}`,
     paragraphs: [
       "Closes the pack's routes. Webhooks will receive 404, which most providers do not retry. Existing events are still processed. Activate a generation to reopen the routes.",
     ],
     command: `forebay pack activate ${pack}@none`,
-    run: async () => describeActivation(await post("/api/v1/packs/{pack}/deactivate", { pack })),
+    run: () => activate(pack, "none"),
   });
 }
 

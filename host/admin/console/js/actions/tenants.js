@@ -1,6 +1,6 @@
 // Actions on tenants, their secrets and their pack settings.
 
-import { get, post, send } from "../api.js";
+import { get, send } from "../api.js";
 import { button } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
@@ -30,17 +30,17 @@ const settingFields = ({ weight, packs }) => [
 export function createTenant() {
   const settings = settingFields({ weight: 1 });
   return actionButton("New tenant…", "create", {
-    operation: "put_tenant",
+    operation: "set_tenant",
     title: "New tenant",
     label: "Create",
     fields: [NAME_FIELD, ...settings],
     run: async ({ name, ...values }) => {
-      // PUT would reset an existing tenant's settings.
+      // The same request would change an existing tenant.
       const { items } = await get("/api/v1/tenants", { prefix: name, limit: 1 });
       if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
       return stateMessage(
         `Tenant ${name}`,
-        (await send("PUT", "/api/v1/tenants/{tenant}", { tenant: name }, changes(settings, values))).state,
+        (await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, changes(settings, values))).state,
       );
     },
   });
@@ -50,7 +50,7 @@ export function createTenant() {
 export function editTenant(tenant) {
   const fields = settingFields(tenant);
   return actionButton("Edit…", "primary", {
-    operation: "patch_tenant",
+    operation: "set_tenant",
     title: `Edit ${tenant.name}`,
     label: "Save",
     fields,
@@ -64,21 +64,20 @@ export function editTenant(tenant) {
 /** Returns the button that suspends an active tenant or resumes a suspended one. @param {Schema<"Tenant">} tenant */
 export function toggleSuspension({ name, state }) {
   if (state === "deleting") return null;
-  const { text, operation, effect } =
-    state === "active"
-      ? {
-          text: "Suspend",
-          operation: "suspend_tenant",
-          effect: "Webhooks are still accepted. Messages, steps, timers and schedules are held.",
-        }
-      : { text: "Resume", operation: "resume_tenant", effect: "Everything that was held is sent." };
-  const path = state === "active" ? "/api/v1/tenants/{tenant}/suspend" : "/api/v1/tenants/{tenant}/resume";
+  const next = state === "active" ? "suspended" : "active";
+  const [text, effect] =
+    next === "suspended"
+      ? ["Suspend", "Webhooks are still accepted. Messages, steps, timers and schedules are held."]
+      : ["Resume", "Everything that was held is sent."];
   return actionButton(`${text}…`, "primary", {
-    operation,
+    operation: "set_tenant",
     title: `${text} ${name}`,
     paragraphs: [effect],
-    command: `forebay tenant set ${name} --state ${state === "active" ? "suspended" : "active"}`,
-    run: async () => stateMessage(`Tenant ${name}`, (await post(path, { tenant: name })).state),
+    command: `forebay tenant set ${name} --state ${next}`,
+    run: async () => {
+      const tenant = await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, { state: next });
+      return stateMessage(`Tenant ${name}`, tenant.state);
+    },
   });
 }
 

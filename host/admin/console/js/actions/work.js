@@ -1,21 +1,21 @@
 // Event and run actions.
 
-import { post, send } from "../api.js";
+import { get, post, send } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
-import { actionButton, shellQuote, stateMessage } from "./common.js";
+import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
 
 /** Returns the button that claims an event's run ahead of all others. @param {Schema<"EventDetail">} event */
 export function runEvent(event) {
   return actionButton("Run next…", "primary", {
-    operation: "run_event",
+    operation: "prioritize_event",
     title: `Run event ${event.id} next`,
     paragraphs: [
       "Claims the event's run ahead of the rest of the pack's queue. Lane ordering, delays and leases still apply. If one blocks the claim, the error identifies it.",
     ],
     command: `forebay event prioritize ${event.id}`,
     run: async () => {
-      const item = await post("/api/v1/events/{id}/run", { id: event.id });
+      const item = await post("/api/v1/events/{id}/prioritize", { id: event.id });
       return stateMessage(`Run ${item.id}`, item.state);
     },
   });
@@ -27,13 +27,13 @@ export function runEvent(event) {
  */
 export function verifyEvent(event) {
   return actionButton("Verify…", "primary", {
-    operation: "verify_event",
+    operation: "verify_events",
     title: `Verify event ${event.id}`,
     paragraphs: [
       "Repeats the completed runs with their original generation and recorded reads, then compares the outputs. Nothing is sent or changed.",
     ],
     command: `forebay event verify ${event.id}`,
-    run: async () => verificationResult(await post("/api/v1/events/{id}/verify", { id: event.id })),
+    run: async () => verificationResult(await post("/api/v1/events/verify", {}, { event: event.id })),
   });
 }
 
@@ -57,21 +57,21 @@ function verificationResult({ same, differing, unknown, runs }) {
 /** Returns the button that skips a dead run to unblock its lane. @param {Schema<"Run">} item */
 export function skipRun(item) {
   return actionButton("Skip…", "danger", {
-    operation: "skip_work_item",
+    operation: "skip_run",
     title: `Skip run ${item.id}`,
     paragraphs: [
       "Applies only if the route blocks its lane behind dead work. By default, the lane has already moved on.",
       "The run stays dead and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
     ],
     command: `forebay run skip ${item.id}`,
-    run: async () => stateMessage("The run", (await post("/api/v1/work-items/{id}/skip", { id: item.id })).state),
+    run: async () => stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id })).state),
   });
 }
 
 /** Returns the button that replays a finished run. @param {Schema<"Run">} item */
 export function replayRun(item) {
   return actionButton("Replay…", "primary", {
-    operation: "replay_work_item",
+    operation: "replay_runs",
     title: `Replay run ${item.id}`,
     paragraphs: [
       `Creates a new run at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
@@ -95,11 +95,10 @@ export function replayRun(item) {
     command: ({ generation, from_start }) =>
       `forebay event replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
     run: async ({ generation, from_start }) => {
-      const { already_replayed: alreadyReplayed, run: child } = await post("/api/v1/work-items/{id}/replay", {
-        id: item.id,
-        generation,
-        from_start,
-      });
+      const result = await post("/api/v1/runs/replay", { generation, from_start }, { ids: [item.id] });
+      checkApplied(result);
+      const [{ run_id: id, already_replayed: alreadyReplayed }] = result.replays;
+      const child = await get("/api/v1/runs/{id}", { id });
       return h(
         "p",
         null,

@@ -8,10 +8,7 @@ import { stateTone } from "../states.js";
 
 /** @param {View} view */
 export async function message({ id, get }) {
-  const [detail, diagnosis] = await Promise.all([
-    get("/api/v1/messages/{id}", { id }),
-    get("/api/v1/messages/{id}/why", { id }),
-  ]);
+  const { diagnosis, ...detail } = await get("/api/v1/messages/{id}", { id, why: true });
   const isPending = ["scheduled", "retry_wait"].includes(detail.state);
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
   return [

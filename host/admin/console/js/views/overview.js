@@ -47,11 +47,10 @@ export async function overview({ get, query, ready }) {
 
 /** @param {Get} get */
 async function hostPart(get, range) {
-  const [stats, shards, packs, history] = await Promise.all([
-    get("/api/v1/stats"),
+  const [{ history, ...stats }, shards, packs] = await Promise.all([
+    get("/api/v1/stats", { history: range }),
     get("/api/v1/shards"),
     fetchPacks(get),
-    get("/api/v1/stats/history", { range }),
   ]);
   const tab = ([name, { label }]) =>
     h("a", { href: `#/?range=${name}`, "aria-current": name === range && "page" }, label);

@@ -29,7 +29,7 @@ const STATE_DESCRIPTIONS = {
 
 /** @param {View} view */
 export async function run({ id, get }) {
-  const item = await get("/api/v1/work-items/{id}", { id });
+  const item = await get("/api/v1/runs/{id}", { id });
   const isFinished = ["done", "dead"].includes(item.state);
   return [
     heading("Run", {

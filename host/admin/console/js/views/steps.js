@@ -67,7 +67,7 @@ function result({ status, error, waiting }) {
  * @param {Schema<"Step">} step
  */
 async function exchange(item, { number }) {
-  const step = (await get("/api/v1/work-items/{id}/journal", { id: item.id })).steps[number];
+  const step = (await get("/api/v1/runs/{id}", { id: item.id, journal: true })).journal.steps[number];
   /** @param {string} title @param {Schema<"JournalStep"> | Schema<"StepResponse">} content */
   const part = (title, content, type) => [
     h("h3", null, title),

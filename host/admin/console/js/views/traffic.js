@@ -15,7 +15,7 @@ export const RANGES = {
 /** Interval at which hosts report their traffic. */
 const REPORT_MS = 10_000;
 
-/** Renders the response of `/api/v1/stats/history` for `range`. @param {Schema<"History">} history */
+/** Renders the traffic during `range`. @param {Schema<"History">} history */
 export function traffic({ items, total, step_seconds }, range) {
   const step = step_seconds * 1_000;
   const columns = items.map(({ started_at }) => column(new Date(started_at), step, range));
