@@ -92,6 +92,9 @@ impl<'a> Audit<'a> {
     async fn batch_owner(&self, ids: &[Value]) -> Result<Option<TenantName>, StoreError> {
         let row = |id: &str| id.parse().map(RowId::Message).or_else(|_| id.parse().map(RowId::WorkItem)).ok();
         let rows: Vec<_> = ids.iter().filter_map(Value::as_str).filter_map(row).take(BATCH_IDS_MAX).collect();
+        if rows.is_empty() {
+            return Ok(None);
+        }
         let mut owners: BTreeSet<_> = self.store.owners(&rows).await?.into_iter().flatten().collect();
         Ok(owners.pop_first().filter(|_| owners.is_empty()))
     }

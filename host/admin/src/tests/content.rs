@@ -1,4 +1,4 @@
-//! Tests for the response bodies of the event, message, work item and status endpoints.
+//! Tests for the response bodies of the event, message, run and status endpoints.
 
 use std::time::Duration;
 
