@@ -8,9 +8,8 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use serde_json::Value;
 
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{from_row, query};
-use crate::query::scan::{Conditions, Index, KeyKind, Scan};
+use crate::query::scan::{Index, KeyKind, Scan};
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
 /// Filter for [`Store::list_audit`].
@@ -37,13 +36,8 @@ const SAVE: &str = "
 
 const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 
-static BY_TIME: Index = Index {
-    listed: "audit_entry",
-    sqlite: "audit_entry",
-    mysql: "audit_entry FORCE INDEX (PRIMARY)",
-    key: "audit_entry.id",
-    kind: KeyKind::Id,
-};
+static BY_TIME: Index =
+    Index { listed: "audit_entry", table: "audit_entry {index:PRIMARY}", key: "audit_entry.id", kind: KeyKind::Id };
 
 impl Store {
     /// Inserts an entry, or updates its path, details and status.
@@ -74,10 +68,12 @@ impl Store {
         let limit = page.limit.clamp(1, PAGE_ROWS_MAX);
         let upper = filter.until.map_or(AuditId::from_bytes([u8::MAX; 16]), first_id_at);
         let mut scan = Scan::between(&BY_TIME, first_id_at(filter.since.unwrap_or_default()), upper);
-        let conditions = Conditions::default()
-            .and("tenant = ?", filter.tenant.as_ref())
-            .and("actor = ?", filter.actor.as_deref())
-            .and("operation = ?", filter.operation.as_deref());
+        let conditions = [
+            filter.tenant.as_ref().map(|tenant| query!("AND tenant = :tenant", tenant)),
+            filter.actor.as_deref().map(|actor| query!("AND actor = :actor", actor)),
+            filter.operation.as_deref().map(|operation| query!("AND operation = :operation", operation)),
+        ];
+        let conditions = Vec::from_iter(conditions.into_iter().flatten());
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let next_window = scan.narrow(&mut connection, page.after, &conditions).await?;
@@ -97,15 +93,6 @@ impl Store {
 
 fn first_id_at(time: Timestamp) -> AuditId {
     AuditId::new(time, [0; 10])
-}
-
-impl FromColumns for AuditEntry {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (id, at, actor, address) = columns.next()?;
-        let (operation, path, tenant, details): (_, _, _, String) = columns.next()?;
-        let details = serde_json::from_str(&details).unwrap_or_default();
-        Ok(Self { id, at, actor, address, operation, path, tenant, details, status: columns.next()? })
-    }
 }
 
 from_row!(|row| AuditEntry {

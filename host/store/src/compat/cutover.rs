@@ -10,36 +10,41 @@ use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
-use crate::engine::codes::sql;
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::dialect::{Conflict, Engine};
-use crate::engine::row::Sum;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Engine, Query, Sum, columns, database_now, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Default duration of a legacy worker's lease.
 const LEGACY_LEASE_DEFAULT: Duration = Duration::from_secs(300);
 
-const SETTINGS: &str = "SELECT mode, lease_ms FROM cutover WHERE pack = ?";
-const LOCK_MODE: &str = "SELECT mode FROM cutover WHERE pack = ? {for_update}";
-const SET_MODE: &str = "UPDATE cutover SET mode = ?, lease_ms = ? WHERE pack = ? AND mode = ?";
-static CREATE: Statement = Statement::insert("cutover (pack, mode, lease_ms)", Conflict::Ignore("pack"));
+const SETTINGS: &str = "SELECT mode, lease_ms FROM cutover WHERE pack = :pack";
 
-const EVENTS: &str = "SELECT execution_owner, status, mirror, count(*) FROM legacy_event WHERE pack = ? \
+const LOCK_MODE: &str = "SELECT mode FROM cutover WHERE pack = :pack FOR UPDATE";
+
+const CREATE: &str =
+    "INSERT INTO cutover (pack, mode, lease_ms) VALUES (:pack, :mode, :lease_ms) ON CONFLICT (pack) DO NOTHING";
+
+const SET_MODE: &str = "UPDATE cutover SET mode = :target, lease_ms = :lease_ms WHERE pack = :pack AND mode = :mode";
+
+const EVENTS: &str = "
+    SELECT execution_owner, status, mirror, count(*) AS total FROM legacy_event WHERE pack = :pack
     GROUP BY execution_owner, status, mirror";
 
-/// Like [`EVENTS`], but without the history, which cannot block a step.
-const OPEN_EVENTS: &str = "SELECT execution_owner, status, mirror, count(*) FROM legacy_event \
-    WHERE pack = ? AND status IN ('pending', 'processing', 'failed') GROUP BY execution_owner, status, mirror \
-    UNION ALL SELECT execution_owner, status, mirror, count(*) FROM legacy_event WHERE mirror IN ('none', 'open') \
-    AND pack = ? AND status NOT IN ('pending', 'processing', 'failed') GROUP BY execution_owner, status, mirror";
+/// Like [`EVENTS`], but omits finished Events whose mirror is closed, since they cannot block a step.
+const OPEN_EVENTS: &str = "
+    SELECT execution_owner, status, mirror, count(*) AS total FROM legacy_event
+    WHERE pack = :pack AND status IN ('pending', 'processing', 'failed')
+    GROUP BY execution_owner, status, mirror
+    UNION ALL
+    SELECT execution_owner, status, mirror, count(*) FROM legacy_event
+    WHERE mirror IN ('none', 'open') AND pack = :pack AND status NOT IN ('pending', 'processing', 'failed')
+    GROUP BY execution_owner, status, mirror";
 
-const OTHER_WORK: &str = sql!(
-    "SELECT (SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND state NOT IN ({done}, {dead})), \
-     (SELECT count(*) FROM scheduler_lease WHERE pack = ? AND lease_until >= ?)"
-);
+const OTHER_WORK: &str = "
+    SELECT
+        (SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state NOT IN ({done}, {dead}))
+            AS unfinished,
+        (SELECT count(*) FROM scheduler_lease WHERE pack = :pack AND lease_until >= :now) AS leases";
 
 /// A pack's mode, and who owns the retained Events that were offered to legacy workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -92,14 +97,15 @@ impl CutoverStatus {
     async fn read(
         connection: &mut Connection<'_>,
         pack: &PackName,
-        (events, values): (&'static str, Values),
+        events: Query,
         now: Timestamp,
     ) -> Result<Self, sqlx::Error> {
         let (mode, lease) = settings(connection, pack).await?;
         let (Sum(unfinished_work_items), scheduler_leases) =
-            connection.read_one(OTHER_WORK, values![pack, pack, now]).await?;
+            connection.query(query!(OTHER_WORK, pack, now)).await?.one(columns!(unfinished, leases))?;
         let mut total = Self { mode, lease, unfinished_work_items, scheduler_leases, ..Self::default() };
-        let groups: Vec<(ExecutionOwner, LegacyStatus, String, u64)> = connection.read_all(events, values).await?;
+        let groups: Vec<(ExecutionOwner, LegacyStatus, String, u64)> =
+            connection.query(events).await?.all(columns!(execution_owner, status, mirror, total))?;
         for (owner, status, mirror, count) in groups {
             match (owner, status.work_state()) {
                 (ExecutionOwner::WorkItem, _) => total.transferred += count,
@@ -120,7 +126,8 @@ impl CutoverStatus {
 
 /// Returns the pack's mode and legacy lease duration.
 async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(ExecutionMode, Duration), sqlx::Error> {
-    let row: Option<(ExecutionMode, u64)> = connection.read_optional(SETTINGS, values![pack]).await?;
+    let row: Option<(ExecutionMode, u64)> =
+        connection.query(query!(SETTINGS, pack)).await?.optional(columns!(mode, lease_ms))?;
     Ok(row.map_or((ExecutionMode::Native, LEGACY_LEASE_DEFAULT), |(mode, ms)| (mode, Duration::from_millis(ms))))
 }
 
@@ -130,13 +137,13 @@ impl Store {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
-        Ok(CutoverStatus::read(&mut connection, pack, (EVENTS, values![pack]), now).await?)
+        Ok(CutoverStatus::read(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
 
     /// Returns the packs in `legacy` mode, whose executor pools must not run.
     pub async fn legacy_packs(&self) -> Result<Vec<PackName>, StoreError> {
-        let sql = "SELECT pack FROM cutover WHERE mode = 'legacy'";
-        Ok(self.reader().await?.connection().read_all(sql, values![]).await?)
+        let packs = query!("SELECT pack FROM cutover WHERE mode = 'legacy'");
+        Ok(self.reader().await?.connection().query_all(packs).await?)
     }
 
     /// Takes a step of a cutover and returns the resulting mode. `lease` changes the duration of legacy leases.
@@ -189,7 +196,8 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
     }
     match step {
         CutoverStep::Start | CutoverStep::Finish => {
-            let (events, now) = ((OPEN_EVENTS, values![&pack, &pack]), tx.time(env.now()));
+            let events = query!(OPEN_EVENTS, pack = &pack);
+            let now = tx.time(env.now());
             let blockers = CutoverStatus::read(&mut tx.connection, &pack, events, now).await?.blockers();
             if !blockers.is_empty() {
                 return Ok(Progress::Refused(blockers.join("; ")));
@@ -212,9 +220,9 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
     }
     let lease_ms = u64::try_from(lease.unwrap_or(current_lease).as_millis()).unwrap_or(u64::MAX);
     lock_mode(&mut tx.connection, &pack).await?;
-    CREATE.write(&mut tx.connection, vec![values![&pack, mode.to_string(), lease_ms]], Values::append).await?;
-    let values = values![step.target().to_string(), lease_ms, &pack, mode.to_string()];
-    tx.connection.write_expecting(SET_MODE, values, 1).await?;
+    let mode = mode.to_string();
+    tx.connection.buffer(query!(CREATE, pack = &pack, mode = mode.as_str(), lease_ms));
+    tx.connection.buffer_exact(query!(SET_MODE, pack = &pack, mode, target = step.target().to_string(), lease_ms));
     Ok(Progress::Complete)
 }
 
@@ -222,9 +230,9 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
 async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(), sqlx::Error> {
     if connection.engine() == Engine::Postgres {
         // Overlapping share locks can starve a row lock there, whereas table locks are granted in order.
-        connection.write("LOCK TABLE cutover IN EXCLUSIVE MODE", values![]).await?;
+        connection.buffer(query!("LOCK TABLE cutover IN EXCLUSIVE MODE"));
     }
-    connection.fetch_all(LOCK_MODE, values![pack]).await.map(drop)
+    connection.query(query!(LOCK_MODE, pack)).await.map(drop)
 }
 
 impl From<CutoverStatus> for api::Cutover {

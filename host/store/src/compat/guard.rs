@@ -1,30 +1,59 @@
 //! The predicates that keep a guarded legacy worker off Events that it must not run (OWN-6, OWN-7).
 //!
-//! They apply to a row of `legacy_event` aliased as `event`, and are always evaluated by the database.
+//! They apply to a row of `legacy_event` aliased as `event`, and are always evaluated by the database. They are appended
+//! to a statement's condition, because they depend on which tables exist.
 
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
+use forebay_core::model::time::Timestamp;
+
 use crate::engine::errors::is_missing_object;
-use crate::engine::values::values;
+use crate::engine::{Connection, Query, query};
 
-/// The Event is waiting and due, or its lease has expired. Takes the current time twice.
-pub(super) const DUE: &str = "(event.status IN ('pending', 'failed') AND event.retry_at <= ? \
-    OR event.status = 'processing' AND event.claimed_at + (SELECT lease_ms FROM cutover WHERE pack = event.pack) < ?)";
+/// The Event is waiting and due, or its lease has expired.
+const IS_DUE: &str = "
+    (event.status IN ('pending', 'failed') AND event.retry_at <= :now
+        OR event.status = 'processing'
+            AND event.claimed_at + (SELECT lease_ms FROM cutover WHERE pack = event.pack) < :now)";
 
-/// Legacy workers have not finished the Event.
-pub(super) const UNFINISHED: &str = "event.status IN ('pending', 'processing', 'failed')";
+const IS_LEGACY_OWNED: &str = "AND event.execution_owner = 'event'";
 
-const NO_WORK_ITEM: &str = sql!("NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.ordinal = {original_item})");
+/// Neither the Event nor its source projection has a WorkItem. Once projections record their generations, the mere
+/// existence of the projection's lane shows that it had one. Before that, only the lane's head does.
+const HAS_NO_WORK_ITEM: &str = "
+    AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.ordinal = {original_item})
+    AND NOT EXISTS (
+        SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.kind = {projection_lane} AND lane.`key` = event.projection_lane
+            AND (:has_generations = 1 OR lane.head IS NOT NULL))";
 
-const LANE: &str = "SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack";
-const PROJECTION_LANE: &str = sql!("lane.kind = {projection_lane} AND lane.`key` = event.projection_lane");
-const SOURCE_LANE: &str = sql!("lane.kind = {source_lane} AND lane.`key` = event.source_key");
-const ROUTE_LANE: &str = sql!("lane.kind = {route_lane} AND lane.`key` = event.route");
+/// No unfinished Event of the same source, or of the same route lane, arrived earlier.
+const IS_FIRST_EVENT: &str = "
+    AND NOT EXISTS (
+        SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack AND earlier.tenant = event.tenant
+            AND earlier.status IN ('pending', 'processing', 'failed') AND earlier.received_at <= event.received_at
+            AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)
+            AND earlier.source_key = event.source_key)
+    AND (event.in_route_lane = 0 OR NOT EXISTS (
+        SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack AND earlier.tenant = event.tenant
+            AND earlier.status IN ('pending', 'processing', 'failed') AND earlier.received_at <= event.received_at
+            AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)
+            AND earlier.route = event.route))";
 
-const EARLIER: &str = "SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack \
-    AND earlier.tenant = event.tenant AND earlier.status IN ('pending', 'processing', 'failed') \
-    AND earlier.received_at <= event.received_at \
-    AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)";
+/// No other WorkItem is the head of one of the Event's lanes.
+const IS_LANE_HEAD: &str = "
+    AND NOT EXISTS (
+        SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.kind = {source_lane} AND lane.`key` = event.source_key AND lane.head <> {original_item})
+    AND NOT EXISTS (
+        SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.kind = {route_lane} AND lane.`key` = event.route AND lane.head <> {original_item})
+    AND NOT EXISTS (
+        SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.kind = {projection_lane} AND lane.`key` = event.projection_lane AND lane.head <> {original_item})";
+
+/// Returns the condition that the Event can be claimed at `now`, as far as its own status is concerned.
+pub(super) fn is_due(now: Timestamp) -> Query {
+    query!(IS_DUE, now)
+}
 
 /// How much of the WorkItem schema exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,10 +70,10 @@ impl SchemaStage {
     /// The result must not be cached, and the connection must not be in a transaction.
     pub(super) async fn detect(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
         for (stage, probe) in [
-            (Self::Complete, "SELECT projection_key, projection_active_key FROM work_item WHERE 1 = 0"),
-            (Self::NoGenerations, "SELECT 1 FROM work_item WHERE 1 = 0"),
+            (Self::Complete, query!("SELECT projection_key, projection_active_key FROM work_item WHERE 1 = 0")),
+            (Self::NoGenerations, query!("SELECT 1 FROM work_item WHERE 1 = 0")),
         ] {
-            match connection.fetch_all(probe, values![]).await {
+            match connection.query(probe).await {
                 Err(error) if is_missing_object(&error) => {}
                 result => return result.map(|_| stage),
             }
@@ -52,30 +81,22 @@ impl SchemaStage {
         Ok(Self::NoWorkItems)
     }
 
-    /// Returns the durable guard: no WorkItem stands for the Event or for its source projection.
-    pub(super) fn guard(self) -> String {
-        let owner = "event.execution_owner = 'event'";
-        let generations = match self {
-            // A projection's lane outlives its generations.
-            Self::Complete => "",
-            Self::NoGenerations => " AND lane.head IS NOT NULL",
-            Self::NoWorkItems => return owner.to_owned(),
-        };
-        format!("{owner} AND {NO_WORK_ITEM} AND NOT EXISTS ({LANE} AND {PROJECTION_LANE}{generations})")
+    /// Returns the durable guard, which starts with `AND`: no WorkItem stands for the Event or its source projection.
+    pub(super) fn guard(self) -> Query {
+        match self {
+            Self::NoWorkItems => query!(IS_LEGACY_OWNED),
+            _ => query!(IS_LEGACY_OWNED).then(query!(HAS_NO_WORK_ITEM, has_generations = self == Self::Complete)),
+        }
     }
 
-    /// Returns the ordering guard: the Event is first in its lanes. A transferred predecessor looks finished to legacy
-    /// workers, so its WorkItem decides (COA-2).
-    pub(super) fn is_head(self) -> String {
-        let mut sql = format!(
-            "NOT EXISTS ({EARLIER} AND earlier.source_key = event.source_key) \
-             AND (event.in_route_lane = 0 OR NOT EXISTS ({EARLIER} AND earlier.route = event.route))"
-        );
-        if self != Self::NoWorkItems {
-            for lane in [SOURCE_LANE, ROUTE_LANE, PROJECTION_LANE] {
-                sql += &format!(" AND NOT EXISTS ({LANE} AND {lane} AND lane.head <> {})", sql!("{original_item}"));
-            }
+    /// Returns the ordering guard, which starts with `AND`: the Event is first in its lanes.
+    ///
+    /// A predecessor that was transferred to the pack has the legacy status `skipped` while it may still be running, so
+    /// the lanes must be checked as well as the earlier Events (COA-2).
+    pub(super) fn is_head(self) -> Query {
+        match self {
+            Self::NoWorkItems => query!(IS_FIRST_EVENT),
+            _ => query!(IS_FIRST_EVENT).then(query!(IS_LANE_HEAD)),
         }
-        sql
     }
 }

@@ -23,7 +23,8 @@ pub use scheduler_lease::SchedulerLease;
 pub use worker::{LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan};
 
 use crate::Store;
-use crate::engine::row::{Column, Columns, FromColumns, corrupt};
+use crate::engine::row::Column;
+use crate::engine::{corrupt, from_row};
 
 impl Store {
     /// Returns `true` if both handles refer to the same open store.
@@ -47,8 +48,4 @@ macro_rules! text_columns {
 
 text_columns!(ExecutionMode, ExecutionOwner, LegacyStatus);
 
-impl FromColumns for LegacyExecution {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { owner: columns.next()?, status: columns.next()?, claimed_at: columns.next()? })
-    }
-}
+from_row!(|row| LegacyExecution { owner: row.get("execution_owner")?, status, claimed_at });

@@ -8,73 +8,47 @@ use forebay_core::model::failure::FailureClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::codes::sql;
-use crate::engine::dialect::Lock;
-use crate::engine::row::FromColumns;
-use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::Values;
+use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::{Scope, Transaction};
 use crate::work::candidate::Candidate;
 use crate::work::lane::LaneIds;
 use crate::work::materialize::WORK_TYPES_PER_EVENT;
 use crate::work::promotion;
 
-/// Delay before a mirror is tried again. Left ready, it would hide the rows behind it from claims.
+/// Delay before a mirror is tried again. If it stayed ready, every claim would select it instead of the rows behind it.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
-static LOCK_EVENTS: Statement = Statement::lock(
-    "(ordinal)",
-    "SELECT event.ordinal, event.execution_owner, event.status, event.claimed_at FROM requested \
-     {join} legacy_event AS event {index:PRIMARY} ON event.ordinal = requested.ordinal",
-    Lock::SkipLocked,
-);
+const LOCK_EVENTS: &str = "
+    SELECT ordinal, execution_owner, status, claimed_at
+    FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF legacy_event SKIP LOCKED";
 
-/// Also returns the Events that [`LOCK_EVENTS`] skips.
-static LEASES: Statement = Statement::select(
-    "(ordinal)",
-    "SELECT event.ordinal, cutover.lease_ms FROM requested \
-     {join} legacy_event AS event {index:PRIMARY} ON event.ordinal = requested.ordinal {join} cutover ON cutover.pack = event.pack",
-);
+/// Takes no lock, so it also returns the Events that [`LOCK_EVENTS`] skips.
+const LEASES: &str = "
+    SELECT ordinal, lease_ms FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal
+    {join} cutover ON cutover.pack = legacy_event.pack";
 
-static TRANSFER: Statement = Statement::update(
-    "legacy_event {index:PRIMARY}",
-    "execution_owner = 'work_item', status = 'skipped', claimed_by = NULL, claimed_at = NULL, mirror = 'closed'",
-    "seen (ordinal, seen_status, seen_at)",
-    "legacy_event.ordinal = seen.ordinal AND legacy_event.execution_owner = 'event' \
-     AND legacy_event.status = seen.seen_status AND coalesce(legacy_event.claimed_at, 0) = seen.seen_at",
-);
+const TRANSFER: &str = "
+    UPDATE legacy_event {index:PRIMARY}
+    SET execution_owner = 'work_item', status = 'skipped', claimed_by = NULL, claimed_at = NULL, mirror = 'closed'
+    FROM {batch}
+    WHERE ordinal = :ordinal AND execution_owner = 'event' AND status = :status AND coalesce(claimed_at, 0) = :claimed_at";
 
-static POSTPONE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    sql!("state = {delayed}, sort_key = held.due_at, run_after = held.due_at, lease_token = NULL, note = held.reason"),
-    "held (ordinal, seen_state, seen_epoch, due_at, reason)",
-    "work_item.ordinal = held.ordinal AND work_item.state = held.seen_state AND work_item.epoch = held.seen_epoch",
-);
+const POSTPONE: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET state = {delayed}, sort_key = :due_at, run_after = :due_at, lease_token = NULL, note = :note
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = :epoch";
 
-static LANES: Statement = Statement::select(
-    "(ordinal)",
-    "SELECT work_item.ordinal, work_item.route_lane_id, work_item.source_lane_id FROM requested \
-     {join} work_item ON work_item.ordinal = requested.ordinal",
-);
+const LANES: &str = "SELECT ordinal, route_lane_id, source_lane_id FROM {batch} {join} work_item ON ordinal = :ordinal";
 
-static CONVERGE: Statement = Statement::update(
-    "work_item {index:PRIMARY}",
-    "state = ended.outcome, ignored = ended.is_ignored, finished_at = ended.ended_at, note = ended.remark, \
-     failure_class = ended.class, failure_message = ended.message, sort_key = lane_ordinal, route_lane_id = NULL, \
-     source_lane_id = NULL, projection_active_key = NULL",
-    "ended (ordinal, seen_state, outcome, is_ignored, ended_at, remark, class, message)",
-    "work_item.ordinal = ended.ordinal AND work_item.state = ended.seen_state AND work_item.epoch = 0",
-);
+const CONVERGE: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET state = :outcome, ignored = :ignored, finished_at = :now, note = :note, failure_class = :failure_class,
+        failure_message = :failure_message, sort_key = lane_ordinal, route_lane_id = NULL, source_lane_id = NULL,
+        projection_active_key = NULL
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = 0";
 
-pub(super) static SET_MIRROR: Statement = Statement::update(
-    "legacy_event {index:PRIMARY}",
-    "mirror = changed.stage",
-    "changed (ordinal, stage)",
-    "legacy_event.ordinal = changed.ordinal",
-);
-
-/// Deletes the executor fields of expired Events.
-pub(crate) static DELETE: Statement = Statement::delete("legacy_event", "ordinal");
+pub(super) const SET_MIRROR: &str =
+    "UPDATE legacy_event {index:PRIMARY} SET mirror = :mirror FROM {batch} WHERE ordinal = :ordinal";
 
 /// The verdicts on a set of mirrors, by WorkItem ordinal. They hold until the transaction ends.
 pub(crate) struct Verdicts(BTreeMap<i64, (Verdict, LegacyExecution)>);
@@ -91,18 +65,20 @@ impl Verdicts {
         }
         let ordinals: Vec<i64> = mirrors.iter().map(|(item, _)| event_of(*item)).collect();
         let mut reads = ReadBatch::new(tx.connection.engine());
-        let locked = reads.push(&LOCK_EVENTS, ordinals.clone(), Values::bind_one);
-        let leases = reads.push(&LEASES, ordinals, Values::bind_one);
+        let locked = reads.add(ordinals.iter().map(|&ordinal| query!(LOCK_EVENTS, ordinal)));
+        let leases = reads.add(ordinals.iter().map(|&ordinal| query!(LEASES, ordinal)));
         let results = reads.fetch(&mut tx.connection).await?;
-        let locked: HashMap<i64, LegacyExecution> = results.decode(locked, FromColumns::read)?.into_iter().collect();
-        let leases: HashMap<i64, u64> = results.decode(leases, FromColumns::read)?.into_iter().collect();
+        let locked: HashMap<i64, LegacyExecution> =
+            HashMap::from_iter(results.read_with(locked, columns!(ordinal, execution))?);
+        let leases: HashMap<i64, u64> = HashMap::from_iter(results.read_with(leases, columns!(ordinal, lease_ms))?);
         let now = tx.time(now);
         let decide = |(item, epoch): (i64, u32)| {
             let event = locked.get(&event_of(item)).copied();
             let verdict = match (event, leases.get(&event_of(item))) {
                 (Some(event), Some(lease_ms)) => event.arbitrate(epoch, now, Duration::from_millis(*lease_ms)),
                 (None, Some(_)) | (Some(_), None) => Verdict::Wait,
-                // Somebody deleted the row. Unless the pack owned it, only an operator can tell whether it ran.
+                // Somebody deleted the row. A mirror that was claimed before belongs to the pack. Any other is marked
+                // dead, because only an operator can tell whether a legacy worker ran it.
                 (None, None) if epoch > 0 => Verdict::Owned,
                 (None, None) => Verdict::Converge(LegacyStatus::Dead),
             };
@@ -121,13 +97,17 @@ impl Verdicts {
     }
 
     /// Fences the transferable Events among those of `items`.
-    pub(crate) async fn transfer(&self, tx: &mut Transaction<'_>, mut items: Vec<i64>) -> Result<(), sqlx::Error> {
+    pub(crate) fn transfer(&self, tx: &mut Transaction<'_>, mut items: Vec<i64>) {
         items.retain(|item| self.get(*item) == Verdict::Transfer);
-        let bind = |values: &mut Values, item: i64| {
-            let (_, event) = self.0[&item];
-            values.push(event_of(item)).push(event.status.to_string()).push(event.claimed_at.unwrap_or_default());
-        };
-        TRANSFER.write_exact(&mut tx.connection, items, bind).await
+        tx.connection.buffer_exact(items.into_iter().map(|item| {
+            let (_, LegacyExecution { status, claimed_at, .. }) = self.0[&item];
+            query!(
+                TRANSFER,
+                ordinal = event_of(item),
+                status = status.to_string(),
+                claimed_at = claimed_at.unwrap_or_default()
+            )
+        }));
     }
 }
 
@@ -138,7 +118,7 @@ pub(crate) async fn take(
     now: Timestamp,
 ) -> Result<Verdicts, sqlx::Error> {
     let verdicts = Verdicts::lock(tx, mirrors, now).await?;
-    verdicts.transfer(tx, verdicts.0.keys().copied().collect()).await?;
+    verdicts.transfer(tx, verdicts.0.keys().copied().collect());
     Ok(verdicts)
 }
 
@@ -153,7 +133,9 @@ pub(crate) async fn arbitrate(
         return Ok(candidates);
     }
     let verdicts = take(tx, mirrors, now).await?;
-    let (mut granted, mut postponed, mut finished) = (Vec::new(), Vec::new(), Vec::new());
+    let mut granted = Vec::new();
+    let mut postponed = Vec::new();
+    let mut finished = Vec::new();
     for row in candidates {
         match verdicts.get(row.ordinal) {
             Verdict::Transfer | Verdict::Owned => granted.push(row),
@@ -164,16 +146,15 @@ pub(crate) async fn arbitrate(
             }
         }
     }
-    // The claim comes up short, which the scheduler would take for an empty queue.
+    // The claim returns fewer rows than it could. Wake the scheduler, which would conclude that the queue is empty.
     tx.work_changed |= !postponed.is_empty() || !finished.is_empty();
     for (row, _) in &postponed {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Delayed, 1);
     }
     let due_at = tx.time(now) + RECHECK_DELAY;
-    let bind = |values: &mut Values, (row, reason): (Candidate, &'static str)| {
-        values.push(row.ordinal).push(row.state).push(row.epoch).push(due_at).push(reason);
-    };
-    POSTPONE.write_exact(&mut tx.connection, postponed, bind).await?;
+    tx.connection.buffer_exact(postponed.into_iter().map(|(row, note)| {
+        query!(POSTPONE, ordinal = row.ordinal, state = row.state, epoch = row.epoch, due_at, note)
+    }));
     converge(tx, finished, now).await?;
     Ok(granted)
 }
@@ -191,19 +172,26 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
     if rows.is_empty() {
         return Ok(());
     }
-    let items: Vec<i64> = rows.iter().map(|row| row.item).collect();
-    let lanes = LANES.fetch(&mut tx.connection, items.clone(), Values::bind_one, <(i64, LaneIds)>::read).await?;
+    let lanes = tx.connection.query(rows.iter().map(|row| query!(LANES, ordinal = row.item))).await?;
+    let lanes: Vec<(i64, LaneIds)> = lanes.all(columns!(ordinal, lanes))?;
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), row.status.work_state(), 1);
     }
-    let bind = |values: &mut Values, Finished { item, state, status, .. }| {
-        let failure = (FailureClass::Host, "a legacy worker marked the event dead or deleted it");
-        let (class, message) = (status == LegacyStatus::Dead).then_some(failure).unzip();
-        values.push(item).push(state).push(status.work_state()).push(status == LegacyStatus::Skipped).push(now);
-        values.push(format!("legacy outcome: {status}")).push(class).push(message);
-    };
-    CONVERGE.write_exact(&mut tx.connection, rows, bind).await?;
-    SET_MIRROR.write(&mut tx.connection, items, |values, item| _ = values.push(event_of(item)).push("closed")).await?;
+    tx.connection.buffer_exact(rows.iter().map(|&Finished { item, state, status, .. }| {
+        let is_dead = status == LegacyStatus::Dead;
+        query!(
+            CONVERGE,
+            ordinal = item,
+            state,
+            outcome = status.work_state(),
+            ignored = status == LegacyStatus::Skipped,
+            now,
+            note = format!("legacy outcome: {status}"),
+            failure_class = is_dead.then_some(FailureClass::Host),
+            failure_message = is_dead.then_some("a legacy worker marked the event dead or deleted it"),
+        )
+    }));
+    tx.connection.buffer(rows.iter().map(|row| query!(SET_MIRROR, ordinal = event_of(row.item), mirror = "closed")));
     promotion::leave(tx, lanes).await
 }
 

@@ -9,24 +9,25 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
-use crate::engine::dialect::Conflict;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::query;
 use crate::transaction::Transaction;
 use crate::work::claiming;
 use crate::{ClaimRequest, Store, StoreError};
 
-static CREATE: Statement =
-    Statement::insert("scheduler_lease (pack, owner, fence, lease_until)", Conflict::Ignore("pack"));
+const CREATE: &str = "
+    INSERT INTO scheduler_lease (pack, owner, fence, lease_until) VALUES (:pack, :owner, 0, 0)
+    ON CONFLICT (pack) DO NOTHING";
 
-const ACQUIRE: &str = "UPDATE scheduler_lease SET owner = ?, fence = fence + 1, lease_until = ? \
-    WHERE pack = ? AND (lease_until < ? OR owner = ?)";
+const LOCK: &str = "SELECT fence FROM scheduler_lease WHERE pack = :pack FOR UPDATE";
 
-const LOCK: &str = "SELECT fence FROM scheduler_lease WHERE pack = ? {for_update}";
+const ACQUIRE: &str = "
+    UPDATE scheduler_lease SET owner = :owner, fence = fence + 1, lease_until = :until
+    WHERE pack = :pack AND (lease_until < :now OR owner = :owner)";
 
 /// Matches a live lease, and sets its expiry unless the new value is NULL.
-const TOUCH: &str = "UPDATE scheduler_lease SET lease_until = coalesce(?, lease_until) \
-    WHERE pack = ? AND owner = ? AND fence = ? AND lease_until >= ?";
+const TOUCH: &str = "
+    UPDATE scheduler_lease SET lease_until = coalesce(:until, lease_until)
+    WHERE pack = :pack AND owner = :owner AND fence = :fence AND lease_until >= :now";
 
 /// The right to make unmarked claims on a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,8 +49,8 @@ impl Store {
         duration: Duration,
         now: Timestamp,
     ) -> Result<Option<SchedulerLease>, StoreError> {
-        let request = (pack.clone(), owner, duration, now);
-        self.write("scheduler_lease", move |tx| Box::pin(acquire(tx, request))).await
+        let pack = pack.clone();
+        self.write("scheduler_lease", move |tx| Box::pin(acquire(tx, pack, owner, duration, now))).await
     }
 
     /// Makes the lease expire after `duration`, so zero releases it. Returns `false` if it has been lost.
@@ -74,12 +75,15 @@ impl Store {
 
 async fn acquire(
     tx: &mut Transaction<'_>,
-    (pack, owner, duration, now): (PackName, HostId, Duration, Timestamp),
+    pack: PackName,
+    owner: HostId,
+    duration: Duration,
+    now: Timestamp,
 ) -> Result<Option<SchedulerLease>, sqlx::Error> {
-    CREATE.write(&mut tx.connection, vec![values![&pack, owner, 0_u32, 0_u32]], Values::append).await?;
-    let fence: u64 = tx.connection.read_one(LOCK, values![&pack]).await?;
+    tx.connection.buffer(query!(CREATE, pack = &pack, owner));
+    let fence: u64 = tx.connection.query_one(query!(LOCK, pack = &pack)).await?;
     let now = tx.time(now);
-    if tx.connection.execute(ACQUIRE, values![owner, now + duration, &pack, now, owner]).await? == 0 {
+    if tx.connection.modify(query!(ACQUIRE, pack = &pack, owner, now, until = now + duration)).await? == 0 {
         return Ok(None);
     }
     Ok(Some(SchedulerLease { pack, owner, fence: fence + 1 }))
@@ -91,10 +95,10 @@ async fn touch(
     duration: Option<Duration>,
     now: Timestamp,
 ) -> Result<bool, sqlx::Error> {
-    tx.connection.fetch_all(LOCK, values![&pack]).await?;
+    tx.connection.query(query!(LOCK, pack = &pack)).await?;
     let now = tx.time(now);
     let until = duration.map(|duration| now + duration);
-    Ok(tx.connection.execute(TOUCH, values![until, &pack, owner, fence, now]).await? == 1)
+    Ok(tx.connection.modify(query!(TOUCH, pack = &pack, owner, fence, now, until)).await? == 1)
 }
 
 async fn claim(

@@ -1,7 +1,8 @@
-//! The guarded legacy protocol: what a worker that claims Events does, behind the durable guard (OWN-6).
+//! The operations of a guarded legacy worker, which claims Events instead of WorkItems (OWN-6).
 //!
-//! Scans and claims apply the full guard. A claimed Event stays with its worker when it gets a WorkItem, so later
-//! operations check the owner and the lease.
+//! Listing and claiming apply the predicates in [`guard`], which exclude Events that have a WorkItem. A worker keeps an
+//! Event that it has already claimed even if a backfill then gives it a WorkItem. Operations on a claimed Event therefore
+//! check only that legacy workers still own it and that this worker holds the lease.
 
 use std::time::Duration;
 
@@ -14,33 +15,60 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 
-use super::guard::{DUE, SchemaStage, UNFINISHED};
-use crate::engine::connection::database_now;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::values::values;
+use super::guard::{self, SchemaStage};
+use crate::engine::{Query, columns, database_now, from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
-/// Events that a claim tries, in case other workers are taking the first ones.
+/// Maximum number of Events that a claim tries, in case other workers are taking the first ones.
 const CANDIDATES_MAX: u32 = 8;
-/// Events that one handoff coalesces.
-const RUN_MAX: u32 = 64;
 
-const SUMMARY: &str = "event.id, event.tenant, event.route, event.dedup_key, event.source_key, \
-    event.event_type, event.received_at, event.status, event.attempts";
-const IN_ORDER: &str = "ORDER BY event.received_at, event.ordinal {limit}";
+/// Maximum number of Events that one handoff coalesces.
+const COALESCED_MAX: u32 = 64;
 
-const ORDINAL: &str = "SELECT ordinal FROM event WHERE id = ?";
-const TRY_LOCK: &str = "SELECT attempts FROM legacy_event WHERE ordinal = ? {skip_locked}";
+/// Selects a pack's unfinished Events. Followed by further conditions.
+const UNFINISHED: &str = "
+    SELECT id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts
+    FROM legacy_event AS event WHERE event.pack = :pack AND event.status IN ('pending', 'processing', 'failed')";
 
-const LEASE: &str = "UPDATE legacy_event SET status = 'processing', attempts = attempts + 1, claimed_by = ?, \
-    claimed_at = ? WHERE ordinal = ? AND attempts = ? AND execution_owner = 'event'";
+const ORDINAL: &str = "SELECT ordinal FROM event WHERE id = :id";
 
-const SUPERSEDE: &str =
-    "UPDATE legacy_event SET status = 'skipped' WHERE ordinal = ? AND attempts = ? AND execution_owner = 'event'";
+const TRY_LOCK: &str = "SELECT attempts FROM legacy_event WHERE ordinal = :ordinal FOR UPDATE SKIP LOCKED";
 
-const UPDATE: &str = "UPDATE legacy_event SET status = ?, claimed_at = ?, retry_at = ?, error = coalesce(?, error) \
-    WHERE ordinal = ? AND execution_owner = 'event' AND status = 'processing' AND claimed_by = ? AND attempts = ?";
+/// Followed by a condition.
+const MATCHES: &str = "SELECT 1 FROM legacy_event AS event WHERE event.ordinal = :ordinal AND event.pack = :pack AND";
+
+const LEASE: &str = "
+    UPDATE legacy_event SET status = 'processing', attempts = attempts + 1, claimed_by = :worker, claimed_at = :now
+    WHERE ordinal = :ordinal AND attempts = :attempts AND execution_owner = 'event'";
+
+const CLAIMED: &str = "
+    SELECT legacy.id, legacy.tenant, legacy.route, legacy.dedup_key, legacy.source_key, legacy.event_type,
+        legacy.received_at, legacy.status, legacy.attempts, legacy.content_type, receipt.headers, legacy.body
+    FROM legacy_event AS legacy
+    JOIN event ON event.ordinal = legacy.ordinal
+    JOIN receipt ON receipt.ordinal = event.receipt
+    WHERE legacy.ordinal = :ordinal";
+
+const UPDATE: &str = "
+    UPDATE legacy_event SET status = :status, claimed_at = :now, retry_at = :retry_at, error = coalesce(:error, error)
+    WHERE ordinal = :ordinal AND execution_owner = 'event' AND status = 'processing' AND claimed_by = :worker
+        AND attempts = :attempts";
+
+/// Selects the unfinished Events that share a lane with a completed one, if its route coalesces.
+const FOLLOWERS: &str = "
+    SELECT event.pack, event.ordinal,
+        CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END AS coalesces
+    FROM legacy_event AS head
+    JOIN legacy_event AS event ON event.pack = head.pack AND event.status IN ('pending', 'processing', 'failed')
+        AND event.tenant = head.tenant
+        AND (event.source_key = head.source_key OR head.in_route_lane = 1 AND event.route = head.route)
+    WHERE head.ordinal = :completed AND head.coalesces IS NOT NULL
+    ORDER BY event.received_at, event.ordinal LIMIT :limit";
+
+const SUPERSEDE: &str = "
+    UPDATE legacy_event SET status = 'skipped'
+    WHERE ordinal = :ordinal AND attempts = :attempts AND execution_owner = 'event'";
 
 /// Which Events [`Store::legacy_events`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +131,7 @@ pub enum LegacyOutcome {
     LeaseLost,
 }
 
+/// A worker, and what its request needs to evaluate the guard.
 #[derive(Clone)]
 struct Claimer {
     worker: String,
@@ -123,16 +152,16 @@ impl Store {
         let mut connection = reader.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
-        let (filter, values) = match scan {
-            LegacyScan::List => (stage.guard(), values![pack, limit]),
-            LegacyScan::Peek => (claimable(stage), values![pack, now, now, limit]),
-        };
-        // The test of `mirror` adds nothing to the guard, but selects an index that is in arrival order.
-        let uncovered = if stage == SchemaStage::NoWorkItems { "" } else { "event.mirror = 'none' AND" };
-        let sql = format!(
-            "SELECT {SUMMARY} FROM legacy_event AS event WHERE {uncovered} event.pack = ? AND {UNFINISHED} AND {filter} {IN_ORDER}"
-        );
-        Ok(connection.read_all(&sql, values).await?)
+        let mut select = query!(UNFINISHED, pack).then(stage.guard());
+        if stage != SchemaStage::NoWorkItems {
+            // The guard already implies this. Stating it lets the planner use an index that is in arrival order.
+            select = select.then(query!("AND event.mirror = 'none'"));
+        }
+        if scan == LegacyScan::Peek {
+            select = select.then(query!("AND")).then(guard::is_due(now)).then(stage.is_head());
+        }
+        let select = select.then(query!("ORDER BY event.received_at, event.ordinal LIMIT :limit", limit));
+        Ok(connection.query_all(select).await?)
     }
 
     /// Claims the oldest claimable Event of `pack` for a legacy worker, or `only` that Event.
@@ -175,11 +204,6 @@ impl Store {
     }
 }
 
-/// Returns the predicate for a claimable Event, which takes the current time twice.
-fn claimable(stage: SchemaStage) -> String {
-    format!("{DUE} AND {} AND {}", stage.guard(), stage.is_head())
-}
-
 impl Claimer {
     async fn claim(
         self,
@@ -188,8 +212,9 @@ impl Claimer {
         candidates: Vec<EventId>,
     ) -> Result<Option<LegacyClaim>, sqlx::Error> {
         for id in candidates {
-            if let Some(ordinal) = tx.connection.read_optional(ORDINAL, values![id]).await?
-                && let Some(attempts) = self.lock_if(tx, &pack, ordinal, &claimable(self.stage)).await?
+            if let Some(ordinal) = tx.connection.query_optional(query!(ORDINAL, id)).await?
+                && let Some(attempts) =
+                    self.lock_if(tx, &pack, ordinal, self.stage.guard().then(self.stage.is_head())).await?
             {
                 return self.lease(tx, ordinal, attempts).await.map(Some);
             }
@@ -197,31 +222,25 @@ impl Claimer {
         Ok(None)
     }
 
-    /// Locks the Event and returns its attempts if it then satisfies `filter`. A backfill takes the same lock.
+    /// Locks the Event, unless another transaction has. Returns its number of attempts if it is due and passes `guards`.
+    ///
+    /// A backfill takes the same lock, so it cannot create a WorkItem between this check and the commit.
     async fn lock_if(
         &self,
         tx: &mut Transaction<'_>,
         pack: &PackName,
         ordinal: i64,
-        filter: &str,
+        guards: Query,
     ) -> Result<Option<u32>, sqlx::Error> {
-        let Some(attempts) = tx.connection.read_optional(TRY_LOCK, values![ordinal]).await? else { return Ok(None) };
-        let sql =
-            format!("SELECT 1 FROM legacy_event AS event WHERE event.ordinal = ? AND event.pack = ? AND {filter}");
-        let now = tx.time(self.now);
-        Ok(tx.connection.fetch_optional(&sql, values![ordinal, pack, now, now]).await?.map(|_| attempts))
+        let Some(attempts) = tx.connection.query_optional(query!(TRY_LOCK, ordinal)).await? else { return Ok(None) };
+        let check = query!(MATCHES, ordinal, pack).then(guard::is_due(tx.time(self.now))).then(guards);
+        Ok(tx.connection.query_optional::<bool>(check).await?.map(|_| attempts))
     }
 
     async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyClaim, sqlx::Error> {
-        let values = values![self.worker.as_str(), tx.time(self.now), ordinal, attempts];
-        tx.connection.write_expecting(LEASE, values, 1).await?;
-        let sql = format!(
-            "SELECT {SUMMARY}, event.content_type, receipt.headers, event.body FROM legacy_event AS event \
-             JOIN event AS fact ON fact.ordinal = event.ordinal JOIN receipt ON receipt.ordinal = fact.receipt \
-             WHERE event.ordinal = ?"
-        );
-        let (summary, content_type, headers, body) = tx.connection.read_one(&sql, values![ordinal]).await?;
-        Ok(LegacyClaim { summary, content_type, headers, body })
+        let now = tx.time(self.now);
+        tx.connection.buffer_exact(query!(LEASE, ordinal, attempts, worker = self.worker.as_str(), now));
+        tx.connection.query_one(query!(CLAIMED, ordinal)).await
     }
 
     async fn update(
@@ -230,7 +249,7 @@ impl Claimer {
         lease: LegacyLease,
         action: LegacyAction,
     ) -> Result<LegacyOutcome, sqlx::Error> {
-        let ordinal: Option<i64> = tx.connection.read_optional(ORDINAL, values![lease.event]).await?;
+        let ordinal: Option<i64> = tx.connection.query_optional(query!(ORDINAL, id = lease.event)).await?;
         let Some(ordinal) = ordinal else { return Ok(LegacyOutcome::LeaseLost) };
         let now = tx.time(self.now);
         let (status, error, retry_at) = match action.clone() {
@@ -241,32 +260,26 @@ impl Claimer {
             LegacyAction::Skip => (LegacyStatus::Skipped, None, now),
             LegacyAction::Complete | LegacyAction::Handoff => (LegacyStatus::Processed, None, now),
         };
-        let values = values![status.to_string(), now, retry_at, error, ordinal, lease.worker, lease.attempts];
-        if tx.connection.execute(UPDATE, values).await? == 0 {
+        let LegacyLease { worker, attempts, .. } = lease;
+        let update = query!(UPDATE, ordinal, worker, attempts, status = status.to_string(), now, retry_at, error);
+        if tx.connection.modify(update).await? == 0 {
             return Ok(LegacyOutcome::LeaseLost);
         }
         let successor = if action == LegacyAction::Handoff { self.hand_off(tx, ordinal).await? } else { None };
         Ok(LegacyOutcome::Applied(successor.map(Box::new)))
     }
 
-    /// Claims the last of the guarded Events of the same route and source that directly follow `completed`.
+    /// Coalesces the Events of the same route and source that directly follow `completed`: claims the last of them, and
+    /// skips the others. Stops at the first Event that differs or cannot be claimed.
     async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyClaim>, sqlx::Error> {
-        let sql = format!(
-            "SELECT event.pack, event.ordinal, \
-             CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END \
-             FROM legacy_event AS head JOIN legacy_event AS event ON event.pack = head.pack AND {UNFINISHED} \
-             AND event.tenant = head.tenant \
-             AND (event.source_key = head.source_key OR head.in_route_lane = 1 AND event.route = head.route) \
-             WHERE head.ordinal = ? AND head.coalesces IS NOT NULL {IN_ORDER}"
-        );
-        let waiting: Vec<(PackName, i64, bool)> = tx.connection.read_all(&sql, values![completed, RUN_MAX]).await?;
-        let filter = format!("{DUE} AND {}", self.stage.guard());
+        let followers = tx.connection.query(query!(FOLLOWERS, completed, limit = COALESCED_MAX)).await?;
+        let followers: Vec<(PackName, i64, bool)> = followers.all(columns!(pack, ordinal, coalesces))?;
         let mut latest = None;
-        for (pack, ordinal, coalesces) in waiting {
-            let attempts = if coalesces { self.lock_if(tx, &pack, ordinal, &filter).await? } else { None };
+        for (pack, ordinal, coalesces) in followers {
+            let attempts = if coalesces { self.lock_if(tx, &pack, ordinal, self.stage.guard()).await? } else { None };
             let Some(attempts) = attempts else { break };
             if let Some((ordinal, attempts)) = latest.replace((ordinal, attempts)) {
-                tx.connection.write_expecting(SUPERSEDE, values![ordinal, attempts], 1).await?;
+                tx.connection.buffer_exact(query!(SUPERSEDE, ordinal, attempts));
             }
         }
         let Some((ordinal, attempts)) = latest else { return Ok(None) };
@@ -274,14 +287,8 @@ impl Claimer {
     }
 }
 
-impl FromColumns for LegacyEvent {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (id, tenant, route) = columns.next()?;
-        let (dedup_key, source_key, event_type) = columns.next()?;
-        let (received_at, status, attempts) = columns.next()?;
-        Ok(Self { id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts })
-    }
-}
+from_row!(LegacyEvent { id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts });
+from_row!(LegacyClaim { summary, content_type, headers, body });
 
 impl From<LegacyClaim> for ClaimedEvent {
     fn from(LegacyClaim { summary, content_type, headers, body }: LegacyClaim) -> Self {

@@ -110,6 +110,11 @@ const FRAGMENTS: &[(&str, &str)] = &[
          message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
          message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq) AS lane_seq, message.step",
     ),
+    // The message's own type, or else that of its Event.
+    (
+        "message_type",
+        "coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))",
+    ),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `materialize`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),

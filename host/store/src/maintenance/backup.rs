@@ -14,7 +14,7 @@ use sqlx::{ConnectOptions, Connection as _};
 use tempfile::{Builder, NamedTempFile};
 
 use crate::StoreError;
-use crate::engine::connection::Connection;
+use crate::engine::Connection;
 use crate::engine::migrations::{self, MIGRATIONS};
 use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, LOCK_FILE};
 

@@ -10,14 +10,8 @@ use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
 
 use super::transaction::in_transaction;
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Conflict;
-use crate::engine::query;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Query, Row, query};
 use crate::transaction::backlog::COUNT_SENT;
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction};
 use crate::{Store, StoreError};
@@ -57,30 +51,35 @@ pub(crate) fn finding(mismatches: &[CounterMismatch]) -> Finding {
     )
 }
 
-/// Tags in the first column that give the kind of counter.
-const WORK_ITEMS: i64 = 0;
-const MESSAGES: i64 = 1;
+/// Compares each counter with the rows that it counts. Only covers known work types.
+const MISMATCHES: &str = "
+    SELECT 'work_items' AS kind, pack, work_type, generation, state, '' AS tenant,
+        sum(in_counter) AS counted, sum(in_table) AS actual
+    FROM (
+        SELECT pack, work_type, generation, state, count AS in_counter, 0 AS in_table FROM work_item_counter
+        WHERE work_type IN ({any_work_type})
+        UNION ALL
+        SELECT pack, work_type, generation, state, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type})
+        GROUP BY pack, work_type, generation, state
+    ) AS work_items GROUP BY pack, work_type, generation, state HAVING sum(in_counter) <> sum(in_table)
+    UNION ALL
+    SELECT 'messages', '', 0, 0, state, '', sum(in_counter), sum(in_table) FROM (
+        SELECT state, count AS in_counter, 0 AS in_table FROM message_counter
+        UNION ALL
+        SELECT state, 0, count(*) FROM message GROUP BY state
+    ) AS messages GROUP BY state HAVING sum(in_counter) <> sum(in_table)
+    UNION ALL
+    SELECT 'sent', '', 0, 0, 0, tenant, sum(in_counter), sum(in_table) FROM (
+        SELECT tenant, count AS in_counter, 0 AS in_table FROM send_counter
+        UNION ALL
+        SELECT '', 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published}
+        UNION ALL
+        SELECT tenant, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} GROUP BY tenant
+    ) AS sent GROUP BY tenant HAVING sum(in_counter) <> sum(in_table)";
 
-/// Only covers known work types.
-const MISMATCHES: &str = sql!(
-    "SELECT 0, pack, work_type, generation, state, sum(counted), sum(actual) FROM (\
-    SELECT pack, work_type, generation, state, count AS counted, 0 AS actual FROM work_item_counter WHERE work_type IN ({any_work_type}) \
-    UNION ALL SELECT pack, work_type, generation, state, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type}) \
-    GROUP BY pack, work_type, generation, state) AS compared \
-    GROUP BY pack, work_type, generation, state HAVING sum(counted) <> sum(actual) \
-    UNION ALL SELECT 1, '', 0, 0, state, sum(counted), sum(actual) FROM (\
-    SELECT state, count AS counted, 0 AS actual FROM message_counter \
-    UNION ALL SELECT state, 0, count(*) FROM message GROUP BY state) AS compared_messages \
-    GROUP BY state HAVING sum(counted) <> sum(actual) \
-    UNION ALL SELECT 2, tenant, 0, 0, 0, sum(counted), sum(actual) FROM (\
-    SELECT tenant, count AS counted, 0 AS actual FROM send_counter \
-    UNION ALL SELECT '', 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
-    UNION ALL SELECT tenant, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} \
-    GROUP BY tenant) AS compared_sends GROUP BY tenant HAVING sum(counted) <> sum(actual)"
-);
-
-/// Makes repairs take turns. Hosts never lock this row.
-static LOCK_REPAIRS: Statement = Statement::insert("sequence (name, last)", Conflict::Add("name", "last"));
+/// Serializes repairs. Hosts never lock this row.
+const LOCK_REPAIRS: &str =
+    "INSERT INTO sequence (name, last) VALUES ('recount', 1) ON CONFLICT (name) DO UPDATE SET last = sequence.last + 1";
 
 impl Store {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
@@ -122,13 +121,12 @@ async fn lock_and_recount(
     persistent: &[CounterMismatch],
 ) -> Result<Vec<CounterMismatch>, sqlx::Error> {
     if connection.engine().is_server() {
-        LOCK_REPAIRS.write(connection, vec![values!["recount", 1_i64]], Values::append).await?;
+        connection.buffer(query!(LOCK_REPAIRS));
     }
     let mut corrected = Vec::new();
-    for (counter, value, rows) in connection.read_all::<(Counter, i64, i64)>(MISMATCHES, values![]).await? {
-        let mismatch = CounterMismatch::from_row((counter.clone(), value, rows));
+    for (counter, mismatch) in compare(connection).await? {
         if persistent.iter().any(|other| other.is_same_drift(&mismatch)) {
-            counter.add(connection, rows - value).await?;
+            connection.buffer(counter.add(mismatch.rows - mismatch.value));
             corrected.push(mismatch);
         }
     }
@@ -136,11 +134,18 @@ async fn lock_and_recount(
 }
 
 async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, sqlx::Error> {
-    Ok(connection.read_all(MISMATCHES, values![]).await?.into_iter().map(CounterMismatch::from_row).collect())
+    Ok(compare(connection).await?.into_iter().map(|(_, mismatch)| mismatch).collect())
+}
+
+async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, CounterMismatch)>, sqlx::Error> {
+    connection.query(query!(MISMATCHES)).await?.all(|row| {
+        let counter = Counter::decode(row)?;
+        let mismatch = CounterMismatch { name: counter.name(), value: row.get("counted")?, rows: row.get("actual")? };
+        Ok((counter, mismatch))
+    })
 }
 
 /// Identifies a counter across all its stripes.
-#[derive(Clone)]
 enum Counter {
     WorkItems(Scope, WorkState),
     Messages(MessageState),
@@ -148,34 +153,35 @@ enum Counter {
     Sent(String),
 }
 
-impl FromColumns for Counter {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        match columns.next::<i64>()? {
-            WORK_ITEMS => Ok(Self::WorkItems(columns.next()?, columns.next()?)),
-            MESSAGES => {
-                columns.skip(3);
-                Ok(Self::Messages(columns.next()?))
+impl Counter {
+    fn decode(row: &Row) -> Result<Self, sqlx::Error> {
+        Ok(match row.get::<String>("kind")?.as_str() {
+            "work_items" => Self::WorkItems(row.read()?, row.get("state")?),
+            "messages" => Self::Messages(row.get("state")?),
+            _ => Self::Sent(row.get("tenant")?),
+        })
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Self::WorkItems(Scope { pack, work_type, generation }, state) => {
+                format!("{} runs ({}) of generation {generation} of pack `{pack}`", state.as_str(), work_type.as_str())
             }
-            _ => {
-                let tenant = columns.next()?;
-                columns.skip(3);
-                Ok(Self::Sent(tenant))
-            }
+            Self::Messages(state) => format!("{} messages", state.as_str()),
+            Self::Sent(tenant) if tenant.is_empty() => "unfinished sent messages".to_owned(),
+            Self::Sent(tenant) => format!("unfinished sent messages of tenant `{tenant}`"),
         }
     }
-}
 
-impl Counter {
-    async fn add(&self, connection: &mut Connection<'_>, delta: i64) -> Result<(), sqlx::Error> {
-        let (stripe, count) = (STRIPE, delta);
-        connection.buffer(match *self {
-            Counter::WorkItems(Scope { ref pack, work_type, generation }, state) => {
-                query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, stripe, count)
+    /// Returns the statement that adds `count` to the counter.
+    fn add(self, count: i64) -> Query {
+        match self {
+            Self::WorkItems(Scope { pack, work_type, generation }, state) => {
+                query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, stripe = STRIPE, count)
             }
-            Counter::Messages(state) => query!(COUNT_MESSAGES, state, stripe, count),
-            Counter::Sent(ref name) => query!(COUNT_SENT, tenant = name.as_str(), stripe, count),
-        });
-        Ok(())
+            Self::Messages(state) => query!(COUNT_MESSAGES, state, stripe = STRIPE, count),
+            Self::Sent(tenant) => query!(COUNT_SENT, tenant, stripe = STRIPE, count),
+        }
     }
 }
 
@@ -183,20 +189,6 @@ impl CounterMismatch {
     /// Compares only the differences, because running hosts change both numbers.
     fn is_same_drift(&self, other: &Self) -> bool {
         self.name == other.name && self.rows - self.value == other.rows - other.value
-    }
-
-    fn from_row((counter, value, rows): (Counter, i64, i64)) -> Self {
-        let name = match counter {
-            Counter::WorkItems(Scope { pack, work_type, generation }, state) => format!(
-                "{} work items ({}) of generation {generation} of pack `{pack}`",
-                state.as_str(),
-                work_type.as_str()
-            ),
-            Counter::Messages(state) => format!("{} messages", state.as_str()),
-            Counter::Sent(name) if name.is_empty() => "unfinished sent messages".to_owned(),
-            Counter::Sent(name) => format!("unfinished sent messages of tenant `{name}`"),
-        };
-        Self { name, value, rows }
     }
 }
 

@@ -16,13 +16,8 @@ use forebay_platform::env::Env;
 
 use super::transaction::in_transaction;
 use crate::StoreError;
-use crate::engine::codes::sql;
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Lock, columns, database_now, from_row, query};
 use crate::transaction::authority::Authority;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
@@ -93,30 +88,24 @@ pub struct CoverageRepair {
     pub skipped: u64,
 }
 
-const MANIFEST: &str = "SELECT manifest FROM generation WHERE pack = ? AND number = ?";
+const MANIFEST: &str = "SELECT manifest FROM generation WHERE pack = :pack AND number = :number";
 
-const BOUNDS: &str = "SELECT min(ordinal), max(ordinal) FROM event";
+const BOUNDS: &str = "SELECT min(ordinal) AS lowest, max(ordinal) AS highest FROM event";
 
-const GAP: &str = sql!(
-    "\
-    SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item} \
-    WHERE event.ordinal >= ? AND event.ordinal < ? AND work_item.ordinal IS NULL AND NOT {awaits_backfill} \
-    ORDER BY event.ordinal"
-);
+const GAP: &str = "
+    SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
+    WHERE event.ordinal >= :first AND event.ordinal < :end AND work_item.ordinal IS NULL AND NOT {awaits_backfill}
+    ORDER BY event.ordinal";
 
-const UNCOVERED: &str = sql!(
-    "SELECT event.ordinal, event.id, event.tenant, event.source_key, receipt.pack, receipt.generation, \
-     event.route, receipt.in_route_lane, \
-    EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) FROM requested \
-     {join} event ON event.ordinal = requested.ordinal {join} receipt ON receipt.ordinal = event.receipt \
-     LEFT JOIN work_item ON work_item.ordinal = {original_item} WHERE work_item.ordinal IS NULL"
-);
-
-/// Snapshot read that determines which rows to lock.
-static SELECT_UNCOVERED: Statement = Statement::select("(ordinal)", UNCOVERED);
-
-/// Locking read of the latest rows.
-static LOCK_UNCOVERED: Statement = Statement::lock("(ordinal)", UNCOVERED, Lock::Update);
+const UNCOVERED: &str = "
+    SELECT event.ordinal, event.id, event.tenant, event.route, event.source_key, receipt.pack, receipt.generation,
+        receipt.in_route_lane,
+        EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) AS is_mirror
+    FROM {batch} {join} event ON event.ordinal = :ordinal
+    {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item ON work_item.ordinal = {original_item}
+    WHERE work_item.ordinal IS NULL
+    FOR UPDATE OF event";
 
 /// An Event without a WorkItem.
 pub(crate) struct UncoveredEvent {
@@ -125,7 +114,7 @@ pub(crate) struct UncoveredEvent {
     tenant: TenantName,
     route: RouteName,
     source_key: Option<String>,
-    route_lane: Option<RouteName>,
+    in_route_lane: bool,
     pub(crate) scope: Scope,
     is_mirror: bool,
 }
@@ -134,7 +123,7 @@ pub(crate) struct UncoveredEvent {
 pub(crate) async fn gap(connection: &mut Connection<'_>) -> Result<CoverageGap, StoreError> {
     let mut gap = CoverageGap::default();
     for window in windows(connection).await? {
-        let missing = scan_window(connection, window, window_end(window)).await?;
+        let missing = scan_window(connection, window, window + WINDOW_ORDINALS).await?;
         gap.events += missing.len() as u64;
         let remaining = GAP_EVENTS_SHOWN_MAX - gap.oldest.len();
         gap.oldest.extend(missing.into_iter().take(remaining).map(|(_, id)| id));
@@ -152,7 +141,7 @@ pub(crate) async fn repair(
     let mut sequences = Sequences::load(connection).await?;
     let mut repair = CoverageRepair::default();
     for window in windows(connection).await? {
-        let missing = scan_window(connection, window, window_end(window)).await?;
+        let missing = scan_window(connection, window, window + WINDOW_ORDINALS).await?;
         for batch in missing.chunks(REPAIR_EVENTS_MAX) {
             let ordinals: Vec<i64> = batch.iter().map(|(ordinal, _)| *ordinal).collect();
             rules.load(connection, &ordinals).await?;
@@ -175,13 +164,9 @@ async fn windows(connection: &mut Connection<'_>) -> Result<impl Iterator<Item =
 
 /// Returns the lowest and highest Event ordinal, or `None` if there are no Events.
 pub(crate) async fn bounds(connection: &mut Connection<'_>) -> Result<Option<(i64, i64)>, StoreError> {
-    let (first, last): (Option<i64>, Option<i64>) = connection.read_one(BOUNDS, values![]).await?;
+    let (first, last): (Option<i64>, Option<i64>) =
+        connection.query(query!(BOUNDS)).await?.one(columns!(lowest, highest))?;
     Ok(first.zip(last))
-}
-
-/// Returns the exclusive end of the window that starts at `first`.
-pub(crate) fn window_end(first: i64) -> i64 {
-    first + WINDOW_ORDINALS
 }
 
 /// Returns the ordinals in `first..end` of Events that have no WorkItem.
@@ -193,12 +178,12 @@ pub(crate) async fn missing(connection: &mut Connection<'_>, first: i64, end: i6
 pub(crate) async fn load_uncovered(
     connection: &mut Connection<'_>,
     ordinals: Vec<i64>,
-) -> Result<Vec<UncoveredEvent>, StoreError> {
-    Ok(SELECT_UNCOVERED.fetch(connection, ordinals, Values::bind_one, FromColumns::read).await?)
+) -> Result<Vec<UncoveredEvent>, sqlx::Error> {
+    connection.query_all(ordinals.into_iter().map(|ordinal| query!(UNCOVERED, ordinal).with_lock(Lock::None))).await
 }
 
 async fn scan_window(connection: &mut Connection<'_>, first: i64, end: i64) -> Result<Vec<(i64, EventId)>, StoreError> {
-    Ok(connection.read_all(GAP, values![first, end]).await?)
+    Ok(connection.query(query!(GAP, first, end)).await?.all(columns!(ordinal, id))?)
 }
 
 /// Creates WorkItems for those of the given Events that still have none.
@@ -208,15 +193,16 @@ async fn repair_batch(
     env: &Env,
     rules: &RulesCache<'_>,
 ) -> Result<CoverageRepair, sqlx::Error> {
-    let snapshot = SELECT_UNCOVERED.fetch(&mut tx.connection, ordinals, Values::bind_one, UncoveredEvent::read).await?;
+    // Tenants and generations precede Events in the lock order, so a read without locks must find them first.
+    let snapshot = load_uncovered(&mut tx.connection, ordinals).await?;
     let tenants: HashSet<_> = snapshot.iter().map(|event| event.tenant.clone()).collect();
     let generations: HashSet<_> =
         snapshot.iter().map(|event| (event.scope.pack.clone(), event.scope.generation)).collect();
     let authority = Authority::load(&mut tx.connection, tenants, generations).await?;
     let mut ordinals: Vec<i64> = snapshot.iter().map(|event| event.ordinal).collect();
     ordinals.sort_unstable();
-    let mut current =
-        LOCK_UNCOVERED.fetch(&mut tx.connection, ordinals, Values::bind_one, UncoveredEvent::read).await?;
+    let mut current: Vec<UncoveredEvent> =
+        tx.connection.query_all(ordinals.into_iter().map(|ordinal| query!(UNCOVERED, ordinal))).await?;
     current.sort_unstable_by_key(|event| event.ordinal);
     let total = current.len();
     current.retain(|event| authority.check(&event.tenant, &event.scope.pack, event.scope.generation).is_ok());
@@ -232,15 +218,16 @@ async fn repair_batch(
     Ok(CoverageRepair { repaired: repaired as u64, skipped: (total - repaired) as u64 })
 }
 
-impl FromColumns for UncoveredEvent {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (ordinal, id, tenant, source_key) = columns.next()?;
-        let scope = Scope { pack: columns.next()?, work_type: WORK_TYPE, generation: columns.next()? };
-        let (route, in_route_lane): (RouteName, bool) = columns.next()?;
-        let route_lane = in_route_lane.then(|| route.clone());
-        Ok(Self { ordinal, id, tenant, route, source_key, route_lane, scope, is_mirror: columns.next()? })
-    }
-}
+from_row!(|row| UncoveredEvent {
+    ordinal,
+    id,
+    tenant,
+    route,
+    source_key,
+    in_route_lane,
+    scope: Scope { pack: row.get("pack")?, work_type: WORK_TYPE, generation: row.get("generation")? },
+    is_mirror,
+});
 
 impl RulesCache<'_> {
     /// Loads the rules of the generations that admitted these Events. Manifests are immutable, so they can be cached.
@@ -248,7 +235,8 @@ impl RulesCache<'_> {
         for event in load_uncovered(connection, ordinals.to_vec()).await? {
             let key = (event.scope.pack, event.scope.generation);
             if !self.cache.contains_key(&key) {
-                let manifest: Option<String> = connection.read_optional(MANIFEST, values![&key.0, key.1]).await?;
+                let manifest: Option<String> =
+                    connection.query_optional(query!(MANIFEST, pack = &key.0, number = key.1)).await?;
                 let rules = manifest.map_or_else(BTreeMap::new, |manifest| (self.parse)(&manifest));
                 self.cache.insert(key, rules);
             }
@@ -273,7 +261,7 @@ impl UncoveredEvent {
             tenant: self.tenant,
             scope: self.scope,
             source_key: self.source_key,
-            route_lane: self.route_lane,
+            route_lane: self.in_route_lane.then(|| self.route.clone()),
             queue_class: rules.map_or(QueueClass::Default, |rules| rules.queue_class),
             coalesces: coalesces(coalescing, &self.route),
             projection,

@@ -11,13 +11,11 @@ use sqlx::Connection as _;
 use super::counters::{self, CounterMismatch};
 use super::coverage::{self, CoverageRepair, RouteRulesParser};
 use super::settings::Settings;
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::dialect::Engine;
 use crate::engine::migrations::{self, MIGRATIONS, MigrationReport};
 use crate::engine::schema::{self, DataDir};
 use crate::engine::server::{self, Isolation, Server};
 use crate::engine::url::DatabaseUrl;
-use crate::engine::values::values;
+use crate::engine::{Connection, Engine, database_now, query};
 use crate::shards::destinations::{self, DestinationRow};
 use crate::shards::layout;
 use crate::{LeaseClock, StoreError, StoreOptions};
@@ -83,7 +81,7 @@ impl Inspection {
         let server = Server::for_repair(url).await?;
         let mut session = server::session(url).await?;
         let mut connection = session.connection();
-        let version: String = connection.read_one("SELECT version()", values![]).await?;
+        let version: String = connection.query_one(query!("SELECT version()")).await?;
         self.findings.push(Finding::ok("database", format_args!("connected to {version}")));
         self.findings.push(check_clock(clock_ahead_ms(&mut connection, env).await?));
         let settings = Settings::load(&mut connection).await?;
@@ -110,7 +108,7 @@ impl Inspection {
         if schema.from == 0 {
             return Ok(());
         }
-        self.findings.push(match connection.read_one("SELECT count(*) FROM shard", values![]).await? {
+        self.findings.push(match connection.query_one(query!("SELECT count(*) FROM shard")).await? {
             0 => Finding::ok("shards", "created at the first start"),
             shards => layout::check_count(shards, options.shards),
         });

@@ -11,11 +11,9 @@ use forebay_core::model::names::PackName;
 
 use super::coverage::{self, UncoveredEvent};
 use super::doctor::check_schema;
-use crate::engine::dialect::Engine;
 use crate::engine::errors::{is_forbidden, is_missing_object};
 use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
-use crate::engine::query;
-use crate::engine::values::values;
+use crate::engine::{Engine, Query, query};
 use crate::{Store, StoreError};
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
@@ -61,8 +59,14 @@ struct PackGap {
 
 impl Default for CoverageScan {
     fn default() -> Self {
-        let (scanned_to, complete, recheck_from, watermark, gaps) = (None, false, 0, 0, BTreeMap::new());
-        Self { step_size: STEP_ORDINALS_MAX, scanned_to, complete, recheck_from, watermark, gaps }
+        Self {
+            step_size: STEP_ORDINALS_MAX,
+            scanned_to: None,
+            complete: false,
+            recheck_from: 0,
+            watermark: 0,
+            gaps: BTreeMap::new(),
+        }
     }
 }
 
@@ -80,7 +84,8 @@ impl CoverageScan {
     /// Returns the coverage gap of `pack`, if any.
     pub fn gap(&self, pack: &PackName) -> Option<Finding> {
         let gap = self.gaps.get(pack)?;
-        let (count, first) = (gap.events.len(), gap.events.values().next()?);
+        let count = gap.events.len();
+        let first = gap.events.values().next()?;
         let suffix = if gap.truncated { " and more" } else { "" };
         Some(coverage::gap_finding(format!(
             "events of pack `{pack}` have no run ({count}{suffix}, the first is {first}); claims for this pack are \
@@ -125,18 +130,23 @@ impl CoverageScan {
 
 /// Empty queries over every column that claims, finishes and webhooks use.
 const COLUMNS: [&str; 8] = [
-    "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms FROM legacy_event, cutover WHERE 1 = 0",
-    "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, route_lane_id, blockers, \
-     lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note, failure_class, \
-     failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key, projection_active_key, \
-     waiting_source, waiting_route, ready_tenant, mirror, pending_steps FROM work_item WHERE ordinal IS NULL",
+    "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms
+    FROM legacy_event, cutover WHERE 1 = 0",
+    "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, route_lane_id,
+        blockers, lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note,
+        failure_class, failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key,
+        projection_active_key, waiting_source, waiting_route, ready_tenant, mirror, pending_steps
+    FROM work_item WHERE ordinal IS NULL",
     "SELECT id, tenant, pack, kind, `key`, head, last_ordinal FROM lane WHERE id IS NULL",
     "SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",
-    "SELECT ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest, body_bytes, \
-     replayed_at FROM event WHERE ordinal IS NULL",
+    "SELECT ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest,
+        body_bytes, replayed_at
+    FROM event WHERE ordinal IS NULL",
     "SELECT id, codec, bytes FROM event_body WHERE id IS NULL",
-    "SELECT ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes FROM event_duplicate WHERE ordinal IS NULL",
-    "SELECT ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane FROM receipt WHERE ordinal IS NULL",
+    "SELECT ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes
+    FROM event_duplicate WHERE ordinal IS NULL",
+    "SELECT ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane
+    FROM receipt WHERE ordinal IS NULL",
 ];
 
 /// No-op writes that need the same privileges as claims, finishes and webhooks.
@@ -148,8 +158,8 @@ const WRITES: [&str; 5] = [
     "INSERT INTO work_item_counter SELECT * FROM work_item_counter WHERE pack IS NULL",
 ];
 
+/// Every Event below the watermark is known to have a WorkItem.
 const SELECT_WATERMARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
-
 const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'coverage'";
 
 impl Store {
@@ -167,13 +177,8 @@ impl Store {
             Err(MigrationError::Database(error)) => return classify_error(error),
             Err(error) => return Ok(Some(Finding::critical("schema", error))),
         }
-        for sql in COLUMNS {
-            if let Err(error) = connection.fetch_optional(sql, values![]).await {
-                return classify_error(error);
-            }
-        }
-        for sql in writes {
-            if let Err(error) = connection.execute(sql, values![]).await {
+        for sql in COLUMNS.iter().chain(writes) {
+            if let Err(error) = connection.query(Query::fragment(sql)).await {
                 return classify_error(error);
             }
         }
@@ -214,7 +219,8 @@ impl Store {
             scan.record_uncovered(coverage::load_uncovered(&mut connection, missing).await?);
             from = until;
         }
-        (scan.complete, scan.scanned_to) = (from > last, Some(from));
+        scan.complete = from > last;
+        scan.scanned_to = Some(from);
         let recheck = scan.recheck_from.max(first);
         let until = (recheck + RECHECKED_ORDINALS).min(last + 1);
         let missing = coverage::missing(&mut connection, recheck, until).await?;

@@ -1,7 +1,7 @@
 //! Changes the number of shards while no host is running.
 //!
 //! The first transaction marks the layout as resizing, which keeps hosts out until the last one clears the mark. Every
-//! step in between is idempotent, so an interrupted run can be repeated, even with another count.
+//! step in between is idempotent, so an interrupted resize can be repeated, even with another count.
 //!
 //! A moved message keeps its position in its lane. All feeds are first advanced past every existing position, so later
 //! messages still sort after it.
@@ -12,13 +12,10 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use sqlx::Connection as _;
 
 use super::transaction::in_transaction;
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
 use crate::engine::schema::DataDir;
 use crate::engine::sequences::Sequences;
 use crate::engine::server::{Isolation, Server};
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{Connection, columns, query, row_struct};
 use crate::messages::sequencer::{self, Sequence};
 use crate::sharding::shard_of;
 use crate::shards::{ShardSet, layout};
@@ -27,31 +24,31 @@ use crate::{DatabaseUrl, ShardId, StoreError};
 
 const PAGE_ROWS: u32 = 1_024;
 
-const LIVE_HOSTS: &str = "SELECT count(*) FROM (SELECT id FROM host WHERE live_until > {now} \
-     UNION SELECT owner FROM shard WHERE owner IS NOT NULL AND lease_until > {now}) AS live";
+const LIVE_HOSTS: &str = "
+    SELECT count(*) FROM (
+        SELECT id FROM host WHERE live_until > {now}
+        UNION
+        SELECT owner FROM shard WHERE owner IS NOT NULL AND lease_until > {now}
+    ) AS live";
 
 /// The messages that can still be sent. The shard of any other no longer matters.
-const PAGE: &str = sql!(
-    "SELECT ordinal, seq, coalesce(lane_seq, seq), tenant, destination FROM message WHERE shard = ? AND seq > ? \
-     AND (state < {message_published} OR state IN ({message_needs_attention})) ORDER BY seq {limit}"
-);
+const PAGE: &str = "
+    SELECT ordinal, seq, coalesce(lane_seq, seq) AS lane_seq, tenant, destination FROM message
+    WHERE shard = :source AND seq > :after AND (state < {message_published} OR state IN ({message_needs_attention}))
+    ORDER BY seq LIMIT :limit";
 
-static MOVE: Statement = Statement::update(
-    "message",
-    "shard = moved.shard, seq = moved.seq, lane_seq = moved.lane_seq",
-    "moved (ordinal, shard, seq, lane_seq)",
-    "message.ordinal = moved.ordinal",
-);
+const MOVE: &str =
+    "UPDATE message SET shard = :shard, seq = :seq, lane_seq = :lane_seq FROM {batch} WHERE ordinal = :ordinal";
 
-/// Puts every existing index behind its feed's trim mark, so that the next owner rebuilds it.
-const FINISH: [&str; 6] = [
-    "UPDATE shard SET last_seq = last_seq + 1",
-    "DELETE FROM shard_trim",
-    "INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard",
-    "DELETE FROM shard_checkpoint",
-    "DELETE FROM shard_withdrawal",
-    "UPDATE shard_layout SET resizing = 0",
-];
+row_struct! {
+    struct Message {
+        ordinal: i64,
+        seq: u64,
+        lane_seq: u64,
+        tenant: TenantName,
+        destination: DestinationName,
+    }
+}
 
 /// Changes the number of shards of the database at `url`, or of the SQLite database in `data` if `url` is `None`.
 ///
@@ -90,14 +87,14 @@ async fn resize(
         return Ok(0);
     }
     if connection.engine().is_server()
-        && let hosts @ 1.. = connection.read_one::<u64>(LIVE_HOSTS, values![]).await?
+        && let hosts @ 1.. = connection.query_one::<u64>(query!(LIVE_HOSTS)).await?
     {
         return Err(StoreError::InvalidState(format!(
             "the database is in use (live hosts: {hosts}): stop every host, and allow timeline.lease_seconds for any \
              that was killed"
         )));
     }
-    connection.execute("UPDATE shard_layout SET shards = ?, resizing = 1", values![shards]).await?;
+    connection.modify(query!("UPDATE shard_layout SET shards = :shards, resizing = 1", shards)).await?;
     progress(0);
     while step(connection, shards, drain_outbox).await? {}
     let sources = step(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
@@ -108,23 +105,28 @@ async fn resize(
         while let Some((last, count)) =
             step(connection, shards, async |tx| move_page(tx, source, after, shards).await).await?
         {
-            (after, moved) = (last, moved + count);
+            after = last;
+            moved += count;
             progress(moved);
         }
     }
-    step(connection, shards, async |tx| finish(tx, shards).await).await?;
+    step(connection, shards, async |tx| {
+        finish(tx, shards);
+        Ok(())
+    })
+    .await?;
     Ok(moved)
 }
 
-/// Runs `body` in a transaction, unless another run has since finished or chosen another count.
+/// Runs `body` in a transaction, unless another resize has since finished or chosen another count.
 async fn step<T>(
     connection: &mut Connection<'_>,
     shards: u16,
     body: impl AsyncFn(&mut Transaction<'_>) -> Result<T, sqlx::Error>,
 ) -> Result<T, StoreError> {
     let guarded = async |tx: &mut Transaction<'_>| {
-        let guard = "UPDATE shard_layout SET resizing = 1 WHERE shards = ? AND resizing = 1";
-        if tx.connection.execute(guard, values![shards]).await? == 0 {
+        let guard = query!("UPDATE shard_layout SET resizing = 1 WHERE shards = :shards AND resizing = 1", shards);
+        if tx.connection.modify(guard).await? == 0 {
             return Ok(None);
         }
         body(tx).await.map(Some)
@@ -135,7 +137,7 @@ async fn step<T>(
 
 /// Sequences one page of the outbox. Returns `false` if it was empty.
 async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
-    let Some(shard) = tx.connection.read_optional("SELECT shard FROM message_outbox LIMIT 1", values![]).await? else {
+    let Some(shard) = tx.connection.query_optional(query!("SELECT shard FROM message_outbox LIMIT 1")).await? else {
         return Ok(false);
     };
     let mut set = ShardSet::default();
@@ -148,10 +150,10 @@ async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
 async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<ShardId>, sqlx::Error> {
     let connection = &mut tx.connection;
     layout::create_shards(connection, shards).await?;
-    let (seq, epoch): (u64, u64) =
-        connection.read_one("SELECT max(last_seq), max(epoch) FROM shard", values![]).await?;
-    connection.write("UPDATE shard SET last_seq = ?, epoch = ?, owner = NULL", values![seq, epoch + 1]).await?;
-    connection.read_all("SELECT id FROM shard ORDER BY id", values![]).await
+    let highest = connection.query(query!("SELECT max(last_seq) AS seq, max(epoch) AS epoch FROM shard")).await?;
+    let (seq, epoch): (u64, u64) = highest.one(columns!(seq, epoch))?;
+    connection.buffer(query!("UPDATE shard SET last_seq = :seq, epoch = :epoch, owner = NULL", seq, epoch = epoch + 1));
+    connection.query_all(query!("SELECT id FROM shard ORDER BY id")).await
 }
 
 /// Moves the misplaced messages of one page. Returns its last `seq` and their number, or `None` at the end of the feed.
@@ -162,29 +164,31 @@ async fn move_page(
     shards: u16,
 ) -> Result<Option<(u64, u64)>, sqlx::Error> {
     let mut set = ShardSet::default();
-    let (results, page) = set.load_with(tx, |reads| reads.push_sql(PAGE, values![source, after, PAGE_ROWS])).await?;
-    let page: Vec<((i64, u64, u64), TenantName, DestinationName)> = results.decode(page, |columns| columns.next())?;
-    let (mut last, mut moves) = (None, Vec::new());
-    for ((ordinal, seq, position), tenant, destination) in page {
-        last = Some(seq);
-        let target = shard_of(&tenant, &destination, shards);
-        if target != source {
-            moves.push((ordinal, target, set.next_seq(target), position));
+    let (results, page) = set.load_with(tx, |reads| reads.add(query!(PAGE, source, after, limit = PAGE_ROWS))).await?;
+    let page: Vec<Message> = results.read(page)?;
+    let last = page.last().map(|message| message.seq);
+    let mut moves = Vec::new();
+    for Message { ordinal, lane_seq, tenant, destination, .. } in page {
+        let shard = shard_of(&tenant, &destination, shards);
+        if shard != source {
+            moves.push(query!(MOVE, ordinal, shard, seq = set.next_seq(shard), lane_seq));
         }
     }
     let count = moves.len() as u64;
-    MOVE.write_exact(&mut tx.connection, moves, |values, (ordinal, shard, seq, position)| {
-        values.push(ordinal).push(shard).push(seq).push(position);
-    })
-    .await?;
+    tx.connection.buffer_exact(moves);
     set.save(tx);
     Ok(last.map(|last| (last, count)))
 }
 
-async fn finish(tx: &mut Transaction<'_>, shards: u16) -> Result<(), sqlx::Error> {
-    tx.connection.write("DELETE FROM shard WHERE id >= ?", values![shards]).await?;
-    for statement in FINISH {
-        tx.connection.write(statement, values![]).await?;
-    }
-    Ok(())
+/// Drops the surplus shards, and puts every index behind its feed's trim mark, so that the next owner rebuilds it.
+fn finish(tx: &mut Transaction<'_>, shards: u16) {
+    tx.connection.buffer([
+        query!("DELETE FROM shard WHERE id >= :shards", shards),
+        query!("UPDATE shard SET last_seq = last_seq + 1"),
+        query!("DELETE FROM shard_trim"),
+        query!("INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard"),
+        query!("DELETE FROM shard_checkpoint"),
+        query!("DELETE FROM shard_withdrawal"),
+        query!("UPDATE shard_layout SET resizing = 0"),
+    ]);
 }

@@ -7,10 +7,7 @@ use std::collections::BTreeMap;
 use forebay_core::health::Finding;
 use forebay_core::health::Severity::{self, Critical, Failure, Warning};
 
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
-use crate::engine::server;
-use crate::engine::values::values;
+use crate::engine::{Connection, Row, query, server};
 use crate::{DatabaseUrl, StoreError};
 
 const NAME: &str = "database settings";
@@ -146,14 +143,14 @@ fn is_off(value: &str) -> bool {
 impl Settings {
     /// Reads the settings of a server. This needs no privilege.
     pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
-        let names = RULES.iter().flat_map(|rule| rule.names).chain(&CONNECTION_LIMITS).chain(&["log_bin"]);
-        let names = names.copied().collect::<Vec<_>>().join("', '");
-        let sql = match connection.engine() {
-            Engine::MySql { .. } => format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ('{names}')"),
-            _ => format!("SELECT name, setting FROM pg_settings WHERE name IN ('{names}')"),
-        };
-        let rows: Vec<(String, Option<String>)> = connection.read_all(&sql, values![]).await?;
-        Ok(Self(rows.into_iter().filter_map(|(name, value)| Some((name, value?.to_lowercase()))).collect()))
+        let (query, name, value) = connection.engine().unless_mysql(
+            (query!("SELECT name, setting FROM pg_settings"), "name", "setting"),
+            (query!("SHOW GLOBAL VARIABLES"), "Variable_name", "Value"),
+        );
+        // No rule looks at a value that is NULL or not text.
+        let decode = |row: &Row| Ok((row.get(name)?, row.get::<String>(value).unwrap_or_default().to_lowercase()));
+        let settings: Vec<(String, String)> = connection.query(query).await?.all(decode)?;
+        Ok(Self(settings.into_iter().filter(|(_, value)| !value.is_empty()).collect()))
     }
 
     /// Returns a finding for each setting that should be changed, the most severe first, or one that all is well.

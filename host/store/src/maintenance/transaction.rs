@@ -8,7 +8,7 @@ use forebay_core::model::retry::exponential_delay;
 use forebay_platform::env;
 
 use crate::StoreError;
-use crate::engine::connection::Connection;
+use crate::engine::Connection;
 use crate::engine::errors::is_conflict;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};

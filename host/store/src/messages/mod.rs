@@ -235,24 +235,6 @@ impl Store {
     }
 }
 
-/// The columns of a [`MessageEntry`].
-macro_rules! entry_columns {
-    () => {
-        "message.id, message.seq, message.event_id, message.work_item_id, message.tenant, message.destination, \
-         message.state, message.generation, message.attempt, message.due_at, message.eligible_at, message.expire_at, \
-         message.bytes, message.ordering_key, coalesce(message.lane_seq, message.seq) AS lane_seq, message.step"
-    };
-}
-pub(super) use entry_columns;
-
-/// The message's own type, or else that of its Event.
-macro_rules! type_column {
-    () => {
-        "coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))"
-    };
-}
-pub(super) use type_column;
-
 const PUBLISHING: &str = "
     SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
     ORDER BY id LIMIT :limit";

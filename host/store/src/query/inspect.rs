@@ -11,11 +11,9 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::codes::sql;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::values::{Values, values};
+use crate::engine::{Row, columns, from_row, query};
 use crate::flows::summary::{self};
-use crate::messages::{entry_columns, type_column};
+use crate::messages::{attempts, bodies};
 use crate::work::duplicates::{self};
 use crate::work::events;
 use crate::{Store, StoreError};
@@ -54,7 +52,7 @@ pub struct EventDetail {
     pub event: Event,
     /// Anomalies found in the webhook.
     pub anomalies: Anomalies,
-    /// Number of redeliveries, including variants.
+    /// Number of duplicates, including variants.
     pub duplicates: u64,
     /// Up to 16 variants, oldest first.
     pub variants: Vec<EventVariant>,
@@ -107,14 +105,14 @@ impl Store {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
-        let mut work_items: Vec<Run> = connection.read_all(WORK_ITEMS_BY_EVENT, values![id]).await?;
-        let replays = values![id, EVENT_REPLAYS_MAX];
-        work_items.extend(connection.read_all::<Run>(REPLAYS_BY_EVENT, replays).await?);
+        let mut work_items: Vec<Run> = connection.query_all(query!(WORK_ITEMS_BY_EVENT, id)).await?;
+        let replays = query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX);
+        work_items.extend(connection.query_all::<Run>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
-        let messages = values![id, EVENT_MESSAGES_MAX];
-        let messages = connection.read_all(MESSAGES_BY_EVENT, messages).await?;
+        let messages = connection.query_all(query!(MESSAGES_BY_EVENT, id, limit = EVENT_MESSAGES_MAX)).await?;
         work_items.sort_by_key(|item| (item.created_at, item.replay_of.is_some(), item.id));
-        let Some((anomalies, duplicates)) = connection.read_optional(EVENT_INTAKE, values![id]).await? else {
+        let intake = connection.query(query!(EVENT_INTAKE, id)).await?;
+        let Some((anomalies, duplicates)) = intake.optional(columns!(anomalies, duplicates))? else {
             return Ok(None);
         };
         let variants = duplicates::variants(&mut connection, id).await?;
@@ -125,180 +123,149 @@ impl Store {
     pub async fn work_item(&self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let mut item = connection.read_optional(WORK_ITEM, values![id]).await?;
+        let mut item = connection.query_optional(query!(WORK_ITEM, id)).await?;
         summary::attach(&mut connection, item.as_mut_slice()).await?;
         Ok(item)
     }
 
     /// Returns the reads that a WorkItem recorded when it finished.
     pub async fn recorded_reads(&self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
-        Ok(self.find(RECORDED_READS, values![id]).await?.unwrap_or(RecordedReads::NONE))
+        let mut reader = self.reader().await?;
+        Ok(reader.connection().query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.
     pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
-        let Some(mut detail) = self.find::<MessageDetail>(MESSAGE, values![id]).await? else { return Ok(None) };
-        let mut reader = self.reader().await?;
-        crate::messages::bodies::complete(&mut reader.connection(), id, &mut detail.payload.body).await?;
-        let attempts = crate::messages::attempts::load(&mut reader.connection(), id).await?;
-        Ok(Some(MessageDetail { attempts, ..detail }))
-    }
-
-    async fn find<T: FromColumns>(&self, query: &'static str, id: Values) -> Result<Option<T>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        Ok(connection.read_optional(query, id).await?)
+        let Some(mut detail) = connection.query_optional::<MessageDetail>(query!(MESSAGE, id)).await? else {
+            return Ok(None);
+        };
+        bodies::complete(&mut connection, id, &mut detail.payload.body).await?;
+        detail.attempts = attempts::load(&mut connection, id).await?;
+        Ok(Some(detail))
     }
 }
 
-/// Selects a [`Run`]. The state and action come first, because decoding other columns depends on them.
-macro_rules! work_item_query {
-    ($predicate:literal) => {
-        concat!(
-            "SELECT work_item.state, (SELECT message.id FROM message WHERE message.ordinal = work_item.action), \
-             work_item.id, work_item.event_id, work_item.work_type, work_item.tenant, work_item.pack, \
-             work_item.generation, work_item.attempt, work_item.failures, work_item.run_after, work_item.sort_key, \
-             work_item.note, work_item.ignored, work_item.failure_class, work_item.failure_message, \
-             work_item.created_at, work_item.finished_at, event.source_key, work_item.queue_class, \
-             work_item.projection_key IS NOT NULL, work_item.projection_active_key IS NOT NULL, work_item.replay_of, \
-             work_item.replayed_at, work_item.output_digest, work_item_read.total, work_item_read.bytes, \
-             work_item_read.records FROM ",
-            $predicate
-        )
-    };
-}
+const EVENT_INTAKE: &str = "
+    SELECT anomalies,
+        (SELECT coalesce(sum(count), 0) FROM event_duplicate WHERE event_duplicate.ordinal = event.ordinal) AS duplicates
+    FROM event WHERE id = :id";
 
-const EVENT_INTAKE: &str = "SELECT anomalies, (SELECT coalesce(sum(count), 0) FROM event_duplicate \
-     WHERE event_duplicate.ordinal = event.ordinal) FROM event WHERE id = ?";
+const WORK_ITEM: &str = "
+    SELECT work_item.*, event.source_key, total, bytes, records,
+        projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
+        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
+    FROM work_item {join} event ON event.id = work_item.event_id
+    LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
+    WHERE work_item.id = :id";
 
 /// An Event's original WorkItems occupy a contiguous ordinal range.
-const WORK_ITEMS_BY_EVENT: &str = sql!(work_item_query!(
-    "event {join} work_item ON work_item.ordinal BETWEEN {event_items} \
-     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE event.id = ?"
-));
+const WORK_ITEMS_BY_EVENT: &str = "
+    SELECT work_item.*, event.source_key, total, bytes, records,
+        projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
+        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
+    FROM event {join} work_item ON work_item.ordinal BETWEEN {event_items}
+    LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
+    WHERE event.id = :id";
 
 /// Newest first. Replay ordinals are negative and count down.
-const REPLAYS_BY_EVENT: &str = work_item_query!(
-    "event {join} work_item ON work_item.replay_event = event.ordinal \
-     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE event.id = ? \
-     ORDER BY work_item.created_at DESC, work_item.ordinal {limit}"
-);
+const REPLAYS_BY_EVENT: &str = "
+    SELECT work_item.*, event.source_key, total, bytes, records,
+        projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
+        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
+    FROM event {join} work_item ON work_item.replay_event = event.ordinal
+    LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
+    WHERE event.id = :id
+    ORDER BY work_item.created_at DESC, work_item.ordinal LIMIT :limit";
 
-const WORK_ITEM: &str = work_item_query!(
-    "work_item {join} event ON event.id = work_item.event_id \
-         LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE work_item.id = ?"
-);
+const RECORDED_READS: &str = "
+    SELECT total, bytes, records FROM work_item {join} work_item_read ON work_item_read.ordinal = work_item.ordinal
+    WHERE work_item.id = :id";
 
-const RECORDED_READS: &str = "SELECT work_item_read.total, work_item_read.bytes, work_item_read.records FROM work_item \
-     {join} work_item_read ON work_item_read.ordinal = work_item.ordinal WHERE work_item.id = ?";
+const MESSAGES_BY_EVENT: &str = "
+    SELECT {message_entry}, {message_type} AS event_type, created_at, finished_at
+    FROM message WHERE event_id = :id ORDER BY ordinal LIMIT :limit";
 
-const MESSAGES_BY_EVENT: &str = concat!(
-    "SELECT ",
-    entry_columns!(),
-    ", ",
-    type_column!(),
-    ", message.created_at, message.finished_at FROM message WHERE event_id = ? ORDER BY ordinal {limit}"
-);
+const MESSAGE: &str = "
+    SELECT {message_entry}, {message_type} AS event_type, created_at, finished_at, admitted_at, status, error,
+        uncertain_attempts, failed_attempts, action, action_pack, action_generation,
+        (SELECT id FROM work_item WHERE work_item.handoff_action = message.ordinal) AS action_run,
+        idempotency_key, content_type, headers, codec, body, traceparent, method, path, response_max
+    FROM message {join} message_payload ON message_payload.ordinal = message.ordinal
+    WHERE message.id = :id";
 
-const MESSAGE: &str = concat!(
-    "SELECT ",
-    entry_columns!(),
-    ", ",
-    type_column!(),
-    ", message.created_at, message.finished_at, message.admitted_at, message.status, message.error, \
-     message.uncertain_attempts, message.id, payload.idempotency_key, payload.content_type, payload.headers, \
-     payload.codec, payload.body, message.failed_attempts, payload.traceparent, message.step, \
-     payload.method, payload.path, payload.response_max, \
-     message.action, message.action_pack, message.action_generation, \
-     (SELECT work_item.id FROM work_item WHERE work_item.handoff_action = message.ordinal) FROM message \
-     {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE message.id = ?"
-);
-
-impl FromColumns for Run {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (state, action): (WorkState, Option<MessageId>) = columns.next()?;
-        Ok(Self {
-            id: columns.next()?,
-            event_id: columns.next()?,
-            work_type: columns.next()?,
-            tenant: columns.next()?,
-            pack: columns.next()?,
-            generation: columns.next()?,
-            state,
-            attempt: columns.next()?,
-            failures: columns.next()?,
-            run_after: columns.next()?,
-            lease_until: columns.next::<Option<_>>()?.filter(|_| state == WorkState::Processing),
-            note: columns.next()?,
-            ignored: columns.next()?,
-            failure: failure(columns)?,
-            created_at: columns.next()?,
-            finished_at: columns.next()?,
-            source_key: columns.next()?,
-            queue_class: columns.next()?,
-            projection: projection(columns, state)?,
-            replay_of: columns.next()?,
-            replayed_at: columns.next()?,
-            action,
-            output_sha256: columns.next::<Option<_>>()?.map(api::hex),
-            reads: Reads::from_recorded(&columns.next()?),
-            steps: Vec::new(),
-        })
-    }
-}
+from_row!(|row| Run {
+    id,
+    event_id,
+    work_type,
+    tenant,
+    pack,
+    generation,
+    state,
+    attempt,
+    failures,
+    run_after,
+    lease_until: if row.get::<WorkState>("state")? == WorkState::Processing { row.get("sort_key")? } else { None },
+    note,
+    ignored,
+    failure: failure(row)?,
+    created_at,
+    finished_at,
+    source_key,
+    queue_class,
+    projection: projection(row)?,
+    replay_of,
+    replayed_at,
+    action: row.get("action_id")?,
+    output_sha256: row.get::<Option<_>>("output_digest")?.map(api::hex),
+    reads: Reads::from_recorded(&row.read()?),
+    steps: Vec::new(),
+});
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
-fn failure(columns: &mut Columns<'_>) -> Result<Option<Failure>, sqlx::Error> {
-    let (class, message): (Option<FailureClass>, Option<String>) = columns.next()?;
+fn failure(row: &Row) -> Result<Option<Failure>, sqlx::Error> {
+    let class: Option<FailureClass> = row.get("failure_class")?;
+    let message: Option<String> = row.get("failure_message")?;
     Ok(class.map(|class| Failure { class, message: message.unwrap_or_default() }))
 }
 
-fn projection(columns: &mut Columns<'_>, state: WorkState) -> Result<Option<ProjectionStatus>, sqlx::Error> {
-    let (is_generation, is_active): (bool, bool) = columns.next()?;
-    Ok(is_generation.then_some(match (is_active, state.is_terminal()) {
+fn projection(row: &Row) -> Result<Option<ProjectionStatus>, sqlx::Error> {
+    if !row.get::<bool>("is_projected")? {
+        return Ok(None);
+    }
+    Ok(Some(match (row.get::<bool>("is_active")?, row.get::<WorkState>("state")?.is_terminal()) {
         (true, _) => ProjectionStatus::Active,
         (false, false) => ProjectionStatus::Queued,
         (false, true) => ProjectionStatus::Finished,
     }))
 }
 
-impl FromColumns for MessageSummary {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            entry: columns.next()?,
-            event_type: columns.next()?,
-            created_at: columns.next()?,
-            finished_at: columns.next()?,
-        })
-    }
+from_row!(MessageSummary { entry, event_type, created_at, finished_at });
+
+from_row!(|row| MessageDetail {
+    summary,
+    admitted_at,
+    status,
+    error,
+    uncertain_attempts,
+    payload,
+    action: action(row)?,
+    attempts: Vec::new(),
+});
+
+fn action(row: &Row) -> Result<Option<Action>, sqlx::Error> {
+    let Some(name) = row.get("action")? else { return Ok(None) };
+    Ok(Some(Action {
+        name,
+        pack: row.get("action_pack")?,
+        generation: row.get("action_generation")?,
+        run: row.get("action_run")?,
+    }))
 }
 
-impl FromColumns for MessageDetail {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            summary: columns.next()?,
-            admitted_at: columns.next()?,
-            status: columns.next()?,
-            error: columns.next()?,
-            uncertain_attempts: columns.next()?,
-            payload: columns.next()?,
-            action: action(columns)?,
-            attempts: Vec::new(),
-        })
-    }
-}
-
-fn action(columns: &mut Columns<'_>) -> Result<Option<Action>, sqlx::Error> {
-    let Some(name) = columns.next()? else {
-        columns.skip(3);
-        return Ok(None);
-    };
-    let (pack, generation, run) = columns.next()?;
-    Ok(Some(Action { name, pack, generation, run }))
-}
-
-impl<Row, Id: ToString, T: From<Row>> From<Page<Row, Id>> for api::List<T> {
-    fn from(page: Page<Row, Id>) -> Self {
+impl<Item, Id: ToString, T: From<Item>> From<Page<Item, Id>> for api::List<T> {
+    fn from(page: Page<Item, Id>) -> Self {
         Self { items: page.items.into_iter().map(T::from).collect(), next: page.next.map(|id| id.to_string()) }
     }
 }

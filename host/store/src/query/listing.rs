@@ -11,12 +11,8 @@ use forebay_core::model::work_item::WorkState;
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
 use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
-use super::scan::{Conditions, Index, KeyKind, SCAN_ROWS_MAX, Scan};
-use crate::engine::codes::sql;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Engine;
-use crate::engine::row::{Columns, FromColumns};
-use crate::messages::{entry_columns, type_column};
+use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
+use crate::engine::{Connection, Engine, Query, from_row, query};
 use crate::{Store, StoreError};
 
 impl Store {
@@ -45,62 +41,54 @@ impl Store {
     }
 }
 
-static EVENTS: Index = Index {
-    listed: "event",
-    sqlite: "event NOT INDEXED",
-    mysql: "event FORCE INDEX (PRIMARY)",
-    key: "event.ordinal",
-    kind: KeyKind::AllOrdinals,
-};
+static EVENTS: Index =
+    Index { listed: "event", table: "event {indexed_by:PRIMARY}", key: "event.ordinal", kind: KeyKind::AllOrdinals };
 
 /// An Event's id starts with its admission time, so the unique index on ids also serves time ranges.
-static EVENTS_BY_TIME: Index = Index {
-    listed: "event",
-    sqlite: "event INDEXED BY sqlite_autoindex_event_1",
-    mysql: "event FORCE INDEX (event_id)",
-    key: "event.id",
-    kind: KeyKind::Id,
-};
+static EVENTS_BY_TIME: Index =
+    Index { listed: "event", table: "event {index:event_id}", key: "event.id", kind: KeyKind::Id };
+
+/// SQLite names the index of a constraint itself.
+static EVENTS_BY_TIME_SQLITE: Index = Index { table: "event INDEXED BY sqlite_autoindex_event_1", ..EVENTS_BY_TIME };
 
 /// The MySQL family lacks this index.
 static EVENTS_BY_TENANT: Index =
-    Index { sqlite: "event INDEXED BY event_by_tenant", kind: KeyKind::SomeOrdinals, ..EVENTS };
+    Index { table: "event {indexed_by:event_by_tenant}", kind: KeyKind::SomeOrdinals, ..EVENTS };
 
 /// Dead WorkItems that have not been replayed.
 static DEAD_EVENTS: Index = Index {
     listed: "event",
-    sqlite: "work_item INDEXED BY work_item_dead",
-    mysql: "work_item FORCE INDEX (work_item_dead)",
+    table: "work_item {indexed_by:work_item_dead}",
     key: "work_item.dead_event",
     kind: KeyKind::SomeOrdinals,
 };
 
 /// An Event without a WorkItem is shown as blocked.
-const EVENT_COLUMNS: &str = sql!(
-    "event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key, event.event_type, \
-     event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}), \
-     coalesce(work_item.attempt, 0), original.replayed_at, work_item.failure_class, work_item.id, \
-     coalesce(original.lane_ordinal, 0)"
-);
+const EVENT_COLUMNS: &str = "
+    event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key, event.event_type,
+    event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}) AS state,
+    coalesce(work_item.attempt, 0) AS attempt, original.replayed_at, work_item.failure_class,
+    work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal";
 
 /// Joins an Event to its latest WorkItem: the end of its chain of replays, or else the original.
-macro_rules! latest_item_joins {
-    ($index_hint:literal) => {
-        sql!(concat!(
-            "{join} receipt ON receipt.ordinal = event.receipt \
-             LEFT JOIN work_item AS original ON original.ordinal = {original_item} LEFT JOIN work_item AS replay ",
-            $index_hint,
-            " ON original.replayed_at IS NOT NULL AND replay.replay_event = event.ordinal \
-             AND replay.work_type = {connector_event} AND replay.replayed_at IS NULL \
-             LEFT JOIN work_item ON work_item.ordinal = coalesce(replay.ordinal, original.ordinal)"
-        ))
-    };
-}
+const LATEST_ITEM_JOINS: &str = "
+    {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}
+    LEFT JOIN work_item AS replay {indexed_by:work_item_replays} ON original.replayed_at IS NOT NULL
+        AND replay.replay_event = event.ordinal AND replay.work_type = {connector_event} AND replay.replayed_at IS NULL
+    LEFT JOIN work_item ON work_item.ordinal = coalesce(replay.ordinal, original.ordinal)";
 
-const DEAD_ITEM_JOINS: &str = sql!(
-    "{join} event ON event.ordinal = work_item.dead_event {join} receipt ON receipt.ordinal = event.receipt \
-     LEFT JOIN work_item AS original ON original.ordinal = {original_item}"
-);
+const DEAD_ITEM_JOINS: &str = "
+    {join} event ON event.ordinal = work_item.dead_event
+    {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
+
+/// Given a plain join, PostgreSQL may start from `event`, whose key yields the same order, and read all of that table.
+/// It cannot reorder a lateral subquery that has an `OFFSET`.
+const DEAD_ITEM_JOINS_POSTGRES: &str = "
+    CROSS JOIN LATERAL (SELECT * FROM event WHERE event.ordinal = work_item.dead_event OFFSET 0) AS event
+    {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
 pub(crate) async fn events(
     connection: &mut Connection<'_>,
@@ -135,90 +123,83 @@ pub(crate) async fn events(
 /// Chooses the index for `filter`, and the joins that start from it.
 fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
     if filter.state == Some(WorkState::Dead) {
-        return (Scan::new(&DEAD_EVENTS), DEAD_ITEM_JOINS);
+        return (
+            Scan::new(&DEAD_EVENTS),
+            if engine == Engine::Postgres { DEAD_ITEM_JOINS_POSTGRES } else { DEAD_ITEM_JOINS },
+        );
     }
     let scan = if filter.since.is_some() || filter.until.is_some() {
         let first_id_at = |time| EventId::new(time, [0; 10]);
         let lower = filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at);
         let upper = filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at);
-        Scan::between(&EVENTS_BY_TIME, lower, upper)
+        Scan::between(engine.pick(&EVENTS_BY_TIME_SQLITE, &EVENTS_BY_TIME), lower, upper)
     } else if let (Some(tenant), Engine::Sqlite | Engine::Postgres) = (&filter.tenant, engine) {
-        Scan::new(&EVENTS_BY_TENANT).with_prefix("event.tenant = ?", tenant)
+        Scan::new(&EVENTS_BY_TENANT).with_prefix(query!("AND event.tenant = :tenant", tenant))
     } else {
         Scan::new(&EVENTS)
     };
-    let joins = engine.select(
-        latest_item_joins!("INDEXED BY work_item_replays"),
-        latest_item_joins!("FORCE INDEX (work_item_replays)"),
-        latest_item_joins!(""),
-    );
-    (scan, joins)
+    (scan, LATEST_ITEM_JOINS)
 }
 
-fn event_conditions(filter: &EventFilter) -> Conditions {
-    Conditions::default()
-        .and("event.tenant = ?", filter.tenant.as_ref())
-        .and("receipt.pack = ?", filter.pack.as_ref())
-        .and("event.route = ?", filter.route.as_ref())
-        .and("receipt.received_at >= ?", filter.since)
-        .and("receipt.received_at < ?", filter.until)
-        .and("event.event_type = ?", filter.event_type.as_deref())
-        .and("(event.dedup_key = ? OR event.source_key = ?)", filter.key.as_deref())
+fn event_conditions(filter: &EventFilter) -> Vec<Query> {
+    let EventFilter { tenant, pack, route, since, until, event_type, key, state, failure } = filter;
+    // The index selects dead events.
+    let state = state.filter(|state| *state != WorkState::Dead);
+    let conditions = [
+        tenant.as_ref().map(|tenant| query!("AND event.tenant = :tenant", tenant)),
+        pack.as_ref().map(|pack| query!("AND receipt.pack = :pack", pack)),
+        route.as_ref().map(|route| query!("AND event.route = :route", route)),
+        since.map(|since| query!("AND receipt.received_at >= :since", since)),
+        until.map(|until| query!("AND receipt.received_at < :until", until)),
+        event_type.as_deref().map(|event_type| query!("AND event.event_type = :event_type", event_type)),
+        key.as_deref().map(|key| query!("AND (event.dedup_key = :key OR event.source_key = :key)", key)),
         // `coalesce` keeps the join an outer one, which the planner cannot move ahead of the scan.
-        .and(sql!("coalesce(work_item.state, {blocked}) = ?"), filter.state.filter(|state| *state != WorkState::Dead))
-        .and("coalesce(work_item.failure_class, '') = ?", filter.failure)
+        state.map(|state| query!("AND coalesce(work_item.state, {blocked}) = :state", state)),
+        failure.map(|class| query!("AND coalesce(work_item.failure_class, '') = :class", class)),
+    ];
+    conditions.into_iter().flatten().collect()
 }
 
-impl FromColumns for EventSummary {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: columns.next()?,
-            tenant: columns.next()?,
-            pack: columns.next()?,
-            route: columns.next()?,
-            dedup_key: columns.next()?,
-            source_key: columns.next()?,
-            event_type: columns.next()?,
-            anomalies: Anomalies(columns.next()?).iter().collect(),
-            received_at: columns.next()?,
-            body_bytes: columns.next()?,
-            state: columns.next()?,
-            attempt: columns.next()?,
-            replayed_at: columns.next()?,
-            failure_class: columns.next()?,
-            run_ids: columns.next::<Option<WorkItemId>>()?.into_iter().collect(),
-            position: columns.next()?,
-        })
-    }
-}
+from_row!(|row| EventSummary {
+    id,
+    tenant,
+    pack,
+    route,
+    dedup_key,
+    source_key,
+    event_type,
+    anomalies: Anomalies(row.get("anomalies")?).iter().collect(),
+    received_at,
+    body_bytes,
+    state,
+    attempt,
+    replayed_at,
+    failure_class,
+    run_ids: Vec::from_iter(row.get::<Option<WorkItemId>>("work_item_id")?),
+    position: row.get("lane_ordinal")?,
+});
 
 static MESSAGES: Index = Index {
     listed: "message",
-    sqlite: "message NOT INDEXED",
-    mysql: "message FORCE INDEX (PRIMARY)",
+    table: "message {indexed_by:PRIMARY}",
     key: "message.ordinal",
     kind: KeyKind::AllOrdinals,
 };
 
-static MESSAGES_BY_EVENT: Index = Index {
-    listed: "message",
-    sqlite: "message INDEXED BY message_by_event",
-    mysql: "message FORCE INDEX (message_by_event)",
-    key: "message.ordinal",
-    kind: KeyKind::SomeOrdinals,
-};
+static MESSAGES_BY_EVENT: Index =
+    Index { table: "message {indexed_by:message_by_event}", kind: KeyKind::SomeOrdinals, ..MESSAGES };
 
 /// Uncertain and dead messages, by state.
-static MESSAGES_NEEDING_ATTENTION: Index = Index {
-    listed: "message",
-    sqlite: "message INDEXED BY message_attention",
-    mysql: "message FORCE INDEX (message_attention)",
-    key: "message.ordinal",
-    kind: KeyKind::SomeOrdinals,
-};
+static MESSAGES_NEEDING_ATTENTION: Index =
+    Index { table: "message {indexed_by:message_attention}", kind: KeyKind::SomeOrdinals, ..MESSAGES };
 
-const MESSAGE_COLUMNS: &str =
-    concat!(entry_columns!(), ", ", type_column!(), ", message.created_at, message.finished_at");
+const MESSAGE_COLUMNS: &str = "{message_entry}, {message_type} AS event_type, message.created_at, message.finished_at";
+
+/// Matches an ordering key or an idempotency key, with or without its tenant prefix.
+const HAS_KEY: &str = "
+    AND (message.ordering_key = :key
+        OR (SELECT idempotency_key FROM message_payload WHERE message_payload.ordinal = message.ordinal)
+            IN (:key, concat(message.tenant, ':', :key)))";
 
 pub(crate) async fn messages(
     connection: &mut Connection<'_>,
@@ -236,39 +217,31 @@ pub(crate) async fn messages(
 
 fn message_scan(engine: Engine, filter: &MessageFilter) -> Scan {
     if let Some(event_id) = filter.event_id {
-        Scan::new(&MESSAGES_BY_EVENT).with_prefix("message.event_id = ?", event_id)
+        Scan::new(&MESSAGES_BY_EVENT).with_prefix(query!("AND message.event_id = :event_id", event_id))
     } else if let Some(state @ (MessageState::Uncertain | MessageState::Dead)) = filter.state {
-        let prefix = engine.unless_mysql(
-            sql!("message.state = ? AND message.state IN ({message_needs_attention})"),
-            "message.attention = ?",
-        );
-        Scan::new(&MESSAGES_NEEDING_ATTENTION).with_prefix(prefix, state)
+        Scan::new(&MESSAGES_NEEDING_ATTENTION).with_prefix(engine.unless_mysql(
+            query!("AND message.state = :state AND message.state IN ({message_needs_attention})", state),
+            query!("AND message.attention = :state", state),
+        ))
     } else {
         Scan::new(&MESSAGES)
     }
 }
 
-fn message_conditions(filter: &MessageFilter) -> Conditions {
-    let conditions = Conditions::default()
-        .and("message.tenant = ?", filter.tenant.as_ref())
-        .and("message.destination = ?", filter.destination.as_ref())
-        .and("message.state = ?", filter.state)
-        .and("message.created_at >= ?", filter.since)
-        .and("message.created_at < ?", filter.until)
-        .and(concat!(type_column!(), " = ?"), filter.event_type.as_deref())
-        .and(
-            "(message.ordering_key = ? \
-             OR (SELECT idempotency_key FROM message_payload WHERE message_payload.ordinal = message.ordinal) \
-             IN (?, concat(message.tenant, ':', ?)))",
-            filter.key.as_deref(),
-        );
-    match filter.failure {
-        None => conditions,
-        Some(AttemptFailure::Status(first, last)) => {
-            conditions.and("message.status >= ?", Some(first)).and("message.status <= ?", Some(last))
-        }
-        Some(AttemptFailure::NoResponse) => {
-            conditions.and("message.status IS NULL AND message.error IS NOT NULL", Some(true))
-        }
-    }
+fn message_conditions(filter: &MessageFilter) -> Vec<Query> {
+    let MessageFilter { tenant, destination, event_id: _, since, until, event_type, key, state, failure } = filter;
+    let conditions = [
+        tenant.as_ref().map(|tenant| query!("AND message.tenant = :tenant", tenant)),
+        destination.as_ref().map(|destination| query!("AND message.destination = :destination", destination)),
+        state.map(|state| query!("AND message.state = :state", state)),
+        since.map(|since| query!("AND message.created_at >= :since", since)),
+        until.map(|until| query!("AND message.created_at < :until", until)),
+        event_type.as_deref().map(|event_type| query!("AND {message_type} = :event_type", event_type)),
+        key.as_deref().map(|key| query!(HAS_KEY, key)),
+        failure.map(|failure| match failure {
+            AttemptFailure::Status(first, last) => query!("AND message.status BETWEEN :first AND :last", first, last),
+            AttemptFailure::NoResponse => query!("AND message.status IS NULL AND message.error IS NOT NULL"),
+        }),
+    ];
+    conditions.into_iter().flatten().collect()
 }

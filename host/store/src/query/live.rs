@@ -4,18 +4,13 @@
 //! An Event is covered only by its original WorkItem, and uncovered Events are counted separately. Each replay counts
 //! as a separate WorkItem.
 
-use std::collections::BTreeMap;
-
 use forebay_api::{self as api, ClaimableCounts};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use super::stats::Stats;
-use crate::engine::codes::sql;
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::row::{Column, Columns, Sum, corrupt};
-use crate::engine::values::values;
+use crate::engine::{Connection, Row, Sum, corrupt, database_now, query};
 use crate::{Store, StoreError, compat};
 
 #[derive(Debug, Clone, Copy)]
@@ -48,62 +43,77 @@ pub struct ExactStats {
     pub uncovered: u64,
 }
 
-// Tags in the first column of `EXACT` and `CHEAP`.
-const WORK_ITEMS: i64 = 0;
-const MESSAGES: i64 = 1;
-const WORK_ITEM_COUNTERS: i64 = 2;
-const MESSAGE_COUNTERS: i64 = 3;
-const QUEUED: i64 = 4;
-const UNCOVERED: i64 = 5;
-const CLAIMABLE: i64 = 6;
-
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
 /// The `sort_key` column holds the due time of a delayed row and the lease expiry of a processing row.
-const EXACT: &str = sql!(
-    "SELECT 0 AS tag, state, claimable, count(*) AS total FROM (\
-    SELECT state, CASE WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0 WHEN state = {delayed} AND sort_key > ? THEN 0 WHEN state = {processing} AND sort_key >= ? THEN 0 \
-    WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0 \
-    WHEN EXISTS (SELECT 1 FROM lane WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) \
-    AND lane.head <> work_item.ordinal) THEN 0 ELSE 1 END AS claimable FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack)) AS classified GROUP BY state, claimable \
-    UNION ALL SELECT 1, state, 0, count(*) FROM message GROUP BY state \
-    UNION ALL SELECT 2, state, 0, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) \
-    GROUP BY state \
-    UNION ALL SELECT 3, state, 0, sum(count) FROM message_counter GROUP BY state \
-    UNION ALL SELECT 4, {blocked}, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = {blocked} \
-    AND projection_key IS NOT NULL AND projection_active_key IS NULL \
-    UNION ALL SELECT 5, 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item} \
-    WHERE work_item.ordinal IS NULL AND NOT {awaits_backfill} \
-    AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(?, pack))"
-);
+const EXACT: &str = "
+    SELECT 'work_items' AS kind, state, claimable, count(*) AS total FROM (
+        SELECT state, CASE
+            WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0
+            WHEN state = {delayed} AND sort_key > :now THEN 0
+            WHEN state = {processing} AND sort_key >= :now THEN 0
+            WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0
+            WHEN EXISTS (
+                SELECT 1 FROM lane
+                WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) AND lane.head <> work_item.ordinal
+            ) THEN 0
+            ELSE 1 END AS claimable
+        FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack)
+    ) AS classified GROUP BY state, claimable
+    UNION ALL
+    SELECT 'messages', state, 0, count(*) FROM message GROUP BY state
+    UNION ALL
+    SELECT 'work_item_counters', state, 0, sum(count) FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) GROUP BY state
+    UNION ALL
+    SELECT 'message_counters', state, 0, sum(count) FROM message_counter GROUP BY state
+    UNION ALL
+    SELECT 'queued', {blocked}, 0, count(*) FROM work_item
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {blocked}
+        AND projection_key IS NOT NULL AND projection_active_key IS NULL
+    UNION ALL
+    SELECT 'uncovered', 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
+    WHERE work_item.ordinal IS NULL AND NOT {awaits_backfill}
+        AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(:pack, pack))";
 
-/// Counts the rows in `$state` whose sort_key is before a given time, with one range of the claim index per scope and class.
-macro_rules! overdue {
-    ($state:literal) => {
-        concat!(
-            " UNION ALL SELECT 6, ",
-            $state,
-            ", 0, count(*) FROM (SELECT 1 AS one FROM (SELECT DISTINCT pack, work_type, generation, state, class.code \
-             FROM work_item_counter, (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class \
-             WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = ",
-            $state,
-            ") AS scope {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack AND work_item.work_type = scope.work_type \
-             AND work_item.generation = scope.generation AND work_item.state IN ({claimable}) AND work_item.state = scope.state \
-             AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.sort_key < ? LIMIT 10000) AS overdue"
-        )
-    };
-}
-
-/// Has the same columns as [`EXACT`]. Only lane heads and active projection items are `ready`.
-const CHEAP: &str = sql!(concat!(
-    "SELECT 2 AS tag, state, 0 AS claimable, sum(count) AS total FROM work_item_counter \
-     WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) GROUP BY state \
-     UNION ALL SELECT 3, state, 0, sum(count) FROM message_counter GROUP BY state \
-     UNION ALL SELECT 6, state, 0, sum(count) FROM work_item_counter \
-     WHERE work_type IN ({any_work_type}) AND pack = coalesce(?, pack) AND state = {ready} GROUP BY state",
-    overdue!("{delayed}"),
-    overdue!("{processing}")
-));
+/// Has the same columns as [`EXACT`]. Only lane heads and active projection items are `ready`, so their counter is the
+/// number of claimable ones. Due and stale rows are counted with one range of the claim index per scope and class.
+const CHEAP: &str = "
+    SELECT 'work_item_counters' AS kind, state, 0 AS claimable, sum(count) AS total FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) GROUP BY state
+    UNION ALL
+    SELECT 'message_counters', state, 0, sum(count) FROM message_counter GROUP BY state
+    UNION ALL
+    SELECT 'claimable', state, 0, sum(count) FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {ready} GROUP BY state
+    UNION ALL
+    SELECT 'claimable', {delayed}, 0, count(*) FROM (
+        SELECT 1 AS one FROM (
+            SELECT DISTINCT pack, work_type, generation, state, class.code
+            FROM work_item_counter,
+                (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class
+            WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {delayed}
+        ) AS scope
+        {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack
+            AND work_item.work_type = scope.work_type AND work_item.generation = scope.generation
+            AND work_item.state IN ({claimable}) AND work_item.state = scope.state
+            AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.sort_key <= :now
+        LIMIT 10000
+    ) AS due
+    UNION ALL
+    SELECT 'claimable', {processing}, 0, count(*) FROM (
+        SELECT 1 AS one FROM (
+            SELECT DISTINCT pack, work_type, generation, state, class.code
+            FROM work_item_counter,
+                (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class
+            WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {processing}
+        ) AS scope
+        {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack
+            AND work_item.work_type = scope.work_type AND work_item.generation = scope.generation
+            AND work_item.state IN ({claimable}) AND work_item.state = scope.state
+            AND work_item.queue_class = scope.code AND work_item.ready_tenant = '' AND work_item.sort_key < :now
+        LIMIT 10000
+    ) AS stale";
 
 impl Store {
     /// Computes exact statistics as of `now`, or as of the database's time if leases use its clock.
@@ -139,8 +149,8 @@ pub(crate) async fn read(
     now: Timestamp,
 ) -> Result<ExactStats, sqlx::Error> {
     let query = match precision {
-        Precision::Exact => (EXACT, values![now, now, pack, pack, pack, pack]),
-        Precision::Cheap => (CHEAP, values![pack, pack, pack, now.as_millis() + 1, pack, now]),
+        Precision::Exact => query!(EXACT, pack, now),
+        Precision::Cheap => query!(CHEAP, pack, now),
     };
     compat::stats::read(connection, query, pack, precision, now).await
 }
@@ -162,42 +172,27 @@ impl ExactStats {
         }
     }
 
-    /// Accumulates a row of [`EXACT`]: tag, state, claimable flag and count.
-    pub(crate) fn add(&mut self, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
-        match columns.next()? {
-            WORK_ITEMS => {
-                let (state, claimable, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
+    /// Accumulates a row of [`EXACT`] or [`CHEAP`].
+    pub(crate) fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
+        let Sum(count) = row.get("total")?;
+        match row.get::<String>("kind")?.as_str() {
+            "work_items" => {
+                let state = row.get("state")?;
                 *self.rows.work_items.entry(state).or_default() += count;
-                if claimable == 1 {
+                if row.get("claimable")? {
                     self.add_claimable(state, count);
                 }
             }
-            MESSAGES => add(&mut self.rows.messages, columns)?,
-            WORK_ITEM_COUNTERS => add(&mut self.counters.work_items, columns)?,
-            MESSAGE_COUNTERS => add(&mut self.counters.messages, columns)?,
-            CLAIMABLE => {
-                let (state, _, Sum(count)): (WorkState, i64, Sum) = columns.next()?;
-                self.add_claimable(state, count);
-            }
-            QUEUED => self.queued = count(columns)?,
-            UNCOVERED => self.uncovered = count(columns)?,
-            kind => return Err(corrupt("count tag", kind)),
+            "messages" => _ = self.rows.messages.insert(row.get("state")?, count),
+            "work_item_counters" => _ = self.counters.work_items.insert(row.get("state")?, count),
+            "message_counters" => _ = self.counters.messages.insert(row.get("state")?, count),
+            "claimable" => self.add_claimable(row.get("state")?, count),
+            "queued" => self.queued = count,
+            "uncovered" => self.uncovered = count,
+            kind => return Err(corrupt("kind of count", kind)),
         }
         Ok(())
     }
-}
-
-/// Inserts the row's state and count into `counts`.
-fn add<S: Column + Ord>(counts: &mut BTreeMap<S, u64>, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
-    let state = columns.next()?;
-    columns.skip(1);
-    counts.insert(state, columns.next::<Sum>()?.0);
-    Ok(())
-}
-
-fn count(columns: &mut Columns<'_>) -> Result<u64, sqlx::Error> {
-    columns.skip(2);
-    Ok(columns.next::<Sum>()?.0)
 }
 
 impl From<CheapStats> for api::Stats {

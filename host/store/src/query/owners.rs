@@ -3,8 +3,7 @@
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::TenantName;
 
-use crate::engine::statement::ReadBatch;
-use crate::engine::values::values;
+use crate::engine::{ReadBatch, query};
 use crate::{Store, StoreError};
 
 /// Identifies a row that belongs to a tenant.
@@ -25,11 +24,11 @@ impl Store {
         let mut connection = reader.connection();
         let mut reads = ReadBatch::new(connection.engine());
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
-            RowId::Event(id) => reads.push_sql("SELECT tenant FROM event WHERE id = ?", values![id]),
-            RowId::WorkItem(id) => reads.push_sql("SELECT tenant FROM work_item WHERE id = ?", values![id]),
-            RowId::Message(id) => reads.push_sql("SELECT tenant FROM message WHERE id = ?", values![id]),
+            RowId::Event(id) => reads.add(query!("SELECT tenant FROM event WHERE id = :id", id)),
+            RowId::WorkItem(id) => reads.add(query!("SELECT tenant FROM work_item WHERE id = :id", id)),
+            RowId::Message(id) => reads.add(query!("SELECT tenant FROM message WHERE id = :id", id)),
         }));
         let results = reads.fetch(&mut connection).await?;
-        handles.into_iter().map(|handle| Ok(results.decode(handle, |columns| columns.next())?.pop())).collect()
+        handles.into_iter().map(|handle| Ok(results.read(handle)?.pop())).collect()
     }
 }

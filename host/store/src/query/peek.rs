@@ -9,10 +9,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use crate::engine::codes::sql;
-use crate::engine::connection::database_now;
-use crate::engine::row::Sum;
-use crate::engine::values::values;
+use crate::engine::{Row, Sum, columns, database_now, query};
 use crate::work::claim::lease_expired;
 use crate::{Store, StoreError};
 
@@ -94,22 +91,24 @@ pub enum ClaimStatus {
 }
 
 /// Selects the work types and generations that have ready, delayed or processing rows.
-const SCOPES: &str = sql!(
-    "SELECT work_type, generation FROM work_item_counter WHERE pack = ? AND state IN ({claimable}) \
-    AND work_type IN ({any_work_type}) GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation"
-);
+const SCOPES: &str = "
+    SELECT work_type, generation FROM work_item_counter
+    WHERE pack = :pack AND state IN ({claimable}) AND work_type IN ({any_work_type})
+    GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation";
 
 /// Reads one short range of the claim index.
-const RANGE: &str = sql!(
-    "SELECT id, event_id, tenant, sort_key, lane_ordinal, run_after, created_at, attempt, failures FROM work_item \
-    WHERE pack = ? AND work_type = ? AND generation = ? AND state IN ({claimable}) AND state = ? AND queue_class = ? \
-    ORDER BY ready_tenant, sort_key, run_after, created_at, id {limit}"
-);
+const RANGE: &str = "
+    SELECT id, event_id, tenant, generation, work_type, queue_class, attempt, failures, state, sort_key, lane_ordinal,
+        run_after, created_at
+    FROM work_item
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state IN ({claimable})
+        AND state = :state AND queue_class = :queue_class
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT :limit";
 
 /// Counts the blocked rows of one work type.
-const BLOCKED: &str = sql!(
-    "SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = ? AND work_type = ? AND state = {blocked}"
-);
+const BLOCKED: &str = "
+    SELECT coalesce(sum(count), 0) FROM work_item_counter
+    WHERE pack = :pack AND work_type = :work_type AND state = {blocked}";
 
 impl Store {
     /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
@@ -120,47 +119,41 @@ impl Store {
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(request.now);
         let limit = request.rows_max.min(PEEK_ROWS_MAX);
         let pack = &request.pack;
+        let scopes = connection.query(query!(SCOPES, pack)).await?;
+        let mut scopes: Vec<(WorkType, GenerationNumber)> = scopes.all(columns!(work_type, generation))?;
+        scopes.retain(|(work_type, _)| request.work_types.contains(work_type));
         let mut items = Vec::new();
-        let scopes: Vec<(WorkType, GenerationNumber)> = connection.read_all(SCOPES, values![pack]).await?;
         for (work_type, generation) in scopes {
-            if !request.work_types.contains(&work_type) {
-                continue;
-            }
             for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
-                for queue_class in QueueClass::ALL {
-                    let values = values![pack, work_type, generation, state, queue_class, limit];
-                    for row in connection.fetch_all(RANGE, values).await? {
-                        items.push(row.decode(|columns| {
-                            let (id, event_id, tenant): (_, _, TenantName) = columns.next()?;
-                            let status = claim_status(state, columns.next()?, now);
-                            let sort_key =
-                                (status.sort_key(&tenant, columns.next()?), columns.next::<(Timestamp, Timestamp)>()?);
-                            let (attempt, failures) = columns.next()?;
-                            let item = PeekedItem {
-                                id,
-                                event_id,
-                                tenant,
-                                generation,
-                                work_type,
-                                queue_class,
-                                attempt,
-                                failures,
-                                status,
-                            };
-                            Ok((sort_key, item))
-                        })?);
-                    }
-                }
+                let ranges = QueueClass::ALL
+                    .map(|queue_class| query!(RANGE, pack, work_type, generation, state, queue_class, limit));
+                items.extend(connection.query(ranges).await?.all(|row| decode(row, now))?);
             }
         }
-        let mut blocked = 0;
-        for work_type in &request.work_types {
-            blocked += connection.read_one::<Sum>(BLOCKED, values![pack, *work_type]).await?.0;
-        }
-        items.sort_unstable_by_key(|(sort_key, item)| (sort_key.clone(), item.id));
-        let next = items.into_iter().map(|(_, item)| item).take(usize::try_from(limit).unwrap_or(usize::MAX));
+        let counts = request.work_types.iter().map(|&work_type| query!(BLOCKED, pack, work_type));
+        let blocked = connection.query_all(counts).await?.into_iter().map(|Sum(count)| count).sum();
+        items.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
+        let next = items.into_iter().map(|(_, item)| item).take(limit as usize);
         Ok(QueuePreview { next: next.collect(), blocked })
     }
+}
+
+/// Decodes an item, and a key that sorts it into claim order.
+fn decode(row: &Row, now: Timestamp) -> Result<(impl Ord + use<>, PeekedItem), sqlx::Error> {
+    let item = PeekedItem {
+        id: row.get("id")?,
+        event_id: row.get("event_id")?,
+        tenant: row.get("tenant")?,
+        generation: row.get("generation")?,
+        work_type: row.get("work_type")?,
+        queue_class: row.get("queue_class")?,
+        attempt: row.get("attempt")?,
+        failures: row.get("failures")?,
+        status: claim_status(row.get("state")?, row.get("sort_key")?, now),
+    };
+    let position = item.status.position(&item.tenant, row.get("lane_ordinal")?);
+    let times: [Timestamp; 2] = [row.get("run_after")?, row.get("created_at")?];
+    Ok(((position, times, item.id), item))
 }
 
 /// `sort_key` is only used for delayed and processing rows, where it holds a timestamp.
@@ -188,7 +181,7 @@ impl PeekedItem {
 
 impl ClaimStatus {
     /// Returns the tier and the position within it. A due row sorts by lane ordinal, as if it had never been delayed.
-    fn sort_key(self, tenant: &TenantName, lane_ordinal: i64) -> (u8, Option<TenantName>, i64) {
+    fn position(self, tenant: &TenantName, lane_ordinal: i64) -> (u8, Option<TenantName>, i64) {
         match self {
             ClaimStatus::Stale { since } => (0, None, since.as_millis()),
             ClaimStatus::Ready | ClaimStatus::Due { .. } => (1, Some(tenant.clone()), lane_ordinal),

@@ -2,10 +2,7 @@
 
 use forebay_core::model::names::PackName;
 
-use crate::engine::codes::sql;
-use crate::engine::dialect::Engine;
-use crate::engine::row::Sum;
-use crate::engine::values::values;
+use crate::engine::{Engine, Sum, columns, query};
 use crate::{Store, StoreError};
 
 /// Fingerprint of a pack's queue. The total row count changes on enqueue and retention, and the ready count changes
@@ -16,10 +13,9 @@ pub struct QueueMark {
     ready: u64,
 }
 
-const MARK: &str = sql!(
-    "SELECT coalesce(sum(count), 0), coalesce(sum(CASE WHEN state = {ready} THEN count ELSE 0 END), 0) \
-    FROM work_item_counter WHERE pack = ?"
-);
+const MARK: &str = "
+    SELECT coalesce(sum(count), 0) AS total, coalesce(sum(CASE WHEN state = {ready} THEN count ELSE 0 END), 0) AS ready
+    FROM work_item_counter WHERE pack = :pack";
 
 impl Store {
     /// Returns `true` if other hosts may write to this database. Their commits do not trigger notifications here.
@@ -30,7 +26,8 @@ impl Store {
     /// Returns the fingerprint of a pack's queue. A change means that there may be new work.
     pub async fn queue_mark(&self, pack: &PackName) -> Result<QueueMark, StoreError> {
         let mut reader = self.reader().await?;
-        let (Sum(total), Sum(ready)) = reader.connection().read_one(MARK, values![pack]).await?;
+        let (Sum(total), Sum(ready)) =
+            reader.connection().query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
         Ok(QueueMark { total, ready })
     }
 }

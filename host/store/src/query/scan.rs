@@ -4,9 +4,7 @@
 //! [`SCAN_ROWS_MAX`] entries before any other condition is evaluated.
 
 use crate::StoreError;
-use crate::engine::connection::Connection;
-use crate::engine::row::FromColumns;
-use crate::engine::values::{Value, Values, values};
+use crate::engine::{Connection, FromRow, Query, Value, query};
 
 /// Maximum number of rows scanned for one page.
 pub const SCAN_ROWS_MAX: i64 = 20_000;
@@ -15,10 +13,8 @@ pub const SCAN_ROWS_MAX: i64 = 20_000;
 pub(crate) struct Index {
     /// The table being listed, which the key refers to.
     pub(crate) listed: &'static str,
-    /// The indexed table and its index hint, for SQLite.
-    pub(crate) sqlite: &'static str,
-    /// The same for the MySQL family.
-    pub(crate) mysql: &'static str,
+    /// The indexed table, followed by the index hint.
+    pub(crate) table: &'static str,
     /// The column that orders the scan.
     pub(crate) key: &'static str,
     pub(crate) kind: KeyKind,
@@ -35,29 +31,11 @@ pub(crate) enum KeyKind {
     Id,
 }
 
-/// A conjunction of SQL conditions and their parameters.
-#[derive(Default)]
-pub(crate) struct Conditions {
-    sql: String,
-    values: Vec<Value>,
-}
-
-impl Conditions {
-    /// Adds `condition` if there is a value, which is bound to each of its placeholders.
-    pub(crate) fn and(mut self, condition: &str, value: Option<impl Into<Value>>) -> Self {
-        if let Some(value) = value {
-            self.sql.extend([" AND ", condition]);
-            self.values.extend(std::iter::repeat_n(value.into(), condition.matches('?').count()));
-        }
-        self
-    }
-}
-
 /// A key range of an index.
 pub(crate) struct Scan {
     index: &'static Index,
-    /// Conditions on the index columns that precede the key.
-    prefix: Conditions,
+    /// A condition on the index column that precedes the key.
+    prefix: Option<Query>,
     /// Inclusive lower bound.
     lower: Value,
     /// Exclusive upper bound.
@@ -72,20 +50,20 @@ impl Scan {
 
     /// Scans the keys `lower..upper`.
     pub(crate) fn between<K: Into<Value>>(index: &'static Index, lower: K, upper: K) -> Self {
-        Self { index, prefix: Conditions::default(), lower: lower.into(), upper: upper.into() }
+        Self { index, prefix: None, lower: lower.into(), upper: upper.into() }
     }
 
-    /// Fixes an index column that precedes the key.
-    pub(crate) fn with_prefix(self, condition: &str, value: impl Into<Value>) -> Self {
-        Self { prefix: self.prefix.and(condition, Some(value)), ..self }
+    /// Fixes the index column that precedes the key. Like every condition of a scan, `condition` starts with `AND`.
+    pub(crate) fn with_prefix(self, condition: Query) -> Self {
+        Self { prefix: Some(condition), ..self }
     }
 
     /// Narrows the scan to the window that follows the row `after`. Returns the cursor of the next window, if any.
-    pub(crate) async fn narrow<Id: FromColumns + Into<Value> + Copy>(
+    pub(crate) async fn narrow<Id: FromRow + Into<Value> + Copy>(
         &mut self,
         connection: &mut Connection<'_>,
         after: Option<Id>,
-        conditions: &Conditions,
+        conditions: &[Query],
     ) -> Result<Option<Id>, StoreError> {
         if let Some(after) = after {
             self.upper = match self.index.kind {
@@ -93,7 +71,7 @@ impl Scan {
                 KeyKind::AllOrdinals | KeyKind::SomeOrdinals => self.ordinal(connection, after.into()).await?.into(),
             };
         }
-        if conditions.sql.is_empty() {
+        if conditions.is_empty() {
             // Every entry matches, so the page size bounds the scan.
             return Ok(None);
         }
@@ -111,57 +89,49 @@ impl Scan {
         };
         let Some(floor) = floor.filter(|floor| *floor > 0) else { return Ok(None) };
         self.lower = floor.into();
-        let sql = format!("SELECT id FROM {} WHERE ordinal >= ? ORDER BY ordinal LIMIT 1", self.index.listed);
-        Ok(connection.read_optional(&sql, values![floor]).await?)
+        let cursor = sql(["SELECT id FROM", self.index.listed]);
+        Ok(connection
+            .query_optional(cursor.then(query!("WHERE ordinal >= :floor ORDER BY ordinal LIMIT 1", floor)))
+            .await?)
     }
 
     /// Returns the ordinal of a listed row. A missing row is an error, because ending the listing would hide matches.
     pub(crate) async fn ordinal(&self, connection: &mut Connection<'_>, id: Value) -> Result<i64, StoreError> {
         let listed = self.index.listed;
-        let sql = format!("SELECT ordinal FROM {listed} WHERE id = ?");
-        connection.read_optional(&sql, values![id]).await?.ok_or_else(|| {
+        let query = sql(["SELECT ordinal FROM", listed]).then(query!("WHERE id = :id", id));
+        connection.query_optional(query).await?.ok_or_else(|| {
             StoreError::Rejected(format!("the {listed} at the page cursor no longer exists: restart the search"))
         })
     }
 
     /// Returns the first `limit` rows that match `conditions`.
-    pub(crate) async fn fetch<T: FromColumns>(
+    pub(crate) async fn fetch<T: FromRow>(
         &self,
         connection: &mut Connection<'_>,
-        columns: &str,
-        joins: &str,
-        conditions: &Conditions,
+        columns: &'static str,
+        joins: &'static str,
+        conditions: &[Query],
         limit: i64,
     ) -> Result<Vec<T>, sqlx::Error> {
-        let (sql, mut values) = self.query(connection, columns, joins, conditions);
-        values.push(limit);
-        let sql = format!("{sql} {{limit}}");
-        connection.read_all(&sql, values).await
+        connection.query_all(self.select(columns, joins, conditions).then(query!("LIMIT :limit", limit))).await
     }
 
-    async fn nth_key<K: FromColumns>(&self, connection: &mut Connection<'_>, n: i64) -> Result<Option<K>, sqlx::Error> {
-        let (sql, values) = self.query(connection, self.index.key, "", &Conditions::default());
-        connection.read_optional(&format!("{sql} LIMIT 1 OFFSET {n}"), values).await
+    async fn nth_key<K: FromRow>(&self, connection: &mut Connection<'_>, n: i64) -> Result<Option<K>, sqlx::Error> {
+        connection.query_optional(self.select(self.index.key, "", &[]).then(query!("LIMIT 1 OFFSET :n", n))).await
     }
 
-    fn query(
-        &self,
-        connection: &Connection<'_>,
-        columns: &str,
-        joins: &str,
-        conditions: &Conditions,
-    ) -> (String, Values) {
-        let Index { sqlite, mysql, key, .. } = *self.index;
-        // PostgreSQL has no index hints.
-        let table = connection.engine().select(sqlite, mysql, key.split('.').next().unwrap_or(key));
-        let sql = format!(
-            "SELECT {columns} FROM {table} {joins} WHERE {key} >= ? AND {key} < ?{}{} ORDER BY {key} DESC",
-            self.prefix.sql, conditions.sql
-        );
-        let mut values = values![self.lower.clone(), self.upper.clone()];
-        for value in self.prefix.values.iter().chain(&conditions.values) {
-            values.push(value.clone());
-        }
-        (sql, values)
+    fn select(&self, columns: &'static str, joins: &'static str, conditions: &[Query]) -> Query {
+        let Index { table, key, .. } = *self.index;
+        let range = sql(["SELECT", columns, "FROM", table, joins])
+            .then(sql(["WHERE", key]))
+            .then(query!(">= :lower", lower = self.lower.clone()))
+            .then(sql(["AND", key]))
+            .then(query!("< :upper", upper = self.upper.clone()));
+        self.prefix.iter().chain(conditions).cloned().fold(range, Query::then).then(sql(["ORDER BY", key, "DESC"]))
     }
+}
+
+/// Joins pieces of SQL that have no parameters.
+fn sql<const N: usize>(pieces: [&'static str; N]) -> Query {
+    pieces.into_iter().map(Query::fragment).fold(Query::fragment(""), Query::then)
 }

@@ -9,9 +9,7 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::codes::sql;
-use crate::engine::row::{Columns, Sum};
-use crate::engine::values::values;
+use crate::engine::{Query, Row, Sum, query};
 use crate::{Store, StoreError};
 
 /// Row counts by state.
@@ -23,28 +21,24 @@ pub struct Stats {
     pub messages: BTreeMap<MessageState, u64>,
 }
 
-/// Tag in the first column that marks a WorkItem count. Other rows are message counts.
-const WORK_ITEMS: i64 = 0;
-
-/// The casts are needed because `sum` returns a decimal on MySQL.
-const COUNTERS: &str = sql!(
-    "SELECT 0, state, sum(count) FROM work_item_counter WHERE work_type IN ({any_work_type}) GROUP BY state \
-    UNION ALL SELECT 1, state, sum(count) FROM message_counter GROUP BY state"
-);
+const COUNTERS: &str = "
+    SELECT 0 AS is_message, state, sum(count) AS total FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) GROUP BY state
+    UNION ALL
+    SELECT 1, state, sum(count) FROM message_counter GROUP BY state";
 
 #[cfg(any(test, feature = "test-util"))]
-const ROWS: &str = sql!(
-    "SELECT 0, state, count(*) FROM work_item WHERE work_type IN ({any_work_type}) GROUP BY state \
-    UNION ALL SELECT 1, state, count(*) FROM message GROUP BY state"
-);
+const ROWS: &str = "
+    SELECT 0 AS is_message, state, count(*) AS total FROM work_item WHERE work_type IN ({any_work_type}) GROUP BY state
+    UNION ALL
+    SELECT 1, state, count(*) FROM message GROUP BY state";
 
 /// Written per engine, so that each can use an index that covers uncertain messages.
-const OLDEST_UNCERTAIN_SQLITE: &str = sql!(
-    "SELECT min(admitted_at) FROM message WHERE state IN ({message_needs_attention}) AND state = {message_uncertain}"
-);
-const OLDEST_UNCERTAIN_MYSQL: &str = sql!(
-    "SELECT min(message.admitted_at) FROM shard {join} message ON message.shard = shard.id AND message.state = {message_uncertain}"
-);
+const OLDEST_UNCERTAIN: &str =
+    "SELECT min(admitted_at) FROM message WHERE state IN ({message_needs_attention}) AND state = {message_uncertain}";
+const OLDEST_UNCERTAIN_MYSQL: &str = "
+    SELECT min(message.admitted_at)
+    FROM shard {join} message ON message.shard = shard.id AND message.state = {message_uncertain}";
 
 impl Stats {
     /// Returns statistics with a zero count for every state.
@@ -55,14 +49,12 @@ impl Stats {
         }
     }
 
-    /// Accumulates a row of tag, state and count.
-    fn add(&mut self, columns: &mut Columns<'_>) -> Result<(), sqlx::Error> {
-        if columns.next::<i64>()? == WORK_ITEMS {
-            let (state, Sum(count)) = columns.next()?;
-            self.work_items.insert(state, count);
+    fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
+        let Sum(count) = row.get("total")?;
+        if row.get("is_message")? {
+            self.messages.insert(row.get("state")?, count);
         } else {
-            let (state, Sum(count)) = columns.next()?;
-            self.messages.insert(state, count);
+            self.work_items.insert(row.get("state")?, count);
         }
         Ok(())
     }
@@ -71,30 +63,28 @@ impl Stats {
 impl Store {
     /// Returns the current counter values.
     pub async fn stats(&self) -> Result<Stats, StoreError> {
-        self.read_stats(COUNTERS).await
+        self.read_stats(query!(COUNTERS)).await
     }
 
     /// Counts rows with a full table scan.
     #[cfg(any(test, feature = "test-util"))]
     pub async fn count_rows(&self) -> Result<Stats, StoreError> {
-        self.read_stats(ROWS).await
+        self.read_stats(query!(ROWS)).await
     }
 
     /// Returns the admission time of the oldest uncertain attempt.
     pub async fn oldest_uncertain(&self) -> Result<Option<Timestamp>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let sql = connection.engine().unless_mysql(OLDEST_UNCERTAIN_SQLITE, OLDEST_UNCERTAIN_MYSQL);
-        Ok(connection.read_one(sql, values![]).await?)
+        let query = connection.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
+        Ok(connection.query_one(query).await?)
     }
 
     /// Reads both tables in one statement. Separate reads could show a finished item without its messages.
-    async fn read_stats(&self, sql: &'static str) -> Result<Stats, StoreError> {
+    async fn read_stats(&self, query: Query) -> Result<Stats, StoreError> {
         let mut reader = self.reader().await?;
         let mut stats = Stats::zero();
-        for row in reader.connection().fetch_all(sql, values![]).await? {
-            row.decode(|columns| stats.add(columns))?;
-        }
+        reader.connection().query(query).await?.all(|row| stats.add(row))?;
         Ok(stats)
     }
 }

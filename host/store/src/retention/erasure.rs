@@ -24,12 +24,8 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 
-use super::{events, messages, sorted_unique};
-use crate::engine::connection::database_now;
-use crate::engine::dialect::Lock;
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use super::{events, messages};
+use crate::engine::{Connection, Lock, columns, database_now, from_row, query, row_struct};
 use crate::flows::state;
 use crate::shards::gates;
 use crate::transaction::Transaction;
@@ -42,46 +38,34 @@ const SCAN_ROWS: u32 = 4_096;
 /// Time that shard owners get to read a message's last change. One that takes longer has to rebuild its index.
 const FEED_DELAY: Duration = Duration::from_secs(3);
 
-const DELETIONS: &str = "SELECT tenant.name, deleted_at, erased_events, erased_messages FROM requested \
-    {join} tenant ON tenant.name = requested.name AND deleted_at IS NOT NULL";
-static SELECT_DELETIONS: Statement = Statement::select("(name)", DELETIONS);
-static LOCK_DELETIONS: Statement = Statement::lock("(name)", DELETIONS, Lock::Update);
-static RECORD_PROGRESS: Statement = Statement::update(
-    "tenant",
-    "erased_events = erased_events + progress.event_rows, erased_messages = erased_messages + progress.message_rows",
-    "progress (name, seen_deleted_at, event_rows, message_rows)",
-    "tenant.name = progress.name AND tenant.deleted_at = progress.seen_deleted_at",
-);
+const DELETIONS: &str = "
+    SELECT name, deleted_at, erased_events, erased_messages
+    FROM {batch} {join} tenant ON name = :name AND deleted_at IS NOT NULL FOR UPDATE OF tenant";
 
-static EVENTS_SQLITE: Statement =
-    Statement::union("SELECT tenant, ordinal FROM event WHERE tenant = ? ORDER BY ordinal DESC {limit}");
-static EVENTS_SERVER: Statement =
-    Statement::union("SELECT tenant, ordinal FROM event WHERE tenant = ? ORDER BY route, dedup_key {limit}");
-const MESSAGES: &str =
-    "SELECT ordinal, id, tenant, state, finished_at FROM message WHERE ordinal < ? ORDER BY ordinal DESC {limit}";
-static MESSAGE_OWNERS: Statement = Statement::select(
-    "(ordinal)",
-    "SELECT message.tenant, message.ordinal FROM requested {join} message ON message.ordinal = requested.ordinal",
-);
-static LANES: Statement = Statement::union("SELECT tenant, id FROM lane WHERE tenant = ? {limit}");
-static STATES: Statement =
-    Statement::union("SELECT tenant, pack, source_key FROM source_state WHERE tenant = ? {limit}");
-static DELETE_LANES: Statement = Statement::delete("lane", "id");
+const RECORD_PROGRESS: &str = "
+    UPDATE tenant SET erased_events = erased_events + :events, erased_messages = erased_messages + :messages
+    FROM {batch} WHERE name = :name AND deleted_at = :deleted_at";
 
-/// Tables with few rows per tenant.
-static SMALL_TABLES: [Statement; 5] = [
-    Statement::delete("destination_gate", "tenant"),
-    Statement::delete("incident", "tenant"),
-    Statement::delete("schedule_tick", "tenant"),
-    Statement::delete("send_counter", "tenant"),
-    Statement::delete("service_window", "tenant"),
-];
-/// Tables with keys of the form `TENANT.…` or `TENANT/…`. Both sort between `TENANT.` and `TENANT0`.
-const PREFIXED_TABLES: [&str; 2] = [
-    "DELETE FROM destination_gate WHERE destination > ? AND destination < ?",
-    "DELETE FROM rate_bucket WHERE id > ? AND id < ?",
-];
-static DELETE_TENANTS: Statement = Statement::delete("tenant", "name");
+// Each order is that of an index which starts with the tenant on that engine.
+const EVENTS_SQLITE: &str =
+    "SELECT tenant, ordinal FROM event WHERE tenant = :tenant ORDER BY ordinal DESC LIMIT :limit {union_all}";
+const EVENTS_SERVER: &str =
+    "SELECT tenant, ordinal FROM event WHERE tenant = :tenant ORDER BY route, dedup_key LIMIT :limit {union_all}";
+
+const MESSAGES: &str = "
+    SELECT ordinal, id, tenant, state, finished_at FROM message WHERE ordinal < :before
+    ORDER BY ordinal DESC LIMIT :limit";
+const MESSAGE_OWNERS: &str = "SELECT tenant, ordinal FROM {batch} {join} message ON ordinal = :ordinal";
+
+const LANES: &str = "SELECT tenant, id FROM lane WHERE tenant = :tenant LIMIT :limit {union_all}";
+const STATES: &str =
+    "SELECT tenant, pack, source_key FROM source_state WHERE tenant = :tenant LIMIT :limit {union_all}";
+
+from_row!(|row| Erasure {
+    started_at: row.get("deleted_at")?,
+    events: row.get("erased_events")?,
+    messages: row.get("erased_messages")?,
+});
 
 /// Tenants and the times of their deletion.
 type Deletions = BTreeMap<TenantName, Timestamp>;
@@ -93,21 +77,20 @@ enum Stage {
     Sources,
 }
 
-struct MessageRow {
-    ordinal: i64,
-    id: MessageId,
-    tenant: TenantName,
-    state: MessageState,
-    finished_at: Option<Timestamp>,
+row_struct! {
+    struct MessageRow {
+        ordinal: i64,
+        id: MessageId,
+        tenant: TenantName,
+        state: MessageState,
+        finished_at: Option<Timestamp>,
+    }
 }
 
 impl Store {
     /// Returns the progress of those `tenants` that are being erased.
     pub async fn erasures(&self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
-        let (mut reader, names) = (self.reader().await?, Vec::from_iter(tenants));
-        let rows: Vec<(TenantName, Erasure)> =
-            SELECT_DELETIONS.fetch(&mut reader.connection(), names, Values::bind_one, FromColumns::read).await?;
-        Ok(rows.into_iter().collect())
+        Ok(load(&mut self.reader().await?.connection(), tenants, Lock::None).await?)
     }
 
     /// Makes one pass over those `tenants` that are deleted, and returns the ones that are now gone. The others need
@@ -143,7 +126,8 @@ impl Store {
 
     /// Scans all messages once, and returns the tenants that may still have some.
     async fn erase_messages(&self, deletions: &Deletions, env: &Env) -> Result<BTreeSet<TenantName>, StoreError> {
-        let (mut cursor, mut unfinished) = ((!deletions.is_empty()).then_some(i64::MAX), BTreeSet::new());
+        let mut unfinished = BTreeSet::new();
+        let mut cursor = (!deletions.is_empty()).then_some(i64::MAX);
         while let Some(before) = cursor {
             let (mut rows, now) = paced(env, self.scan_messages(before, env.now())).await?;
             cursor = rows.get(SCAN_ROWS as usize - 1).map(|row| row.ordinal);
@@ -171,11 +155,12 @@ impl Store {
     async fn scan_messages(&self, before: i64, now: Timestamp) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let rows = connection.read_all(MESSAGES, values![before, SCAN_ROWS]).await?;
+        let rows = connection.query_all(query!(MESSAGES, before, limit = SCAN_ROWS)).await?;
         Ok((rows, database_now(&mut connection, self.lease_clock).await?.unwrap_or(now)))
     }
 
-    /// Cancels the messages whose deletion is still in progress after the scan. Those cannot belong to a new tenant.
+    /// Cancels live messages. A tenant's name can be reused once it is erased, so this first confirms that the deletion
+    /// seen before the scan is still in progress.
     async fn discard_live(&self, deletions: &Deletions, rows: &[MessageRow], now: Timestamp) -> Result<(), StoreError> {
         let names: Vec<_> = rows.iter().map(|row| row.tenant.clone()).collect();
         let current = self.deletions(&names).await?;
@@ -208,52 +193,56 @@ async fn paced<T>(env: &Env, work: impl Future<Output = T>) -> T {
     output
 }
 
-/// Locks and returns the deletions that are still in progress.
-async fn lock(tx: &mut Transaction<'_>, deletions: &Deletions) -> Result<Deletions, sqlx::Error> {
-    let rows: Vec<(TenantName, Erasure)> = LOCK_DELETIONS
-        .fetch(&mut tx.connection, deletions.keys().collect(), Values::bind_one, FromColumns::read)
-        .await?;
-    let current = rows.into_iter().map(|(name, erasure)| (name, erasure.started_at));
-    Ok(current.filter(|(name, started_at)| deletions.get(name) == Some(started_at)).collect())
+/// Returns the progress of those `tenants` that are being erased.
+async fn load(
+    connection: &mut Connection<'_>,
+    tenants: &[TenantName],
+    lock: Lock,
+) -> Result<BTreeMap<TenantName, Erasure>, sqlx::Error> {
+    let rows = connection.query(tenants.iter().map(|name| query!(DELETIONS, name).with_lock(lock))).await?;
+    Ok(BTreeMap::from_iter(rows.all(columns!(name, progress))?))
+}
+
+/// Locks the tenants, and returns those of `deletions` that are still in progress.
+async fn lock(tx: &mut Transaction<'_>, mut deletions: Deletions) -> Result<Deletions, sqlx::Error> {
+    let tenants: Vec<TenantName> = deletions.keys().cloned().collect();
+    let current = load(&mut tx.connection, &tenants, Lock::Update).await?;
+    deletions.retain(|name, deleted_at| current.get(name).is_some_and(|erasure| erasure.started_at == *deleted_at));
+    Ok(deletions)
 }
 
 /// Deletes a page, which `deletions` share equally. Returns those that had rows, and so may have more.
 async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stage) -> Result<Deletions, sqlx::Error> {
-    let mut deletions = lock(tx, &deletions).await?;
+    let mut deletions = lock(tx, deletions).await?;
+    let limit = PAGE_ROWS / deletions.len().max(1);
     let owners = match stage {
         Stage::Events => {
-            let select = tx.connection.engine().pick(&EVENTS_SQLITE, &EVENTS_SERVER);
-            let rows: Vec<(TenantName, i64)> = first_rows(tx, select, &deletions).await?;
+            let engine = tx.connection.engine();
+            let first_events = deletions
+                .keys()
+                .map(|tenant| engine.pick(query!(EVENTS_SQLITE, tenant, limit), query!(EVENTS_SERVER, tenant, limit)));
+            let rows: Vec<(TenantName, i64)> =
+                tx.connection.query(first_events).await?.all(columns!(tenant, ordinal))?;
             let (owners, ordinals): (Vec<_>, _) = rows.into_iter().unzip();
             events::erase(tx, ordinals).await?;
-            record_progress(tx, &deletions, &owners, &[]).await?;
+            record_progress(tx, &deletions, &owners, &[]);
             owners
         }
         Stage::Sources => {
-            let rows: Vec<(TenantName, i64)> = first_rows(tx, &LANES, &deletions).await?;
-            let states: Vec<SourceId> = first_rows(tx, &STATES, &deletions).await?;
-            let (mut owners, lanes): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+            let lanes = tx.connection.query(deletions.keys().map(|tenant| query!(LANES, tenant, limit))).await?;
+            let lanes: Vec<(TenantName, i64)> = lanes.all(columns!(tenant, id))?;
+            let (mut owners, lanes): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
+            let states = deletions.keys().map(|tenant| query!(STATES, tenant, limit));
+            let states: Vec<SourceId> = tx.connection.query_all(states).await?;
             owners.extend(states.iter().map(|id| id.tenant.clone()));
-            DELETE_LANES.write(&mut tx.connection, lanes, Values::bind_one).await?;
-            let states = states.into_iter().map(|id| (id, None)).collect();
-            state::write(tx, states);
-            record_progress(tx, &deletions, &[], &[]).await?;
+            tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
+            state::write(tx, states.into_iter().map(|id| (id, None)).collect());
+            record_progress(tx, &deletions, &[], &[]);
             owners
         }
     };
     deletions.retain(|name, _| owners.contains(name));
     Ok(deletions)
-}
-
-async fn first_rows<T: FromColumns>(
-    tx: &mut Transaction<'_>,
-    select: &'static Statement,
-    deletions: &Deletions,
-) -> Result<Vec<T>, sqlx::Error> {
-    let (names, limit) = (deletions.keys().cloned().collect(), (PAGE_ROWS / deletions.len().max(1)) as u64);
-    select
-        .fetch(&mut tx.connection, names, |values, name: TenantName| _ = values.push(&name).push(limit), T::read)
-        .await
 }
 
 /// Deletes finished messages. Returns `false` if some may remain.
@@ -262,60 +251,50 @@ async fn delete_messages(
     deletions: Deletions,
     ordinals: Vec<i64>,
 ) -> Result<bool, sqlx::Error> {
-    let deletions = lock(tx, &deletions).await?;
+    let deletions = lock(tx, deletions).await?;
     // Another host may have erased some since the scan.
-    let mut rows: Vec<(TenantName, i64)> =
-        MESSAGE_OWNERS.fetch(&mut tx.connection, ordinals, Values::bind_one, FromColumns::read).await?;
+    let rows = tx.connection.query(ordinals.into_iter().map(|ordinal| query!(MESSAGE_OWNERS, ordinal))).await?;
+    let mut rows: Vec<(TenantName, i64)> = rows.all(columns!(tenant, ordinal))?;
     rows.retain(|(name, _)| deletions.contains_key(name));
     let (owners, ordinals): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
-    let deleted = messages::erase(tx, sorted_unique(ordinals)).await?;
-    record_progress(tx, &deletions, &[], &owners).await?;
+    let deleted = messages::erase(tx, ordinals).await?;
+    record_progress(tx, &deletions, &[], &owners);
     Ok(deleted.messages == owners.len() as u64)
 }
 
-/// Ends a page, given the tenant of each Event and message that it erased. Fails unless the deletions are unchanged.
-async fn record_progress(
-    tx: &mut Transaction<'_>,
-    deletions: &Deletions,
-    events: &[TenantName],
-    messages: &[TenantName],
-) -> Result<(), sqlx::Error> {
+/// Counts a page's erased rows, given the tenant of each Event and message. The transaction fails unless the deletions
+/// are unchanged.
+fn record_progress(tx: &mut Transaction<'_>, deletions: &Deletions, events: &[TenantName], messages: &[TenantName]) {
     tx.sequences.persist(&mut tx.connection);
-    let bind = |values: &mut Values, (name, deleted_at): (TenantName, Timestamp)| {
-        let count = |owners: &[TenantName]| owners.iter().filter(|owner| **owner == name).count() as u64;
-        values.push(&name).push(deleted_at).push(count(events)).push(count(messages));
-    };
-    RECORD_PROGRESS.write_exact(&mut tx.connection, Vec::from_iter(deletions.clone()), bind).await
+    tx.connection.buffer_exact(deletions.iter().map(|(name, &deleted_at)| {
+        let count = |owners: &[TenantName]| owners.iter().filter(|owner| *owner == name).count();
+        query!(RECORD_PROGRESS, name, deleted_at, events = count(events), messages = count(messages))
+    }));
 }
 
+/// Deletes the tenants, with their resources and their rows in the tables that have few per tenant.
 async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<TenantName>, sqlx::Error> {
-    let tenants = Vec::from_iter(lock(tx, &deletions).await?.into_keys());
+    let tenants = Vec::from_iter(lock(tx, deletions).await?.into_keys());
     if tenants.is_empty() {
         return Ok(tenants);
     }
     resources::purge_tenants(tx, &tenants).await?;
     gates::begin_change(tx);
-    for table in &SMALL_TABLES {
-        table.write(&mut tx.connection, Vec::from_iter(&tenants), Values::bind_one).await?;
-    }
-    for sql in PREFIXED_TABLES {
-        for tenant in &tenants {
-            tx.connection.write(sql, values![format!("{tenant}."), format!("{tenant}0")]).await?;
-        }
-    }
-    DELETE_TENANTS.write_exact(&mut tx.connection, Vec::from_iter(&tenants), Values::bind_one).await?;
+    let connection = &mut tx.connection;
+    let each = || tenants.iter();
+    connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM send_counter WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
+    // These keys have the form `TENANT.…` or `TENANT/…`. Both sort between `TENANT.` and `TENANT0`.
+    let ranges = || each().map(|tenant| (format!("{tenant}."), format!("{tenant}0")));
+    connection.buffer(ranges().map(|(low, high)| {
+        query!("DELETE FROM destination_gate WHERE destination > :low AND destination < :high", low, high)
+    }));
+    connection.buffer(
+        ranges().map(|(low, high)| query!("DELETE FROM rate_bucket WHERE id > :low AND id < :high", low, high)),
+    );
+    connection.buffer_exact(each().map(|name| query!("DELETE FROM tenant WHERE name IN {batch}", name)));
     Ok(tenants)
-}
-
-impl FromColumns for Erasure {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        columns.next().map(|(started_at, events, messages)| Self { started_at, events, messages })
-    }
-}
-
-impl FromColumns for MessageRow {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let (ordinal, id, tenant, state) = columns.next()?;
-        Ok(Self { ordinal, id, tenant, state, finished_at: columns.next()? })
-    }
 }

@@ -3,28 +3,30 @@
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 
-use crate::engine::connection::Connection;
-use crate::engine::row::Columns;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Row, from_row, query};
 use crate::flows::journal;
 use crate::transaction::{Scope, Transaction, check_row_count};
 
-/// The columns of an [`Item`], in the order that [`decode_item`] expects.
-macro_rules! item_columns {
-    () => {
-        "work_item.ordinal, work_item.id, work_item.pack, work_item.work_type, work_item.generation, work_item.state, \
-         work_item.finished_at, work_item.replayed_at IS NOT NULL, \
-         coalesce(work_item.source_lane_id, work_item.route_lane_id) IS NOT NULL, work_item.replay_event, \
-         work_item.action"
-    };
-}
-pub(super) use item_columns;
+pub(super) const BY_ORDINAL: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        replay_event, action
+    FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
-const MIN_ORDINAL: &str = "SELECT min(ordinal) FROM work_item";
+/// Selects an Event's replays, and the WorkItems that apply its actions.
+pub(super) const BY_EVENT: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        replay_event, action
+    FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
-static DELETE: Statement = Statement::delete("work_item", "ordinal");
-static DELETE_READS: Statement = Statement::delete("work_item_read", "ordinal");
+pub(super) const BY_ACTION: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        replay_event, action
+    FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
+
+pub(super) const BY_PARENT: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        replay_event, action
+    FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
 
 /// The WorkItem columns that retention needs.
 pub(super) struct Item {
@@ -47,31 +49,25 @@ impl Item {
     }
 }
 
-/// Reads a row of [`item_columns`].
-pub(super) fn decode_item(columns: &mut Columns<'_>) -> Result<Item, sqlx::Error> {
-    Ok(Item {
-        ordinal: columns.next()?,
-        id: columns.next()?,
-        details: decode_details(columns)?,
-        replay_event: columns.next()?,
-        action: columns.next()?,
-    })
-}
+from_row!(|row| Item { ordinal, id, details: decode_details(row)?, replay_event, action });
 
-fn decode_details(columns: &mut Columns<'_>) -> Result<Option<(Scope, WorkItemRetentionInfo)>, sqlx::Error> {
-    let (pack, work_type, generation, state) = (columns.next(), columns.next(), columns.next(), columns.next());
-    let (finished_at, is_replayed, is_in_lane) = columns.next()?;
+fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, sqlx::Error> {
     // Never delete a WorkItem written by another program.
-    let (Ok(pack), Ok(work_type), Ok(generation), Ok(state)) = (pack, work_type, generation, state) else {
-        return Ok(None);
+    let (Ok(scope), Ok(state)) = (row.read(), row.get("state")) else { return Ok(None) };
+    let is_set = |column| row.get::<Option<i64>>(column).map(|value| value.is_some());
+    let status = WorkItemRetentionInfo {
+        state,
+        finished_at: row.get("finished_at")?,
+        is_replayed: is_set("replayed_at")?,
+        is_in_lane: is_set("source_lane_id")? || is_set("route_lane_id")?,
     };
-    let status = WorkItemRetentionInfo { state, finished_at, is_replayed, is_in_lane };
-    Ok(Some((Scope { pack, work_type, generation }, status)))
+    Ok(Some((scope, status)))
 }
 
 /// Returns the lowest WorkItem ordinal. If negative, it belongs to the newest replay.
 pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, sqlx::Error> {
-    Ok(connection.read_one::<Option<i64>>(MIN_ORDINAL, values![]).await?.unwrap_or(0))
+    let lowest: Option<i64> = connection.query_one(query!("SELECT min(ordinal) FROM work_item")).await?;
+    Ok(lowest.unwrap_or(0))
 }
 
 /// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
@@ -80,11 +76,12 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     for (scope, status) in items.iter().filter_map(|item| item.details.as_ref()) {
         tx.uncount_work_item(scope, status.state);
     }
-    let ordinals: Vec<i64> = items.iter().map(|item| item.ordinal).collect();
-    let expected = ordinals.len();
     journal::delete(tx, items.iter().map(|item| item.id).collect());
-    DELETE_READS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
-    let removed = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
-    check_row_count(removed, expected)?;
+    let ordinals = || items.iter().map(|item| item.ordinal);
+    let connection = &mut tx.connection;
+    connection.buffer(ordinals().map(|ordinal| query!("DELETE FROM work_item_read WHERE ordinal IN {batch}", ordinal)));
+    let deletes = ordinals().map(|ordinal| query!("DELETE FROM work_item WHERE ordinal IN {batch}", ordinal));
+    let removed = connection.modify(deletes).await?;
+    check_row_count(removed, items.len())?;
     Ok(removed)
 }

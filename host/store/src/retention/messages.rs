@@ -6,20 +6,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
-use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 
-use super::items::{self, Item, decode_item, item_columns};
-use super::{ReadMode, sorted_unique};
+use super::items::{self, Item};
+use super::sorted_unique;
 use crate::body::BodyTable;
 use crate::body::PART_BYTES;
-use crate::engine::connection::Connection;
-use crate::engine::dialect::Lock;
-use crate::engine::query;
-use crate::engine::row::Columns;
-use crate::engine::statement::Statement;
-use crate::engine::values::{Values, values};
+use crate::engine::{Connection, Lock, from_row, query};
 use crate::flows::timers;
 use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
@@ -27,31 +22,10 @@ use crate::transaction::{Transaction, check_row_count};
 /// Maximum length of the replay chain that is followed. Actions with longer chains are retained.
 const REPLAYS_MAX: usize = 64;
 
-const MESSAGES: &str = "SELECT message.ordinal, message.shard, message.seq, message.state, message.finished_at, \
-     message.failed_attempts, message.bytes, CASE WHEN message.action IS NOT NULL THEN message.id END \
-     FROM requested {join} message {index:PRIMARY} ON message.ordinal = requested.ordinal";
-static SELECT_MESSAGES: Statement = Statement::select("(ordinal)", MESSAGES);
-static LOCK_MESSAGES: Statement = Statement::lock("(ordinal)", MESSAGES, Lock::Update);
-
-const ACTION_ITEMS: &str = concat!(
-    "SELECT ",
-    item_columns!(),
-    " FROM requested {join} work_item ON work_item.handoff_action = requested.ordinal"
-);
-pub(crate) static SELECT_ACTION_ITEMS: Statement = Statement::select("(ordinal)", ACTION_ITEMS);
-static LOCK_ACTION_ITEMS: Statement = Statement::lock("(ordinal)", ACTION_ITEMS, Lock::Update);
-
-const CHILDREN: &str =
-    concat!("SELECT ", item_columns!(), " FROM requested {join} work_item ON work_item.replay_of = requested.id");
-static SELECT_CHILDREN: Statement = Statement::select("(id)", CHILDREN);
-static LOCK_CHILDREN: Statement = Statement::lock("(id)", CHILDREN, Lock::Update);
-
-const NEWEST: &str = "SELECT max(ordinal) FROM message";
-
-static DELETE: Statement = Statement::delete("message", "ordinal");
-static DELETE_PAYLOADS: Statement = Statement::delete("message_payload", "ordinal");
-static DELETE_KEYS: Statement = Statement::delete("message_key", "ordinal");
-static DELETE_ATTEMPTS: Statement = Statement::delete("message_attempt", "ordinal");
+const MESSAGES: &str = "
+    SELECT ordinal, shard, seq, state, finished_at, failed_attempts, bytes,
+        CASE WHEN action IS NOT NULL THEN id END AS action_id
+    FROM {batch} {join} message {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF message";
 
 /// Ordinals of deletion candidates.
 #[derive(Debug, Clone, Default)]
@@ -62,12 +36,6 @@ pub(super) struct CandidateKeys {
     actions: Vec<i64>,
 }
 
-impl CandidateKeys {
-    pub(super) fn len(&self) -> usize {
-        self.messages.len() + self.actions.len()
-    }
-}
-
 /// A message and the WorkItems that applied it, which are deleted together.
 struct Candidate {
     ordinal: i64,
@@ -76,15 +44,26 @@ struct Candidate {
     status: MessageRetentionInfo,
     failed_attempts: u32,
     /// The id, if the message is an action.
-    action: Option<MessageId>,
+    action_id: Option<MessageId>,
     /// Size of the body and headers.
     bytes: u64,
     items: Vec<Item>,
 }
 
+from_row!(|row| Candidate {
+    ordinal,
+    shard,
+    seq,
+    status: MessageRetentionInfo { state: row.get("state")?, finished_at: row.get("finished_at")? },
+    failed_attempts,
+    action_id,
+    bytes,
+    items: Vec::new(),
+});
+
 impl Candidate {
     fn is_handed_off(&self) -> bool {
-        self.status.state == MessageState::HandedOff && self.action.is_some()
+        self.status.state == MessageState::HandedOff && self.action_id.is_some()
     }
 }
 
@@ -94,10 +73,10 @@ pub(super) async fn find_candidates(
     ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
 ) -> Result<Option<CandidateKeys>, sqlx::Error> {
-    let mut candidates = load_expired(connection, ordinals, cutoffs, ReadMode::Snapshot).await?;
+    let mut candidates = load_expired(connection, ordinals, cutoffs, Lock::None).await?;
     let actions =
         candidates.iter().filter(|candidate| candidate.is_handed_off()).map(|candidate| candidate.ordinal).collect();
-    let mut chains = ReplayChains::load(connection, actions, ReadMode::Snapshot).await?;
+    let mut chains = ReplayChains::load(connection, actions, Lock::None).await?;
     let min_ordinal = items::min_ordinal(connection).await?;
     candidates.retain_mut(|candidate| chains.attach(candidate, cutoffs, min_ordinal));
     let mut keys = CandidateKeys::default();
@@ -108,7 +87,7 @@ pub(super) async fn find_candidates(
             keys.messages.push(candidate.ordinal)
         }
     }
-    Ok((keys.len() > 0).then_some(keys))
+    Ok((!candidates.is_empty()).then_some(keys))
 }
 
 /// Locks the candidates and deletes those that are still eligible. WorkItems precede messages in the lock order.
@@ -118,19 +97,21 @@ pub(super) async fn remove(
     cutoffs: &RetentionCutoffs,
 ) -> Result<DeletedRows, sqlx::Error> {
     let min_ordinal = items::min_ordinal(&mut tx.connection).await?;
-    let mut chains = ReplayChains::load(&mut tx.connection, keys.actions.clone(), ReadMode::Lock).await?;
+    let mut chains = ReplayChains::load(&mut tx.connection, keys.actions.clone(), Lock::Update).await?;
     let ordinals = keys.messages.into_iter().chain(keys.actions).collect();
-    let mut candidates = load_expired(&mut tx.connection, ordinals, cutoffs, ReadMode::Lock).await?;
+    let mut candidates = load_expired(&mut tx.connection, ordinals, cutoffs, Lock::Update).await?;
     candidates.retain_mut(|message| chains.attach(message, cutoffs, min_ordinal));
     delete(tx, candidates).await
 }
 
 /// Deletes those messages that are terminal, whatever their age and the state of the WorkItems that apply them.
 pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, sqlx::Error> {
-    let mut chains = ReplayChains::load(&mut tx.connection, ordinals.clone(), ReadMode::Lock).await?;
-    let mut messages = LOCK_MESSAGES.fetch(&mut tx.connection, ordinals, Values::bind_one, decode_message).await?;
+    let mut chains = ReplayChains::load(&mut tx.connection, ordinals.clone(), Lock::Update).await?;
+    let mut messages = load(&mut tx.connection, ordinals, Lock::Update).await?;
     messages.retain(|message| message.status.state.is_terminal());
-    messages.iter_mut().for_each(|message| message.items = chains.items.remove(&message.ordinal).unwrap_or_default());
+    for message in &mut messages {
+        message.items = chains.items.remove(&message.ordinal).unwrap_or_default();
+    }
     delete(tx, messages).await
 }
 
@@ -144,51 +125,44 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let ordinals: Vec<i64> = candidates.iter().map(|message| message.ordinal).collect();
     let with_failures = candidates.iter().filter(|message| message.failed_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
-    let actions = candidates.iter().filter_map(|message| message.action);
+    let actions = candidates.iter().filter_map(|message| message.action_id);
     tx.connection.buffer(actions.map(|message_id| query!(timers::DELETE_BY_MESSAGE, message_id)));
     let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
-    let large = large.map(|message| (message.ordinal, message.bytes)).collect();
-    BodyTable::Messages.delete(&mut tx.connection, large);
-    let work_items = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
-    let expected = ordinals.len();
-    DELETE_ATTEMPTS.write(&mut tx.connection, with_failures, Values::bind_one).await?;
-    DELETE_KEYS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
-    DELETE_PAYLOADS.write(&mut tx.connection, ordinals.clone(), Values::bind_one).await?;
-    let messages = DELETE.execute(&mut tx.connection, ordinals, Values::bind_one).await?;
-    check_row_count(messages, expected)?;
-    tx.connection.buffer(watermarks.into_iter().map(|(shard, seq)| query!(TRIM, shard, seq)));
-    Ok(DeletedRows { events: 0, runs: work_items, messages })
+    BodyTable::Messages.delete(&mut tx.connection, large.map(|message| (message.ordinal, message.bytes)).collect());
+    let runs = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
+    let connection = &mut tx.connection;
+    let delete_attempts = |ordinal: i64| query!("DELETE FROM message_attempt WHERE ordinal IN {batch}", ordinal);
+    connection.buffer(with_failures.into_iter().map(delete_attempts));
+    let each = || ordinals.iter().copied();
+    connection.buffer(each().map(|ordinal| query!("DELETE FROM message_key WHERE ordinal IN {batch}", ordinal)));
+    connection.buffer(each().map(|ordinal| query!("DELETE FROM message_payload WHERE ordinal IN {batch}", ordinal)));
+    let deletes = each().map(|ordinal| query!("DELETE FROM message WHERE ordinal IN {batch}", ordinal));
+    let messages = connection.modify(deletes).await?;
+    check_row_count(messages, ordinals.len())?;
+    connection.buffer(watermarks.into_iter().map(|(shard, seq)| query!(TRIM, shard, seq)));
+    Ok(DeletedRows { events: 0, runs, messages })
 }
 
 /// Loads the messages whose retention period has passed, without considering their WorkItems.
 async fn load_expired(
     connection: &mut Connection<'_>,
-    ordinals: Vec<i64>,
+    mut ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-    mode: ReadMode,
+    lock: Lock,
 ) -> Result<Vec<Candidate>, sqlx::Error> {
-    let newest = connection.read_one::<Option<i64>>(NEWEST, values![]).await?.unwrap_or(i64::MAX);
-    let ordinals = sorted_unique(ordinals.into_iter().filter(|ordinal| *ordinal < newest));
-    let messages = mode.pick(&SELECT_MESSAGES, &LOCK_MESSAGES);
-    let mut candidates = messages.fetch(connection, ordinals, Values::bind_one, decode_message).await?;
-    candidates.sort_unstable_by_key(|candidate| candidate.ordinal);
+    let newest: Option<i64> = connection.query_one(query!("SELECT max(ordinal) FROM message")).await?;
+    ordinals.retain(|ordinal| newest.is_none_or(|newest| *ordinal < newest));
+    let mut candidates = load(connection, ordinals, lock).await?;
     candidates.retain(|candidate| cutoffs.can_delete_message(candidate.status));
     Ok(candidates)
 }
 
-fn decode_message(columns: &mut Columns<'_>) -> Result<Candidate, sqlx::Error> {
-    let (ordinal, shard, seq) = columns.next()?;
-    let status = MessageRetentionInfo { state: columns.next()?, finished_at: columns.next()? };
-    Ok(Candidate {
-        ordinal,
-        shard,
-        seq,
-        status,
-        failed_attempts: columns.next()?,
-        bytes: columns.next()?,
-        action: columns.next()?,
-        items: Vec::new(),
-    })
+/// Loads messages without their WorkItems, sorted by ordinal.
+async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, sqlx::Error> {
+    let lookups = sorted_unique(ordinals).into_iter().map(|ordinal| query!(MESSAGES, ordinal).with_lock(lock));
+    let mut messages: Vec<Candidate> = connection.query_all(lookups).await?;
+    messages.sort_unstable_by_key(|message| message.ordinal);
+    Ok(messages)
 }
 
 /// Each action's WorkItem and its replays, keyed by message ordinal.
@@ -200,22 +174,18 @@ struct ReplayChains {
 }
 
 impl ReplayChains {
-    async fn load(connection: &mut Connection<'_>, actions: Vec<i64>, mode: ReadMode) -> Result<Self, sqlx::Error> {
+    async fn load(connection: &mut Connection<'_>, actions: Vec<i64>, lock: Lock) -> Result<Self, sqlx::Error> {
         let mut chains = Self::default();
-        if actions.is_empty() {
-            return Ok(chains);
-        }
-        let statement = mode.pick(&SELECT_ACTION_ITEMS, &LOCK_ACTION_ITEMS);
-        let mut batch = statement.fetch(connection, sorted_unique(actions), Values::bind_one, decode_item).await?;
+        let by_action = |message: i64| query!(items::BY_ACTION, message).with_lock(lock);
+        let mut batch: Vec<Item> = connection.query_all(sorted_unique(actions).into_iter().map(by_action)).await?;
         for _ in 0..REPLAYS_MAX {
             if batch.is_empty() {
                 return Ok(chains);
             }
-            let mut parents: Vec<WorkItemId> = batch.iter().map(|item| item.id).collect();
-            parents.sort_unstable();
+            let parents = sorted_unique(batch.iter().map(|item| item.id));
             chains.add(batch);
-            let children = mode.pick(&SELECT_CHILDREN, &LOCK_CHILDREN);
-            batch = children.fetch(connection, parents, Values::bind_one, decode_item).await?;
+            let children = parents.into_iter().map(|parent| query!(items::BY_PARENT, parent).with_lock(lock));
+            batch = connection.query_all(children).await?;
         }
         chains.too_long = batch.iter().filter_map(|item| item.action).collect();
         Ok(chains)

@@ -31,10 +31,7 @@ use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 pub use status::EXPIRED_COUNT_MAX;
 
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::row::{Columns, FromColumns};
-use crate::engine::statement::Statement;
-use crate::engine::values::values;
+use crate::engine::{Connection, database_now, query, row_struct};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -54,11 +51,13 @@ pub enum RetentionCategory {
     DeadEvents,
 }
 
-/// Position of a scan within a [`RetentionCategory`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RetentionCursor {
-    key: i64,
-    ordinal: i64,
+row_struct! {
+    /// Position of a scan within a [`RetentionCategory`].
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct RetentionCursor {
+        retention_key: i64,
+        ordinal: i64,
+    }
 }
 
 /// Result of [`Store::purge`].
@@ -108,25 +107,21 @@ impl RetentionCategory {
         let limit = limit?.as_millis();
         Some(if failed { (-limit, 0) } else { (0, limit) })
     }
-
-    const fn statements(self) -> (&'static str, &'static str) {
-        if self.is_message() { (MESSAGES_AT, MESSAGES_AFTER) } else { (EVENTS_AT, EVENTS_AFTER) }
-    }
-}
-
-macro_rules! page {
-    ($table:literal, $where:literal, $order:literal) => {
-        concat!("SELECT retention_key, ordinal FROM ", $table, " WHERE ", $where, " ORDER BY ", $order, " {limit}")
-    };
 }
 
 // Resuming from a cursor takes two queries, because MySQL scans far more rows for the combined predicate.
-pub(crate) const EVENTS_AT: &str = page!("work_item", "retention_key = ? AND ordinal > ?", "ordinal");
-pub(crate) const EVENTS_AFTER: &str =
-    page!("work_item", "retention_key > ? AND retention_key < ?", "retention_key, ordinal");
-pub(crate) const MESSAGES_AT: &str = page!("message", "retention_key = ? AND ordinal > ?", "ordinal");
-pub(crate) const MESSAGES_AFTER: &str =
-    page!("message", "retention_key > ? AND retention_key < ?", "retention_key, ordinal");
+const EVENTS_AT: &str = "
+    SELECT retention_key, ordinal FROM work_item WHERE retention_key = :retention_key AND ordinal > :ordinal
+    ORDER BY ordinal LIMIT :limit";
+const EVENTS_AFTER: &str = "
+    SELECT retention_key, ordinal FROM work_item WHERE retention_key > :low AND retention_key < :high
+    ORDER BY retention_key, ordinal LIMIT :limit";
+const MESSAGES_AT: &str = "
+    SELECT retention_key, ordinal FROM message WHERE retention_key = :retention_key AND ordinal > :ordinal
+    ORDER BY ordinal LIMIT :limit";
+const MESSAGES_AFTER: &str = "
+    SELECT retention_key, ordinal FROM message WHERE retention_key > :low AND retention_key < :high
+    ORDER BY retention_key, ordinal LIMIT :limit";
 
 impl Store {
     /// Scans the next page of expired rows in `category` and deletes the unreferenced ones in one transaction.
@@ -180,40 +175,27 @@ async fn page(
     from: Option<RetentionCursor>,
 ) -> Result<Vec<RetentionCursor>, sqlx::Error> {
     let Some((low, high)) = category.key_range(cutoffs) else { return Ok(Vec::new()) };
-    let (at_key, after_key) = category.statements();
     let mut page = Vec::new();
-    if let Some(RetentionCursor { key, ordinal }) = from {
-        page = connection.read_all(at_key, values![key, ordinal, PURGE_PAGE_MAX]).await?;
+    let limit = PURGE_PAGE_MAX as usize;
+    if let Some(RetentionCursor { retention_key, ordinal }) = from {
+        let at_key = if category.is_message() {
+            query!(MESSAGES_AT, retention_key, ordinal, limit)
+        } else {
+            query!(EVENTS_AT, retention_key, ordinal, limit)
+        };
+        page = connection.query_all(at_key).await?;
     }
-    let remaining = PURGE_PAGE_MAX.saturating_sub(u32::try_from(page.len()).unwrap_or(u32::MAX));
-    if remaining > 0 {
-        let low = from.map_or(low, |cursor| cursor.key.max(low));
-        page.extend(connection.read_all::<RetentionCursor>(after_key, values![low, high, remaining]).await?);
+    let limit = limit.saturating_sub(page.len());
+    if limit > 0 {
+        let low = from.map_or(low, |cursor| cursor.retention_key.max(low));
+        let after_key = if category.is_message() {
+            query!(MESSAGES_AFTER, low, high, limit)
+        } else {
+            query!(EVENTS_AFTER, low, high, limit)
+        };
+        page.extend(connection.query_all::<RetentionCursor>(after_key).await?);
     }
     Ok(page)
-}
-
-impl FromColumns for RetentionCursor {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { key: columns.next()?, ordinal: columns.next()? })
-    }
-}
-
-/// Whether a read locks its rows until the transaction ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReadMode {
-    Snapshot,
-    Lock,
-}
-
-impl ReadMode {
-    /// Selects the plain or locking variant of a query.
-    const fn pick(self, snapshot: &'static Statement, lock: &'static Statement) -> &'static Statement {
-        match self {
-            ReadMode::Snapshot => snapshot,
-            ReadMode::Lock => lock,
-        }
-    }
 }
 
 /// Deletes the candidates that are still eligible.
@@ -225,6 +207,6 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Re
 }
 
 /// Sorts and deduplicates keys, so that rows are locked and deleted in a consistent order.
-fn sorted_unique(keys: impl IntoIterator<Item = i64>) -> Vec<i64> {
+fn sorted_unique<K: Ord>(keys: impl IntoIterator<Item = K>) -> Vec<K> {
     keys.into_iter().collect::<BTreeSet<_>>().into_iter().collect()
 }

@@ -5,31 +5,21 @@ use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
 
 use super::RetentionCategory;
-use crate::engine::connection::{Connection, database_now};
-use crate::engine::values::values;
+use crate::engine::{Connection, database_now, query};
 use crate::{Store, StoreError};
 
 /// Cap on the number of expired rows counted per category.
 pub const EXPIRED_COUNT_MAX: u32 = 100_000;
 
-macro_rules! count_expired {
-    ($table:literal) => {
-        concat!(
-            "SELECT count(*) FROM (SELECT ordinal FROM ",
-            $table,
-            " WHERE retention_key > ? AND retention_key < ? {limit}) AS expired"
-        )
-    };
-}
+const EXPIRED_EVENTS: &str = "
+    SELECT count(*) FROM (
+        SELECT ordinal FROM work_item WHERE retention_key > :low AND retention_key < :high LIMIT :limit
+    ) AS expired";
 
-const EXPIRED_EVENTS: &str = count_expired!("work_item");
-const EXPIRED_MESSAGES: &str = count_expired!("message");
-
-/// Dead rows have negated keys, so their oldest has the largest negative key.
-const FIRST_EVENT: &str = "SELECT (SELECT {min}(retention_key) FROM work_item WHERE retention_key > 0 {min_end})";
-const FIRST_MESSAGE: &str = "SELECT (SELECT {min}(retention_key) FROM message WHERE retention_key > 0 {min_end})";
-const FIRST_DEAD_EVENT: &str = "SELECT (SELECT {max}(retention_key) FROM work_item WHERE retention_key < 0 {max_end})";
-const FIRST_DEAD_MESSAGE: &str = "SELECT (SELECT {max}(retention_key) FROM message WHERE retention_key < 0 {max_end})";
+const EXPIRED_MESSAGES: &str = "
+    SELECT count(*) FROM (
+        SELECT ordinal FROM message WHERE retention_key > :low AND retention_key < :high LIMIT :limit
+    ) AS expired";
 
 impl Store {
     /// Returns the retention status of every category.
@@ -62,12 +52,12 @@ async fn category_stats(
     policy: &RetentionPeriods,
     now: Timestamp,
 ) -> Result<RetentionCategoryStatus, sqlx::Error> {
-    let query = if category.is_message() { EXPIRED_MESSAGES } else { EXPIRED_EVENTS };
+    let limit = EXPIRED_COUNT_MAX;
     let overdue = match category.key_range(&policy.cutoffs(now)) {
-        Some((low, high)) => {
-            let values = values![low, high, EXPIRED_COUNT_MAX];
-            connection.read_one(query, values).await?
+        Some((low, high)) if category.is_message() => {
+            connection.query_one(query!(EXPIRED_MESSAGES, low, high, limit)).await?
         }
+        Some((low, high)) => connection.query_one(query!(EXPIRED_EVENTS, low, high, limit)).await?,
         None => 0,
     };
     Ok(RetentionCategoryStatus { overdue, oldest: oldest(connection, category).await? })
@@ -77,12 +67,21 @@ async fn oldest(
     connection: &mut Connection<'_>,
     category: RetentionCategory,
 ) -> Result<Option<Timestamp>, sqlx::Error> {
+    // Dead rows have negated keys, so their oldest has the largest negative key.
     let query = match category {
-        RetentionCategory::Messages => FIRST_MESSAGE,
-        RetentionCategory::DeadMessages => FIRST_DEAD_MESSAGE,
-        RetentionCategory::Events => FIRST_EVENT,
-        RetentionCategory::DeadEvents => FIRST_DEAD_EVENT,
+        RetentionCategory::Messages => {
+            query!("SELECT (SELECT {min}(retention_key) FROM message WHERE retention_key > 0)")
+        }
+        RetentionCategory::DeadMessages => {
+            query!("SELECT (SELECT {max}(retention_key) FROM message WHERE retention_key < 0)")
+        }
+        RetentionCategory::Events => {
+            query!("SELECT (SELECT {min}(retention_key) FROM work_item WHERE retention_key > 0)")
+        }
+        RetentionCategory::DeadEvents => {
+            query!("SELECT (SELECT {max}(retention_key) FROM work_item WHERE retention_key < 0)")
+        }
     };
-    let key: Option<i64> = connection.read_one(query, values![]).await?;
+    let key: Option<i64> = connection.query_one(query).await?;
     Ok(key.map(|key| Timestamp::from_millis(key.abs())))
 }

@@ -19,6 +19,26 @@ use crate::work::{claiming, finalize};
 /// Samples per operation. The minimum is used, because warm-up and background work only ever add cost.
 const SAMPLES: usize = 4;
 
+/// Starts a store whose costs do not depend on how long a test takes.
+///
+/// PostgreSQL's autovacuum would otherwise analyze and prune the tables at some point during a slow test, which changes
+/// query plans and the number of rows that they read. Tests that care about statistics collect them explicitly.
+pub(super) async fn start_measured() -> Fixture {
+    const DISABLE_AUTOVACUUM: &str = "
+        DO $$ DECLARE name text; BEGIN
+            FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = current_schema() LOOP
+                EXECUTE format('ALTER TABLE %I SET (autovacuum_enabled = off)', name);
+            END LOOP;
+        END $$";
+    let fixture = start().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    if raw.connection().engine() == Engine::Postgres {
+        raw.connection().execute_raw(DISABLE_AUTOVACUUM).await.unwrap();
+    }
+    raw.close().await;
+    fixture
+}
+
 /// Costs of the queue operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Costs {

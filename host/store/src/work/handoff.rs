@@ -101,7 +101,7 @@ pub(crate) async fn supersede(
             continue;
         }
         let WaitingItem { candidate, .. } = waiting.remove(count);
-        verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect()).await?;
+        verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect());
         let superseded = waiting.drain(..count).map(|WaitingItem { candidate: older, .. }| SupersededItem {
             ordinal: older.ordinal,
             scope: older.scope,

@@ -220,7 +220,7 @@ impl<'a> Plan<'a> {
             )
         }));
         BodyTable::Events.insert(&mut tx.connection, self.bodies);
-        self.offers.store(&mut tx.connection).await?;
+        self.offers.store(&mut tx.connection);
         self.duplicates.store(&mut tx.connection).await?;
         store_work_items(tx, lanes, self.work_items).await
     }

@@ -5,7 +5,7 @@ use forebay_core::model::retention::{DAY, RetentionPeriods};
 use futures_util::future::join_all;
 
 use super::backlog::BacklogShape;
-use super::measure::Costs;
+use super::measure::{Costs, start_measured};
 use super::publishing::{acquire, admit, record, shard};
 use super::*;
 
@@ -60,8 +60,8 @@ fn large_backlog() -> u32 {
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
     for shape in BacklogShape::ALL {
-        let small = costs_with_backlog(start().await, shape, SMALL_BACKLOG).await;
-        let large = costs_with_backlog(start().await, shape, large_backlog()).await;
+        let small = costs_with_backlog(start_measured().await, shape, SMALL_BACKLOG).await;
+        let large = costs_with_backlog(start_measured().await, shape, large_backlog()).await;
         for ((operation, small), (_, large)) in small.named().into_iter().zip(large.named()) {
             assert!(
                 large * 20 <= small * 21,
@@ -84,8 +84,8 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
 #[apply(server_engines)]
 #[tokio::test]
 async fn operation_cost_does_not_depend_on_statistics() {
-    let expected = costs_with_backlog(start().await, BacklogShape::ManyLanes, SMALL_BACKLOG).await;
-    let fixture = start().await;
+    let expected = costs_with_backlog(start_measured().await, BacklogShape::ManyLanes, SMALL_BACKLOG).await;
+    let fixture = start_measured().await;
     fill(&fixture, "old", 300, |n| Some(format!("old-{n}"))).await;
     let mut raw = RawConnection::open(&fixture).await;
     for table in ["work_item", "lane"] {
@@ -105,16 +105,16 @@ async fn operation_cost_does_not_depend_on_statistics() {
 async fn claim_cost_ignores_backlog_of_other_classes() {
     const BACKLOG: usize = 10_000;
     let latency = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
-    let plain = start().await;
+    let plain = start_measured().await;
     fill_class(&plain, QueueClass::Interactive, 32).await;
     let base = plain.claim_cost(latency).await;
 
-    let ready = start().await;
+    let ready = start_measured().await;
     fill_class(&ready, QueueClass::Bulk, BACKLOG).await;
     fill_class(&ready, QueueClass::Interactive, 32).await;
 
     // These rows are due, but only a claim for their class promotes them to ready.
-    let due = start().await;
+    let due = start_measured().await;
     fill_class(&due, QueueClass::Bulk, BACKLOG).await;
     let run_after = due.now() + Duration::from_secs(1);
     finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
@@ -129,7 +129,7 @@ async fn claim_cost_ignores_backlog_of_other_classes() {
 
 /// Measures one retention page per category, with a backlog of `rows` finished rows that have not expired.
 async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
-    let fixture = start().await;
+    let fixture = start_measured().await;
     let lease = acquire(&fixture, shard(&fixture)).await;
     for _ in 0..32 {
         let id = fixture.emit(vec![fixture.message("sink", START)]).await[0];
@@ -169,7 +169,7 @@ async fn retention_cost_is_independent_of_store_size() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn cheap_stats_do_not_read_the_backlog() {
-    let fixture = start().await;
+    let fixture = start_measured().await;
     fill(&fixture, "head", 2, |_| None).await;
     fixture.finish_next(Disposition::Retry { failure: failure(), run_after: START + DAY, leaves_lane: false }).await;
     fixture.claim(1).await;

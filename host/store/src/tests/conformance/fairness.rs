@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::backlog::BacklogShape;
+use super::measure::start_measured;
 use super::*;
 
 fn name(text: &str) -> TenantName {
@@ -116,7 +117,7 @@ async fn random_claims_are_full_and_ordered_within_each_tenant() {
 
 /// Returns a store in which each of `tenants` tenants has `rows` ready rows.
 async fn with_tenants(tenants: u32, rows: u32) -> Fixture {
-    let fixture = start().await;
+    let fixture = start_measured().await;
     let mut raw = RawConnection::open(&fixture).await;
     let tenant = format!("10000 + n % {tenants}");
     raw.add_backlog_in(&tenant, BacklogShape::ManyLanes, tenants * rows).await;

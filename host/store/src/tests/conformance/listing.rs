@@ -2,6 +2,7 @@
 
 use forebay_api::EventSummary;
 
+use super::measure::start_measured;
 use super::*;
 
 async fn all_events(fixture: &Fixture, filter: &EventFilter, limit: u32) -> Vec<EventSummary> {
@@ -200,17 +201,30 @@ async fn messages_filter_by_time_type_key_and_failure() {
 #[tokio::test]
 async fn search_pages_read_a_bounded_number_of_rows() {
     let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(45_000, |rows| rows.parse().unwrap());
-    let fixture = start().await;
+    let fixture = start_measured().await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.add_dead_history(rows).await;
-    // A scanned row costs a few dozen VM steps on SQLite, and one read per joined table on MariaDB.
-    let row_cost = *raw.connection().engine().pick(&80, &7);
+    let engine = raw.connection().engine();
+    assert_search_costs(&fixture, engine, rows).await;
+    if engine == Engine::Postgres {
+        // It has no index hints, so the bound must hold both before and after it has statistics.
+        raw.connection().execute_raw("ANALYZE").await.unwrap();
+        assert_search_costs(&fixture, engine, rows).await;
+    }
+}
+
+async fn assert_search_costs(fixture: &Fixture, engine: Engine, rows: u32) {
+    // A scanned row costs a few dozen VM steps on SQLite, and one read per joined table on a server.
+    let row_cost = engine.pick(80, 7);
     let window = SCAN_ROWS_MAX.unsigned_abs();
     let check = |name: String, (found, costs): (usize, Vec<u64>), expected: (usize, u64)| {
         let (matches, scanned) = expected;
         assert_eq!(found, matches, "{name}");
         assert!((costs.len() as u64).abs_diff(scanned.div_ceil(window)) <= 1, "{name}: {costs:?}");
-        assert!(costs.iter().all(|cost| *cost <= row_cost * scanned.min(window)), "{name}: {costs:?}");
+        for (page, cost) in (0..).zip(&costs) {
+            let remaining = scanned.saturating_sub(page * window);
+            assert!(*cost <= row_cost * remaining.clamp(scanned.min(20), window), "{name}: {costs:?}");
+        }
         // Full windows cost the same wherever they are.
         let full = &costs[..usize::try_from(scanned / window).unwrap()];
         assert!(full.iter().all(|cost| cost.abs_diff(costs[0]) <= costs[0] / 20), "{name}: {costs:?}");

@@ -371,7 +371,7 @@ async fn negative_counter_is_clamped_and_reported() {
     let miscounts = fixture.store.counter_mismatches().await.unwrap();
     let reported: Vec<_> =
         miscounts.iter().map(|miscount| (miscount.name.as_str(), miscount.value, miscount.rows)).collect();
-    assert_eq!(reported, [("ready work items (connector_event) of generation 1 of pack `github`", -2, 0)]);
+    assert_eq!(reported, [("ready runs (connector_event) of generation 1 of pack `github`", -2, 0)]);
 }
 
 // STA-1: detects errors that cancel out in the totals, such as a count on the wrong generation.
