@@ -79,7 +79,7 @@ impl CutoverStatus {
         let blockers: &[(u64, &str)] = match self.mode {
             ExecutionMode::Native => &[(
                 self.unfinished_work_items,
-                "unfinished work items would stop running: send the pack no events until they have finished",
+                "unfinished runs would stop running: send the pack no events until they have finished",
             )],
             ExecutionMode::Legacy | ExecutionMode::Mixed => &[],
             ExecutionMode::Draining => &[

@@ -175,7 +175,7 @@ impl Store {
 }
 
 impl MessageRow {
-    /// Returns `true` if the message has ended, and the feed has had time to deliver that.
+    /// Returns `true` if the message has ended, and its shard's owner has had time to read that from the feed.
     fn is_settled(&self, now: Timestamp) -> bool {
         self.state.is_terminal() && self.finished_at.is_none_or(|at| now.since(at).max(at.since(now)) >= FEED_DELAY)
     }

@@ -350,7 +350,7 @@ async fn wrong_and_blocked_steps_change_nothing() {
     test.assert_refuses(CutoverStep::Finish, "scheduler lease").await;
     test.fixture.advance(LEASE + SECOND);
     assert_eq!(test.step(CutoverStep::Finish).await.unwrap(), ExecutionMode::Native);
-    test.assert_refuses(CutoverStep::Start, "1 unfinished work items").await;
+    test.assert_refuses(CutoverStep::Start, "1 unfinished runs").await;
     test.sql.execute("DROP TABLE legacy_event").await;
     test.deliver(Coalescing::None, ["later"]).await;
     assert_eq!(test.fixture.drain().await.len(), 2, "native Events never touch the table");
