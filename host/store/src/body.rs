@@ -6,7 +6,6 @@
 use bytes::Bytes;
 
 use crate::engine::compression::{compress, decompress};
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{Connection, Query, columns, corrupt, from_row, query};
 
 /// Uncompressed size of every part but the last.
@@ -66,12 +65,6 @@ impl Part {
 }
 
 from_row!(Part { codec, bytes });
-
-impl FromColumns for Part {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { codec: columns.next()?, bytes: columns.next()? })
-    }
-}
 
 /// A table of parts.
 #[derive(Clone, Copy)]

@@ -11,7 +11,8 @@ use super::ownership::{self, Finished, SET_MIRROR};
 use crate::engine::{Row, corrupt, query};
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
-use crate::work::materialize::{PlannedWorkItem, WORK_TYPE, item_ordinal, store_work_items};
+use crate::work::materialize::{PlannedWorkItem, store_work_items};
+use crate::work::ordinal::{WORK_TYPE, item_ordinal};
 use crate::work::projection::{Projection, ProjectionRole};
 use crate::{Store, StoreError};
 

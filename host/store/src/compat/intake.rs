@@ -9,8 +9,9 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::Ordering;
 
 use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, columns, query};
-use crate::work::materialize::{coalesces, projection};
 use crate::work::projection::lane_key;
+use crate::work::projection::projection;
+use crate::work::supersede::coalesces;
 use crate::{NewEvent, Webhook};
 
 const LOCK_MODES: &str = "

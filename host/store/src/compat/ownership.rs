@@ -12,7 +12,7 @@ use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::{Scope, Transaction};
 use crate::work::candidate::Candidate;
 use crate::work::lane::LaneIds;
-use crate::work::materialize::WORK_TYPES_PER_EVENT;
+use crate::work::ordinal::WORK_TYPES_PER_EVENT;
 use crate::work::promotion;
 
 /// Delay before a mirror is tried again. If it stayed ready, every claim would select it instead of the rows behind it.
@@ -64,7 +64,7 @@ impl Verdicts {
             return Ok(Self(BTreeMap::new()));
         }
         let ordinals: Vec<i64> = mirrors.iter().map(|(item, _)| event_of(*item)).collect();
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let locked = reads.add(ordinals.iter().map(|&ordinal| query!(LOCK_EVENTS, ordinal)));
         let leases = reads.add(ordinals.iter().map(|&ordinal| query!(LEASES, ordinal)));
         let results = reads.fetch(&mut tx.connection).await?;

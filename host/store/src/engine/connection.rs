@@ -11,10 +11,9 @@ use sqlx::{AssertSqlSafe, Executor as _};
 use super::dialect::Engine;
 pub(crate) use super::request::CommitError;
 use super::request::{Command, Output, Response};
-use super::row::{FromColumns, FromRow, Row, Rows};
+use super::row::{FromRow, Row, Rows};
 use super::session::Session;
 use super::sql::{Query, query};
-use super::values::Values;
 use crate::LeaseClock;
 
 /// Maximum number of statements that SQLite prepares and caches as one.
@@ -124,30 +123,6 @@ impl Connection<'_> {
         self.time
     }
 
-    /// Buffers a write whose result is not needed.
-    pub(crate) async fn write(&mut self, sql: &'static str, values: Values) -> Result<(), sqlx::Error> {
-        self.buffer_old(Command::new(sql, values), None);
-        Ok(())
-    }
-
-    /// Buffers a compare-and-swap. Unless it matches exactly `rows` rows, its request stops there with a conflict.
-    pub(crate) async fn write_expecting(
-        &mut self,
-        sql: &'static str,
-        values: Values,
-        rows: usize,
-    ) -> Result<(), sqlx::Error> {
-        self.buffer_old(Command::new(sql, values), Some(rows));
-        Ok(())
-    }
-
-    pub(super) fn buffer_old(&mut self, mut command: Command<'static>, rows: Option<usize>) {
-        if let Command::Old { expected_rows, .. } = &mut command {
-            *expected_rows = rows;
-        }
-        self.buffered.push(command);
-    }
-
     /// Buffers writes whose results are not needed.
     pub(crate) fn buffer(&mut self, queries: impl IntoIterator<Item = Query>) {
         self.buffered.extend(Command::from_queries(queries));
@@ -216,46 +191,12 @@ impl Connection<'_> {
         }
     }
 
-    /// Executes a statement and returns the number of matched rows, whether or not they changed.
-    pub(crate) async fn execute(&mut self, sql: &str, values: Values) -> Result<u64, sqlx::Error> {
-        Ok(self.run(vec![Command::new(sql, values)]).await?.pop().unwrap_or_default().affected)
-    }
-
-    /// Returns all rows of a query.
-    pub(crate) async fn fetch_all(&mut self, sql: &str, values: Values) -> Result<Vec<Row>, sqlx::Error> {
-        Ok(self.run(vec![Command::new(sql, values)]).await?.pop().unwrap_or_default().rows)
-    }
-
-    /// Returns the first row of a query, if any.
-    pub(crate) async fn fetch_optional(&mut self, sql: &str, values: Values) -> Result<Option<Row>, sqlx::Error> {
-        Ok(self.fetch_all(sql, values).await?.into_iter().next())
-    }
-
-    /// Decodes all rows of a query as `T`.
-    pub(crate) async fn read_all<T: FromColumns>(&mut self, sql: &str, values: Values) -> Result<Vec<T>, sqlx::Error> {
-        self.fetch_all(sql, values).await?.iter().map(Row::read_positional).collect()
-    }
-
-    /// Decodes the first row of a query as `T`, if there is one.
-    pub(crate) async fn read_optional<T: FromColumns>(
-        &mut self,
-        sql: &str,
-        values: Values,
-    ) -> Result<Option<T>, sqlx::Error> {
-        self.fetch_optional(sql, values).await?.as_ref().map(Row::read_positional).transpose()
-    }
-
-    /// Decodes the first row of a query as `T`. Fails with [`sqlx::Error::RowNotFound`] if there is none.
-    pub(crate) async fn read_one<T: FromColumns>(&mut self, sql: &str, values: Values) -> Result<T, sqlx::Error> {
-        self.read_optional(sql, values).await?.ok_or(sqlx::Error::RowNotFound)
-    }
-
     /// Sends the buffer followed by `commands`, and returns the output of each of `commands`.
     ///
     /// The future is boxed to keep the state of three drivers out of every caller's future.
-    pub(super) fn run<'a>(&'a mut self, commands: Vec<Command<'a>>) -> BoxFuture<'a, Result<Vec<Output>, CommitError>> {
+    pub(super) fn run(&mut self, commands: Vec<Command<'static>>) -> BoxFuture<'_, Result<Vec<Output>, CommitError>> {
         Box::pin(async move {
-            let mut all: Vec<Command<'a>> = std::mem::take(&mut self.buffered);
+            let mut all = std::mem::take(&mut self.buffered);
             let (buffered, clock) = (all.len(), self.time_query.take());
             all.extend(commands);
             #[cfg(test)]

@@ -132,13 +132,13 @@ pub(crate) fn is_forbidden(error: &sqlx::Error) -> bool {
     class(error) == Class::Forbidden
 }
 
-/// Replaces a server message that may quote data, and names the `template` of the statement that failed.
-pub(super) fn redact(error: sqlx::Error, template: &str) -> sqlx::Error {
+/// Replaces a server message that may quote data, and names the `statement` that failed.
+pub(super) fn redact(error: sqlx::Error, statement: &str) -> sqlx::Error {
     let (Some(original), Some(code)) = (error.as_database_error(), code(&error)) else { return error };
     let (class, replacement) = classify(original);
     let message = match replacement {
         "" => format!("{code}: {}", original.message()),
-        _ => format!("{code}: {replacement} in `{template:.120}`"),
+        _ => format!("{code}: {replacement} in `{statement:.120}`"),
     };
     Classified { class, code: Some(code), message }.into()
 }

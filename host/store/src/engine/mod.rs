@@ -56,17 +56,16 @@ pub(super) mod connection;
 pub(super) mod dialect;
 pub(super) mod errors;
 pub(super) mod row;
-pub(super) mod statement;
 pub(super) mod values;
 
 pub(super) mod compression;
 pub(super) mod headers;
 mod literal;
 mod probe;
+mod read_batch;
 mod request;
 mod sql;
 mod syntax;
-mod template;
 mod translate;
 
 pub(super) mod file_identity;
@@ -82,9 +81,9 @@ pub(super) mod url;
 
 pub(crate) use self::connection::{Connection, database_now};
 pub(crate) use self::dialect::{Engine, Lock};
+pub(crate) use self::read_batch::{ReadBatch, ReadHandle, ReadResults, sorted};
 pub(crate) use self::row::{FromRow, Row, Sum, columns, corrupt, from_row, row_struct};
 pub(crate) use self::sql::{Query, Sql, query};
-pub(crate) use self::statement::{ReadBatch, ReadHandle, ReadResults, sorted};
 #[cfg(test)]
 pub(crate) use self::translate::explainable;
 pub(crate) use self::values::Value;

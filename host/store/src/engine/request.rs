@@ -1,7 +1,5 @@
 //! Several statements that travel to the database in one round trip. Every engine stops at the first one that fails.
 
-use std::borrow::Cow;
-
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use sqlx::Either;
@@ -12,8 +10,7 @@ use super::errors::{self, Class};
 use super::row::Row;
 use super::session::REQUEST_BYTES_MAX;
 use super::sql::Query;
-use super::template;
-use super::values::{Value, Values};
+use super::values::Value;
 
 /// One statement of a request.
 pub(super) enum Command<'a> {
@@ -27,19 +24,9 @@ pub(super) enum Command<'a> {
         /// Number of rows that the statement must match.
         expected_rows: Option<usize>,
     },
-    Old {
-        template: Cow<'a, str>,
-        values: Values,
-        expected_rows: Option<usize>,
-        is_sized: bool,
-    },
 }
 
-impl<'a> Command<'a> {
-    pub(super) fn new(template: impl Into<Cow<'a, str>>, values: Values) -> Self {
-        Self::Old { template: template.into(), values, expected_rows: None, is_sized: false }
-    }
-
+impl Command<'_> {
     /// Returns the commands for `queries`, merged into batches of bounded size.
     pub(super) fn from_queries(queries: impl IntoIterator<Item = Query>) -> Vec<Self> {
         let (mut commands, mut bytes) = (Vec::new(), 0);
@@ -68,28 +55,21 @@ impl<'a> Command<'a> {
             Self::Commit => "COMMIT",
             Self::Setup(text) => text,
             Self::Query { query, .. } => query.text(),
-            Self::Old { template, .. } => template,
         }
     }
 
     /// Returns the approximate size in bytes.
     pub(super) fn encoded_size(&self) -> usize {
-        self.text().len()
-            + match self {
-                Self::Query { query, .. } => query.encoded_size(),
-                Self::Old { values, .. } => values.encoded_size(),
-                Self::Begin | Self::Commit | Self::Setup(_) => 0,
-            }
+        self.text().len() + if let Self::Query { query, .. } = self { query.encoded_size() } else { 0 }
     }
 
     pub(super) fn is_batched(&self) -> bool {
         matches!(self, Self::Query { query, .. } if query.is_batched())
-            || matches!(self, Self::Old { is_sized: true, .. })
     }
 
     fn expected_rows(&self) -> Option<usize> {
         match self {
-            Self::Query { expected_rows, .. } | Self::Old { expected_rows, .. } => *expected_rows,
+            Self::Query { expected_rows, .. } => *expected_rows,
             Self::Begin | Self::Commit | Self::Setup(_) => None,
         }
     }
@@ -109,7 +89,6 @@ impl<'a> Command<'a> {
         }
         match self {
             Self::Query { query, .. } => query.render(sql, engine),
-            Self::Old { template, values, .. } => template::render(sql, engine, template, values.as_slice()).unwrap(),
             Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         match (self.expected_rows(), engine) {
@@ -126,14 +105,6 @@ impl<'a> Command<'a> {
     pub(super) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         match self {
             Self::Query { query, .. } => query.prepare(sql, arguments),
-            Self::Old { template, values, is_sized, .. } => {
-                if *is_sized {
-                    sql.push_str(template);
-                } else {
-                    template::render(sql, Engine::Sqlite, template, values.as_slice()).unwrap();
-                }
-                std::mem::take(values).bind(arguments);
-            }
             Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         sql.push(';');

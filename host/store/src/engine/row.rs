@@ -1,7 +1,6 @@
-//! Typed, positional row decoding.
+//! Decodes rows by column name.
 //!
-//! A malformed value produces an error, never a panic or a default. A row must also be consumed exactly, so a mismatch
-//! between a query and its decoder fails on the first row.
+//! A malformed value produces an error, never a panic or a default.
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -62,22 +61,6 @@ impl Row {
 
     fn at<T: Column>(&self, index: usize) -> Result<T, sqlx::Error> {
         self.try_get(index, &mut Vec::new())?.map_or_else(T::from_null, T::from_stored)
-    }
-
-    /// Decodes the whole row as `T`.
-    pub(crate) fn read_positional<T: FromColumns>(&self) -> Result<T, sqlx::Error> {
-        self.decode(T::read)
-    }
-
-    /// Decodes the row with `decode`, which must consume every column.
-    pub(crate) fn decode<T>(
-        &self,
-        decode: impl FnOnce(&mut Columns<'_>) -> Result<T, sqlx::Error>,
-    ) -> Result<T, sqlx::Error> {
-        let mut columns = Columns { row: self, next: 0 };
-        let value = decode(&mut columns)?;
-        columns.finish()?;
-        Ok(value)
     }
 
     fn len(&self) -> usize {
@@ -216,43 +199,6 @@ macro_rules! test_tuples {
 #[cfg(test)]
 test_tuples! { (A 0 B 1) (A 0 B 1 C 2) (A 0 B 1 C 2 D 3) }
 
-/// Cursor over the columns of a row.
-pub(crate) struct Columns<'r> {
-    row: &'r Row,
-    next: usize,
-}
-
-impl Columns<'_> {
-    /// Decodes a `T` from the next column or columns.
-    pub(crate) fn next<T: FromColumns>(&mut self) -> Result<T, sqlx::Error> {
-        T::read(self)
-    }
-
-    /// Skips columns that do not apply to this row.
-    pub(crate) fn skip(&mut self, columns: usize) {
-        self.next += columns;
-    }
-
-    /// Skips all remaining columns, such as those of an outer join without a match.
-    pub(crate) fn skip_rest(&mut self) {
-        self.next = self.row.len();
-    }
-
-    fn finish(self) -> Result<(), sqlx::Error> {
-        let selected = self.row.len();
-        if self.next == selected {
-            return Ok(());
-        }
-        Err(corrupt("row", format_args!("{selected} columns selected, but {} decoded", self.next)))
-    }
-}
-
-/// A type that is decoded from one or more consecutive columns.
-pub(crate) trait FromColumns: Sized {
-    /// Decodes the value and advances the cursor.
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error>;
-}
-
 /// A type that is decoded from a single column.
 pub(crate) trait Column: Sized {
     /// Representation that all drivers can decode.
@@ -322,29 +268,6 @@ impl<'r> Stored<'r> for Vec<u8> {
         row.try_get(index)
     }
 }
-
-impl<T: Column> FromColumns for T {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let index = columns.next;
-        columns.next += 1;
-        let mut buffer = Vec::new();
-        columns.row.try_get(index, &mut buffer)?.map_or_else(T::from_null, T::from_stored)
-    }
-}
-
-macro_rules! tuples {
-    ($(($($part:ident)+))+) => {
-        $(
-            impl<$($part: FromColumns),+> FromColumns for ($($part,)+) {
-                fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-                    Ok(($(columns.next::<$part>()?,)+))
-                }
-            }
-        )+
-    };
-}
-
-tuples! { (A B) (A B C) (A B C D) }
 
 impl<T: Column> Column for Option<T> {
     type Stored<'r> = T::Stored<'r>;
@@ -447,62 +370,52 @@ mod tests {
     use sqlx::sqlite::SqliteConnection;
 
     use super::*;
-    use crate::engine::connection::Connection;
-    use crate::engine::values::values;
+    use crate::engine::{Connection, Query};
 
     async fn row(sql: &str) -> Row {
         let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
-        Connection::sqlite(&mut connection).fetch_optional(sql, values![]).await.unwrap().unwrap()
+        Connection::sqlite(&mut connection).query(Query::unchecked(sql)).await.unwrap().0.remove(0)
     }
 
     fn error_message<T>(result: Result<T, sqlx::Error>) -> String {
         result.err().expect("decoding should fail").to_string()
     }
 
-    #[tokio::test]
-    async fn columns_decode_in_order() {
-        let row = row("SELECT 7, NULL, 'acme', x'0102', 1, 'x', -5").await;
-        let result = row.decode(|columns| {
-            let (number, null): (u16, Option<Timestamp>) = columns.next()?;
-            let (name, blob): (TenantName, Bytes) = columns.next()?;
-            let (state, text, Sum(sum)): (WorkState, Option<String>, Sum) = columns.next()?;
-            Ok((number, null, name.to_string(), blob, state, text, sum))
-        });
-        let expected =
-            (7, None, "acme".to_owned(), Bytes::from_static(&[1, 2]), WorkState::Ready, Some("x".to_owned()), 0);
-        assert_eq!(result.unwrap(), expected);
+    row_struct! {
+        #[derive(Debug, PartialEq)]
+        struct Item {
+            state: WorkState,
+            at: Option<Timestamp>,
+        }
     }
 
     #[tokio::test]
-    async fn column_count_mismatch_is_an_error() {
-        let row = row("SELECT 1, 2").await;
-        assert_eq!(row.read_positional::<(i64, i64)>().unwrap(), (1, 2));
-        assert!(
-            error_message(row.read_positional::<i64>()).contains("row is malformed: 2 columns selected, but 1 decoded")
-        );
-        assert!(matches!(
-            row.read_positional::<(i64, i64, i64)>(),
-            Err(sqlx::Error::ColumnIndexOutOfBounds { index: 2, len: 2 })
-        ));
+    async fn columns_decode_by_name() {
+        let row = row("SELECT NULL AS at, -5 AS total, x'0102' AS bytes, 1 AS state").await;
+        let result: Result<(Item, Bytes, Sum), sqlx::Error> = columns!(item, bytes, total)(&row);
+        let (item, bytes, Sum(total)) = result.unwrap();
+        assert_eq!((item, &bytes[..], total), (Item { state: WorkState::Ready, at: None }, &[1, 2][..], 0));
+    }
+
+    #[tokio::test]
+    async fn column_mismatch_is_an_error() {
+        let row = row("SELECT 1 AS state, 2").await;
+        assert!(error_message(row.read::<i64>()).contains("row is malformed: 2 columns selected, but 1 decoded"));
+        assert!(matches!(row.read::<Item>(), Err(sqlx::Error::ColumnNotFound(name)) if name == "at"));
     }
 
     #[tokio::test]
     async fn malformed_value_is_an_error() {
-        assert!(error_message(row("SELECT -1").await.read_positional::<u32>()).contains("number is malformed: -1"));
+        assert!(error_message(row("SELECT -1").await.read::<u32>()).contains("number is malformed: -1"));
         assert!(
-            error_message(row("SELECT 9").await.read_positional::<Option<WorkState>>())
+            error_message(row("SELECT 9").await.read::<Option<WorkState>>())
                 .contains("work item state is malformed: 9")
         );
-        assert!(
-            error_message(row("SELECT x'00'").await.read_positional::<EventId>()).contains("id is malformed: 1 bytes")
-        );
-        assert!(
-            error_message(row("SELECT 'a b'").await.read_positional::<PackName>()).contains("name is malformed: a b")
-        );
-        for null in [
-            row("SELECT NULL").await.read_positional::<i64>().map(drop),
-            row("SELECT NULL").await.read_positional::<String>().map(drop),
-        ] {
+        assert!(error_message(row("SELECT x'00'").await.read::<EventId>()).contains("id is malformed: 1 bytes"));
+        assert!(error_message(row("SELECT 'a b'").await.read::<PackName>()).contains("name is malformed: a b"));
+        for null in
+            [row("SELECT NULL").await.read::<i64>().map(drop), row("SELECT NULL").await.read::<String>().map(drop)]
+        {
             assert!(error_message(null).contains("value is malformed: NULL"));
         }
     }

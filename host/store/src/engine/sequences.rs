@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 use super::dialect::Engine;
+use super::read_batch::ReadBatch;
 use super::sql::query;
-use super::statement::ReadBatch;
 
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
@@ -205,7 +205,7 @@ impl Sequences {
 /// Advances the sequences at `indexes` by `block` and returns their new values.
 async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block: i64) -> Result<Vec<i64>, sqlx::Error> {
     connection.begin();
-    let (mut reads, mut ends) = (ReadBatch::new(connection.engine()), Vec::new());
+    let (mut reads, mut ends) = (ReadBatch::default(), Vec::new());
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.
         reads.add(query!("UPDATE sequence SET last = last + :block WHERE name = :name", name, block));

@@ -1,6 +1,6 @@
 //! The tokens of a statement, and the compile-time check of its parameters and placeholders.
 
-use super::codes;
+use super::codes::{CODES, CONSTANTS};
 
 /// Placeholder for the rows of a batched statement.
 pub(super) const BATCH: &str = "{batch}";
@@ -99,9 +99,22 @@ const fn check_placeholder(name: &str) {
         }
         index += 1;
     }
-    if codes::constant(name).is_none() {
+    if constant(name).is_none() {
         fail("unknown placeholder ", name);
     }
+}
+
+/// Returns the SQL for the placeholder `{name}`.
+pub(super) const fn constant(name: &str) -> Option<&'static str> {
+    let mut index = 0;
+    while index < CODES.len() + CONSTANTS.len() {
+        let (known, sql) = if index < CODES.len() { CODES[index] } else { CONSTANTS[index - CODES.len()] };
+        if equals(known, name) {
+            return Some(sql);
+        }
+        index += 1;
+    }
+    None
 }
 
 /// Returns the index of the parameter `name`.
@@ -117,7 +130,7 @@ pub(super) const fn position(names: &[&str], name: &str) -> usize {
 }
 
 /// `==` is not available in constant functions.
-pub(super) const fn equals(left: &str, right: &str) -> bool {
+const fn equals(left: &str, right: &str) -> bool {
     let (mut left, mut right) = (left.as_bytes(), right.as_bytes());
     while let ([first, left_rest @ ..], [second, right_rest @ ..]) = (left, right)
         && *first == *second

@@ -13,7 +13,6 @@
 
 use std::ops::Range;
 
-use super::codes;
 use super::dialect::{Engine, Lock};
 use super::syntax::{self, BATCH};
 
@@ -355,7 +354,7 @@ fn placeholder(engine: Engine, name: &str) -> String {
             // The subquery is evaluated once, so its result can bound an index scan.
             "(SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8)",
         ),
-        _ => codes::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}")),
+        _ => syntax::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}")),
     };
     text.to_owned()
 }

@@ -1,8 +1,8 @@
 //! Column encodings of steps.
 
-use forebay_core::model::step::{StepCall, StepErrorKind, StepTag};
+use forebay_core::model::step::{StepErrorKind, StepTag};
 
-use crate::engine::row::{Column, Columns, corrupt};
+use crate::engine::row::{Column, corrupt};
 
 /// Returns the value of `message.step`. A single column keeps the cost low for messages that are not steps.
 pub(crate) fn encode_tag(tag: StepTag) -> i64 {
@@ -32,14 +32,4 @@ impl Column for http::Method {
     fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
         stored.parse().map_err(|_| corrupt("HTTP method", stored))
     }
-}
-
-/// Reads `message.step` and the payload's `method`, `path` and `response_max`.
-pub(crate) fn decode_call(columns: &mut Columns<'_>) -> Result<Option<StepCall>, sqlx::Error> {
-    let Some(tag) = columns.next()? else {
-        columns.skip(3);
-        return Ok(None);
-    };
-    let (method, path, response_bytes_max) = columns.next()?;
-    Ok(Some(StepCall { tag, method, path, response_bytes_max }))
 }

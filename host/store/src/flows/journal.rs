@@ -77,7 +77,7 @@ impl Store {
     pub async fn journal(&self, id: WorkItemId) -> Result<Journal, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let mut reads = ReadBatch::new(connection.engine());
+        let mut reads = ReadBatch::default();
         let journals = JournalReads::push(&mut reads, vec![id]);
         Ok(journals.decode(&reads.fetch(&mut connection).await?)?.remove(&id).unwrap_or_default())
     }

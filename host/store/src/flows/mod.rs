@@ -58,7 +58,7 @@ impl Store {
         }
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let mut reads = ReadBatch::new(connection.engine());
+        let mut reads = ReadBatch::default();
         let journals = JournalReads::push(&mut reads, query.journals);
         let outcomes = reads.add(query.outcomes.into_iter().map(|(id, number)| query!(journal::OUTCOMES, id, number)));
         let states = reads.add(

@@ -8,7 +8,6 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::FlowQuery;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{Query, from_row, query};
 use crate::transaction::Transaction;
 use crate::{PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
@@ -95,10 +94,4 @@ pub(crate) fn write(tx: &mut Transaction<'_>, states: BTreeMap<SourceId, Option<
 
 fn delete(SourceId { tenant, pack, key }: SourceId) -> Query {
     query!(DELETE, tenant = &tenant, pack = &pack, key)
-}
-
-impl FromColumns for SourceId {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        columns.next().map(|(tenant, pack, key)| Self { tenant, pack, key })
-    }
 }

@@ -21,7 +21,10 @@ use crate::engine::{Connection, Lock, columns, database_now, from_row, query};
 use crate::transaction::authority::Authority;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
-use crate::work::materialize::{PlannedWorkItem, WORK_TYPE, coalesces, item_ordinal, projection, store_work_items};
+use crate::work::materialize::{PlannedWorkItem, store_work_items};
+use crate::work::ordinal::{WORK_TYPE, item_ordinal};
+use crate::work::projection::projection;
+use crate::work::supersede::coalesces;
 
 /// Maximum number of Event ids listed in a [`CoverageGap`]. The count is not limited.
 pub(crate) const GAP_EVENTS_SHOWN_MAX: usize = 20;
@@ -94,7 +97,8 @@ const BOUNDS: &str = "SELECT min(ordinal) AS lowest, max(ordinal) AS highest FRO
 
 const GAP: &str = "
     SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
-    WHERE event.ordinal >= :first AND event.ordinal < :end AND work_item.ordinal IS NULL AND NOT {awaits_backfill}
+    WHERE event.ordinal >= :first AND event.ordinal < :end AND work_item.ordinal IS NULL
+        AND NOT EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal AND mirror = 'none')
     ORDER BY event.ordinal";
 
 const UNCOVERED: &str = "

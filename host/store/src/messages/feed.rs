@@ -22,17 +22,23 @@ pub struct FeedPage {
 }
 
 const FEED: &str = "
-    SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    FROM message WHERE shard = :shard AND seq > :after
     ORDER BY seq LIMIT :limit";
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
 const FEED_OPEN: &str = "
-    SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
 /// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
 const FEED_OPEN_MYSQL: &str = "
-    SELECT {message_entry} FROM message WHERE shard = :shard AND open_seq > :after
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    FROM message WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";
 
 const END: &str = "SELECT last_seq FROM shard WHERE id = :shard";
@@ -74,7 +80,7 @@ impl Store {
                 (true, Engine::MySql { .. }) => query!(FEED_OPEN_MYSQL, shard, after, limit = rows_max),
                 (true, _) => query!(FEED_OPEN, shard, after, limit = rows_max),
             };
-            let mut reads = ReadBatch::new(engine);
+            let mut reads = ReadBatch::default();
             // The end is read first and bounds the page. A server's snapshot can include a transaction but miss an
             // earlier one that it waited for, which the consumer would then skip for good. All transactions up to an
             // observed end have committed, so a later snapshot includes them.

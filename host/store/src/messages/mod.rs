@@ -22,8 +22,6 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
-use crate::body::Part;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{Row, from_row, query};
 use crate::{ShardId, Store, StoreError};
 
@@ -236,10 +234,15 @@ impl Store {
 }
 
 const PUBLISHING: &str = "
-    SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
     ORDER BY id LIMIT :limit";
 
-const ENTRIES: &str = "SELECT {message_entry} FROM {batch} {join} message ON id = :id";
+const ENTRIES: &str = "
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    FROM {batch} {join} message ON id = :id";
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
@@ -289,42 +292,4 @@ fn decode_call(row: &Row) -> Result<Option<StepCall>, sqlx::Error> {
         path: row.get("path")?,
         response_bytes_max: row.get("response_max")?,
     }))
-}
-
-impl FromColumns for MessageEntry {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: columns.next()?,
-            seq: feed_position(columns.next()?),
-            event_id: columns.next()?,
-            work_item_id: columns.next()?,
-            tenant: columns.next()?,
-            destination: columns.next()?,
-            state: columns.next()?,
-            generation: columns.next()?,
-            attempt: columns.next()?,
-            due_at: columns.next()?,
-            eligible_at: columns.next()?,
-            expire_at: columns.next()?,
-            bytes: columns.next()?,
-            ordering_key: columns.next()?,
-            position: feed_position(columns.next()?),
-            step: columns.next()?,
-        })
-    }
-}
-
-impl FromColumns for Payload {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: columns.next()?,
-            idempotency_key: columns.next()?,
-            content_type: columns.next()?,
-            headers: columns.next()?,
-            body: columns.next::<Part>()?.decode()?,
-            failed_attempts: columns.next()?,
-            trace: columns.next()?,
-            step: crate::flows::columns::decode_call(columns)?,
-        })
-    }
 }

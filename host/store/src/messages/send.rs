@@ -127,7 +127,7 @@ impl SendState {
     async fn load(tx: &mut Transaction<'_>, requests: &[SendRequest]) -> Result<Self, sqlx::Error> {
         let ids: BTreeSet<_> =
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let rows = reads.add(ids.into_iter().map(|id| query!(SELECT_KEYS, id)));
         let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
         let tenants =

@@ -41,7 +41,9 @@ pub(super) struct Pending {
 const INSERT: &str = "INSERT INTO message_outbox (shard, ordinal, generation) VALUES {batch}";
 
 const OLDEST: &str = "
-    SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, {message_entry}
+    SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, message.id, seq,
+        event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, eligible_at, expire_at,
+        bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
     FROM (
         SELECT id, ordinal, generation FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard
         ORDER BY id LIMIT :limit) AS pending

@@ -184,12 +184,18 @@ const RECORDED_READS: &str = "
     WHERE work_item.id = :id";
 
 const MESSAGES_BY_EVENT: &str = "
-    SELECT {message_entry}, {message_type} AS event_type, created_at, finished_at
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
+        coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
+            AS event_type
     FROM message WHERE event_id = :id ORDER BY ordinal LIMIT :limit";
 
 const MESSAGE: &str = "
-    SELECT {message_entry}, {message_type} AS event_type, created_at, finished_at, admitted_at, status, error,
-        uncertain_attempts, failed_attempts, action, action_pack, action_generation,
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
+        coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
+            AS event_type,
+        admitted_at, status, error, uncertain_attempts, failed_attempts, action, action_pack, action_generation,
         (SELECT id FROM work_item WHERE work_item.handoff_action = message.ordinal) AS action_run,
         idempotency_key, content_type, headers, codec, body, traceparent, method, path, response_max
     FROM message {join} message_payload ON message_payload.ordinal = message.ordinal

@@ -193,7 +193,15 @@ static MESSAGES_BY_EVENT: Index =
 static MESSAGES_NEEDING_ATTENTION: Index =
     Index { table: "message {indexed_by:message_attention}", kind: KeyKind::SomeOrdinals, ..MESSAGES };
 
-const MESSAGE_COLUMNS: &str = "{message_entry}, {message_type} AS event_type, message.created_at, message.finished_at";
+const MESSAGE_COLUMNS: &str = "
+    id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+    expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
+    coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id)) AS event_type";
+
+/// A message has its own type, or else that of its Event.
+const HAS_TYPE: &str = "
+    AND coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
+        = :event_type";
 
 /// Matches an ordering key or an idempotency key, with or without its tenant prefix.
 const HAS_KEY: &str = "
@@ -236,7 +244,7 @@ fn message_conditions(filter: &MessageFilter) -> Vec<Query> {
         state.map(|state| query!("AND message.state = :state", state)),
         since.map(|since| query!("AND message.created_at >= :since", since)),
         until.map(|until| query!("AND message.created_at < :until", until)),
-        event_type.as_deref().map(|event_type| query!("AND {message_type} = :event_type", event_type)),
+        event_type.as_deref().map(|event_type| query!(HAS_TYPE, event_type)),
         key.as_deref().map(|key| query!(HAS_KEY, key)),
         failure.map(|failure| match failure {
             AttemptFailure::Status(first, last) => query!("AND message.status BETWEEN :first AND :last", first, last),

@@ -73,7 +73,8 @@ const EXACT: &str = "
         AND projection_key IS NOT NULL AND projection_active_key IS NULL
     UNION ALL
     SELECT 'uncovered', 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
-    WHERE work_item.ordinal IS NULL AND NOT {awaits_backfill}
+    WHERE work_item.ordinal IS NULL
+        AND NOT EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal AND mirror = 'none')
         AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(:pack, pack))";
 
 /// Has the same columns as [`EXACT`]. Only lane heads and active projection items are `ready`, so their counter is the

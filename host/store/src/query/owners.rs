@@ -22,7 +22,7 @@ impl Store {
     pub async fn owners(&self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
         let mut reader = self.reader().await?;
         let mut connection = reader.connection();
-        let mut reads = ReadBatch::new(connection.engine());
+        let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
             RowId::Event(id) => reads.add(query!("SELECT tenant FROM event WHERE id = :id", id)),
             RowId::WorkItem(id) => reads.add(query!("SELECT tenant FROM work_item WHERE id = :id", id)),

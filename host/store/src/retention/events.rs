@@ -11,7 +11,7 @@ use super::sorted_unique;
 use crate::body::BodyTable;
 use crate::engine::{Connection, Lock, from_row, query};
 use crate::transaction::{Transaction, check_row_count};
-use crate::work::materialize::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
+use crate::work::ordinal::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
 const EVENTS: &str =
     "SELECT ordinal, id, receipt, body_bytes FROM {batch} {join} event ON ordinal = :ordinal FOR UPDATE OF event";

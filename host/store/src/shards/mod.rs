@@ -192,7 +192,7 @@ impl ShardSet {
         tx: &mut Transaction<'_>,
         push: impl FnOnce(&mut ReadBatch) -> H,
     ) -> Result<(ReadResults, H), sqlx::Error> {
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let rows = self.0.is_empty().then(|| reads.add(query!(LOAD)));
         let handle = push(&mut reads);
         let results = reads.fetch(&mut tx.connection).await?;

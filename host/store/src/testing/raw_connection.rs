@@ -6,11 +6,11 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
 use sqlx::{ConnectOptions, Connection as _};
 
 use crate::TransactionTimeouts;
+use crate::engine::Query;
 use crate::engine::connection::Connection;
 use crate::engine::schema;
 use crate::engine::server::{Isolation, Server};
 use crate::engine::session::Session;
-use crate::engine::values::Values;
 use crate::testing::Fixture;
 
 /// A database connection that bypasses the store.
@@ -60,11 +60,11 @@ impl RawConnection {
     }
 
     pub async fn execute(&mut self, statement: &str) {
-        self.connection().execute(statement, Values::default()).await.unwrap();
+        self.connection().modify(Query::unchecked(statement)).await.unwrap();
     }
 
     pub async fn count(&mut self, query: &str) -> i64 {
-        self.connection().read_one(query, Values::default()).await.unwrap()
+        self.connection().query_one(Query::unchecked(query)).await.unwrap()
     }
 
     /// Blocks all webhooks until [`RawConnection::unlock`] is called.
@@ -76,7 +76,7 @@ impl RawConnection {
             "LOCK TABLE receipt IN EXCLUSIVE MODE",
         );
         connection.begin();
-        connection.fetch_all(lock_sql, Values::default()).await.unwrap();
+        connection.modify(Query::unchecked(lock_sql)).await.unwrap();
     }
 
     pub async fn unlock(&mut self) {

@@ -3,8 +3,7 @@
 use strum::VariantArray;
 
 use super::*;
-use crate::engine::values::values;
-use crate::work::materialize::WORK_TYPES_PER_EVENT;
+use crate::work::ordinal::WORK_TYPES_PER_EVENT;
 
 /// First ordinal of seeded rows, far above any that the store assigns during a test.
 const FIRST_ORDINAL: u32 = 10_000_000;
@@ -101,7 +100,7 @@ impl RawConnection {
         let mut connection = self.connection();
         connection.begin();
         for statement in statements {
-            connection.execute(&statement, values![]).await.unwrap();
+            connection.modify(Query::unchecked(&statement)).await.unwrap();
         }
         connection.commit().await.unwrap();
     }
@@ -160,7 +159,7 @@ impl RawConnection {
         let mut connection = self.connection();
         connection.begin();
         for statement in statements {
-            connection.execute(&statement, values![]).await.unwrap();
+            connection.modify(Query::unchecked(&statement)).await.unwrap();
         }
         connection.commit().await.unwrap();
     }

@@ -5,7 +5,6 @@ use forebay_testkit::local_servers;
 
 use super::*;
 use crate::engine::server;
-use crate::engine::values::values;
 
 /// Logs in, and returns whether the server reports the connection as encrypted.
 async fn is_encrypted(url: &str) -> Result<bool, String> {
@@ -14,7 +13,7 @@ async fn is_encrypted(url: &str) -> Result<bool, String> {
         "SELECT '', coalesce(cipher, '') FROM pg_stat_ssl WHERE pid = pg_backend_pid()",
         "SHOW SESSION STATUS LIKE 'Ssl_cipher'",
     );
-    let (_, cipher): (String, String) = session.connection().read_one(sql, values![]).await.unwrap();
+    let (_, cipher): (String, String) = session.connection().query_one(Query::unchecked(sql)).await.unwrap();
     Ok(!cipher.is_empty())
 }
 

@@ -11,7 +11,6 @@ use forebay_core::model::pack::Coalescing;
 use futures_util::future::join;
 
 use super::*;
-use crate::engine::values::values;
 
 /// Selects the isolation level of transactions that are waiting for a lock.
 const ISOLATION: &str = "\
@@ -66,7 +65,7 @@ pub(super) async fn wait_for_waiters(count: usize, watcher: &mut RawConnection) 
     loop {
         let _guard = POLL_LOCK.lock().await;
         forebay_platform::env::sleep(TRX_CACHE).await;
-        let mut levels: Vec<String> = connection.read_all(sql, values![]).await.unwrap();
+        let mut levels: Vec<String> = connection.query_all(Query::unchecked(sql)).await.unwrap();
         if levels.len() >= count {
             return levels.remove(0);
         }

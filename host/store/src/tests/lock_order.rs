@@ -4,14 +4,13 @@ use forebay_core::model::pack::Coalescing;
 
 use super::multi_host::start_host;
 use super::*;
-use crate::engine::codes::sql;
 use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::Attempt;
 use crate::work::finalize;
 
-const ROUTE_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {route_lane}");
-const SOURCE_LANE_ID: &str = sql!("SELECT id FROM lane WHERE kind = {source_lane}");
+const ROUTE_LANE_ID: &str = "SELECT id FROM lane WHERE kind = {route_lane}";
+const SOURCE_LANE_ID: &str = "SELECT id FROM lane WHERE kind = {source_lane}";
 
 /// Builds a finish that requests a successor.
 fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> Finish {

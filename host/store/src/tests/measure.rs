@@ -8,7 +8,6 @@ use forebay_core::model::retention::RetentionPeriods;
 
 use super::*;
 use crate::engine::sequences::Sequences;
-use crate::engine::values::values;
 use crate::query::listing;
 use crate::query::live;
 use crate::retention;
@@ -86,7 +85,7 @@ impl Meter {
     /// Returns the cost since the previous lap.
     async fn lap(&mut self, tx: &mut Transaction<'_>) -> u64 {
         // Flush pending writes before reading the counters.
-        tx.connection.execute("SELECT 1", values![]).await.unwrap();
+        tx.connection.modify(query!("SELECT 1")).await.unwrap();
         let now = self.steps.load(Ordering::Relaxed) + rows_read(tx).await;
         let spent = now - self.last - self.overhead;
         self.last = now;
@@ -104,7 +103,7 @@ async fn rows_read(tx: &mut Transaction<'_>) -> u64 {
              WHERE relnamespace = current_schema()::regnamespace"
         }
     };
-    let counters: Vec<(String, u64)> = tx.connection.read_all(sql, values![]).await.unwrap();
+    let counters: Vec<(String, u64)> = tx.connection.query_all(Query::unchecked(sql)).await.unwrap();
     counters.iter().map(|(_, rows)| rows).sum()
 }
 

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use super::*;
 use crate::engine::migrations::{self, MIGRATIONS, Migration, MigrationError};
 use crate::engine::server;
-use crate::engine::values::values;
 
 const fn migration(version: i64, script: &'static str) -> Migration {
     Migration { version, description: "test", compatible_from: 1, sqlite: script, mysql: script, postgres: script }
@@ -41,7 +40,7 @@ async fn columns(fixture: &Fixture) -> BTreeSet<(String, String, bool)> {
              FROM information_schema.columns WHERE table_schema = current_schema() AND is_generated = 'NEVER'"
         }
     };
-    connection.read_all(sql, values![]).await.unwrap().into_iter().collect()
+    connection.query_all(Query::unchecked(sql)).await.unwrap().into_iter().collect()
 }
 
 /// Migrates through a proxy and disconnects once `arm` has frozen it. Returns `false` if the migration finished first.
@@ -91,7 +90,7 @@ async fn migration_resumes_after_kill_at_every_request() {
         let mut session = server::session(&url.parse().unwrap()).await.unwrap();
         let mut connection = session.connection();
         assert_eq!(migrations::run(&mut connection, &UNREPEATABLE).await.unwrap().to, 2);
-        let rows: Vec<(i64, i64)> = connection.read_all("SELECT a, b FROM t", values![]).await.unwrap();
+        let rows: Vec<(i64, i64)> = connection.query_all(query!("SELECT a, b FROM t")).await.unwrap();
         assert_eq!(rows, [(11, 10)], "killed after {requests} requests");
         connection.execute_raw("DROP TABLE t, schema_migration").await.unwrap();
     }

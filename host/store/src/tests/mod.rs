@@ -20,6 +20,7 @@ mod rollout;
 mod scale_out;
 mod timeouts;
 
+use crate::engine::{Query, query};
 use crate::testing::RawConnection;
 use std::collections::BTreeMap;
 use std::sync::Arc;

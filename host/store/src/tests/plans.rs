@@ -3,7 +3,7 @@
 use expect_test::{Expect, expect};
 
 use super::*;
-use crate::engine::{Query, explainable};
+use crate::engine::explainable;
 use crate::packs;
 use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
 

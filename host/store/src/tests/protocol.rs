@@ -6,24 +6,13 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::engine::connection::CommitError;
-use crate::engine::dialect::Conflict;
 use crate::engine::errors::{is_conflict, is_request_error};
-use crate::engine::row::FromColumns;
-use crate::engine::statement::{ReadBatch, Statement};
-use crate::engine::values::{Values, values};
+use crate::engine::{ReadBatch, query};
 
-const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES (?, ?)";
-
-static INSERT_ALL: Statement = Statement::insert("tenant (name, created_at)", Conflict::Fail);
-
-static SWAP: Statement = Statement::update(
-    "tenant",
-    "created_at = swapped.seen + 1",
-    "swapped (name, seen)",
-    "tenant.name = swapped.name AND tenant.created_at = swapped.seen",
-);
-
-static ECHO: Statement = Statement::select("(n, a, b, c)", "SELECT n, a, b, c FROM requested WHERE n IS NOT NULL");
+const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES (:name, :at)";
+const INSERT_ALL: &str = "INSERT INTO tenant (name, created_at) VALUES {batch}";
+const SWAP: &str = "UPDATE tenant SET created_at = :seen + 1 FROM {batch} WHERE name = :name AND created_at = :seen";
+const ECHO: &str = "SELECT :n, :number, :text, :bytes FROM {batch} WHERE :n IS NOT NULL";
 
 type Sample = (i64, Option<i64>, Option<String>, Option<Bytes>);
 
@@ -44,7 +33,7 @@ const FRAGMENTS: [&str; 22] = [
     "/*",
     "$$",
     "?",
-    "{now}",
+    "{now} :n",
     "x41",
     "0",
     "é",
@@ -61,8 +50,8 @@ fn sample(rng: &mut StdRng, n: i64) -> Sample {
     (n, present().then_some(number), present().then_some(text), present().then_some(bytes))
 }
 
-fn bind_name(values: &mut Values, (n, created_at): (u32, i64)) {
-    values.push(format!("n-{n}")).push(created_at);
+fn swap(n: u32, seen: i64) -> Query {
+    query!(SWAP, name = format!("n-{n}"), seen)
 }
 
 // SQL-1
@@ -83,10 +72,8 @@ async fn values_round_trip_under_any_quoting_rules() {
         connection.execute_raw(setting).await.unwrap();
         for rows in (1..=3).cycle().take(30).chain([500]) {
             let samples: Vec<Sample> = (0..rows).map(|n| sample(&mut rng, n)).collect();
-            let bind = |values: &mut Values, (n, number, text, bytes): Sample| {
-                values.push(n).push(number).push(text).push(bytes);
-            };
-            let mut echoed = ECHO.fetch(&mut connection, samples.clone(), bind, Sample::read).await.unwrap();
+            let echo = samples.iter().cloned().map(|(n, number, text, bytes)| query!(ECHO, n, number, text, bytes));
+            let mut echoed: Vec<Sample> = connection.query_all(echo).await.unwrap();
             echoed.sort();
             assert_eq!(echoed, samples, "{setting}");
         }
@@ -114,20 +101,20 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     let mut raw = RawConnection::open(&fixture).await;
     let mut connection = raw.connection();
     let requests = || fixture.options.database_url.as_ref().map(DatabaseUrl::round_trips);
-    let (before, rows) = (requests(), (0..300).map(|n| (n, 0)).collect::<Vec<_>>());
+    let before = requests();
     connection.begin();
     connection.request_time();
-    INSERT_ALL.write(&mut connection, rows.clone(), bind_name).await.unwrap();
-    SWAP.write_exact(&mut connection, rows, bind_name).await.unwrap();
-    let mut batch = ReadBatch::new(connection.engine());
-    let empty = batch.push_sql("SELECT 1 FROM tenant WHERE created_at = ?", values![-1_i64]);
-    let swapped = batch.push(&SWAP, vec![(0, 1), (1, 1), (2, 7)], bind_name);
-    let sum = batch.push_sql("SELECT sum(created_at) FROM tenant WHERE name LIKE 'n-%'", values![]);
+    connection.buffer((0..300).map(|n| query!(INSERT_ALL, name = format!("n-{n}"), created_at = 0_i64)));
+    connection.buffer_exact((0..300).map(|n| swap(n, 0)));
+    let mut batch = ReadBatch::default();
+    let empty = batch.add(query!("SELECT 1 FROM tenant WHERE created_at = -1"));
+    let swapped = batch.add([swap(0, 1), swap(1, 1), swap(2, 7)]);
+    let sum = batch.add(query!("SELECT sum(created_at) FROM tenant WHERE name LIKE 'n-%'"));
     let results = batch.fetch(&mut connection).await.unwrap();
-    assert!(results.decode(empty, i64::read).unwrap().is_empty());
-    assert_eq!((results.affected(swapped), results.decode(sum, i64::read).unwrap()), (2, vec![302]));
+    assert!(results.read::<i64>(empty).unwrap().is_empty());
+    assert_eq!((results.affected(swapped), results.read::<i64>(sum).unwrap()), (2, vec![302]));
     assert!(connection.time().is_some());
-    SWAP.write_exact(&mut connection, vec![(0, 2)], bind_name).await.unwrap();
+    connection.buffer_exact(swap(0, 2));
     connection.commit().await.unwrap();
     assert_eq!(requests(), before.map(|before| before + 2));
     assert_eq!(raw.count("SELECT created_at FROM tenant WHERE name = 'n-0'").await, 3);
@@ -142,8 +129,8 @@ async fn wrong_row_count_stops_the_commit() {
     for expected in [0, 2] {
         let mut connection = raw.connection();
         connection.begin();
-        connection.write(INSERT, values!["kept", 0_i64]).await.unwrap();
-        connection.write_expecting("DELETE FROM tenant WHERE name = 'acme'", values![], expected).await.unwrap();
+        connection.buffer(query!(INSERT, name = "kept", at = 0_i64));
+        connection.buffer_expecting(query!("DELETE FROM tenant WHERE name = 'acme'"), expected);
         let Err(CommitError::BeforeCommit(error)) = connection.commit().await else { panic!("expected a mismatch") };
         if connection.engine().is_server() {
             assert!(is_conflict(&error), "{error}");
@@ -162,14 +149,14 @@ async fn wrong_row_count_stops_the_commit() {
 async fn errors_do_not_quote_values() {
     let fixture = start().await;
     let mut raw = RawConnection::open(&fixture).await;
-    raw.connection().execute(INSERT, values!["secret", 0_i64]).await.unwrap();
-    for (sql, values) in [
-        (INSERT, values!["secret", 0_i64]),
-        (INSERT, values!["secret-2", None::<i64>]),
-        (INSERT, values!["other", "secret"]),
-        ("SELECT 1 FROM ? ?", values!["secret", "secret"]),
+    raw.connection().modify(query!(INSERT, name = "secret", at = 0_i64)).await.unwrap();
+    for query in [
+        query!(INSERT, name = "secret", at = 0_i64),
+        query!(INSERT, name = "secret-2", at = None::<i64>),
+        query!(INSERT, name = "other", at = "secret"),
+        query!("SELECT 1 FROM :word :word", word = "secret"),
     ] {
-        let error = raw.connection().execute(sql, values).await.unwrap_err();
+        let error = raw.connection().modify(query).await.unwrap_err();
         assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
     }
 }
@@ -190,7 +177,7 @@ async fn tidb_errors_are_classified() {
     let fixture = Fixture::on_server().await;
     let mut raw = RawConnection::open(&fixture).await;
     let mut raise = async |number: u16| {
-        raw.connection().execute("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = ?", values![number]).await.unwrap_err()
+        raw.connection().modify(query!("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = :number", number)).await.unwrap_err()
     };
     for number in [8002, 8022, 8028, 9001, 9005, 9007] {
         assert!(is_conflict(&raise(number).await), "{number}");
@@ -232,7 +219,7 @@ async fn oversized_packet_is_rejected_before_sending() {
     let fixture = Fixture::on_server().await;
     let mut raw = RawConnection::open(&fixture).await;
     let packet = usize::try_from(raw.count("SELECT @@max_allowed_packet").await).unwrap();
-    let error = raw.connection().execute("SELECT length(?)", values!["x".repeat(packet)]).await.unwrap_err();
+    let error = raw.connection().modify(query!("SELECT length(:text)", text = "x".repeat(packet))).await.unwrap_err();
     assert!(matches!(error.into(), StoreError::Unstorable(reason) if reason.contains("max_allowed_packet")));
     assert_eq!(raw.count("SELECT 1").await, 1, "the connection should still work");
 }

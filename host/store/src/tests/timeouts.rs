@@ -3,7 +3,6 @@
 
 use super::*;
 use crate::engine::server::{Isolation, Server};
-use crate::engine::values::values;
 
 async fn start_with_timeouts(timeouts: TransactionTimeouts) -> Fixture {
     Fixture::with(|options| {
@@ -65,7 +64,7 @@ async fn server_aborts_idle_transaction() {
     let mut idle_connection = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut session = idle_connection.connection();
     session.begin();
-    session.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
+    session.modify(query!("SELECT id FROM lane FOR UPDATE")).await.unwrap();
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
     assert_eq!(fixture.store.attempts_and_conflicts().1, 0, "the finish should not need a retry");
     drop(idle_connection);
@@ -154,9 +153,9 @@ async fn peer_frozen_while_receiving_a_response_loses_its_locks() {
     let mut session = server.connect(Isolation::ReadCommitted).await.unwrap();
     let mut peer = session.connection();
     peer.begin();
-    peer.fetch_all("SELECT id FROM lane FOR UPDATE", values![]).await.unwrap();
+    peer.modify(query!("SELECT id FROM lane FOR UPDATE")).await.unwrap();
     // Send a query whose response exceeds the socket buffers, and never read it.
-    let mut unread = std::pin::pin!(peer.fetch_all("SELECT 1, repeat('x', 15000000)", values![]));
+    let mut unread = std::pin::pin!(peer.modify(query!("SELECT 1, repeat('x', 15000000)")));
     assert!(futures_util::FutureExt::now_or_never(&mut unread).is_none());
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
 }

@@ -75,7 +75,7 @@ impl Authority {
         tenants: HashSet<TenantName>,
         generations: HashSet<(PackName, GenerationNumber)>,
     ) -> Result<Self, sqlx::Error> {
-        let mut reads = ReadBatch::new(connection.engine());
+        let mut reads = ReadBatch::default();
         let tenants = reads.add(sorted(tenants).iter().map(|name| query!(TENANTS, name)));
         let generations =
             reads.add(sorted(generations).iter().map(|&(ref pack, number)| query!(GENERATIONS, pack, number)));

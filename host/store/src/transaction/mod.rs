@@ -21,7 +21,6 @@ use self::backlog::SendBacklog;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::sequences::Sequences;
 use crate::engine::{Connection, from_row, query};
 use crate::error::StoreError;
@@ -50,12 +49,6 @@ pub(crate) struct Scope {
 }
 
 from_row!(Scope { pack, work_type, generation });
-
-impl FromColumns for Scope {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { pack: columns.next()?, work_type: columns.next()?, generation: columns.next()? })
-    }
-}
 
 /// An open write transaction.
 pub(crate) struct Transaction<'c> {

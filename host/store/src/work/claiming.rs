@@ -19,7 +19,7 @@ use forebay_core::model::work_item::{Backlog, ClaimedWorkItem, WorkState};
 use super::candidate::{BY_ID, Candidate, Range};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
-use super::materialize::is_replay;
+use super::ordinal::is_replay;
 use crate::compat::ownership;
 use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::{Results, Scope, Transaction};
@@ -110,6 +110,7 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
         ranges.extend(classes.map(|class| Range { scope: scope.clone(), class }));
     }
     if ranges.is_empty() {
+        // Nothing would be sent, so the transaction would not learn the time.
         request.shares.set_contended(false);
         return Ok(Vec::new());
     }
@@ -152,7 +153,7 @@ struct ClaimCandidates {
 impl ClaimCandidates {
     async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, sqlx::Error> {
         let mut found = Self { new_claims_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let budget = request.budget.filter(|_| !request.stale_only).map(|budget| {
             reads.add(query!(LOCK_BUDGET, pack = &request.pack));
             (budget, reads.add(query!(PROCESSING_ROWS, pack = &request.pack)))

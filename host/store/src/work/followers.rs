@@ -12,7 +12,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 
-use super::materialize::is_replay;
+use super::ordinal::is_replay;
 use crate::engine::{query, row_struct};
 use crate::{Store, StoreError};
 

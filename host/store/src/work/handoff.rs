@@ -74,7 +74,7 @@ pub(crate) async fn supersede(
 ) -> Result<Vec<PendingClaim>, sqlx::Error> {
     let mut successors = Vec::new();
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
-    let mut reads = ReadBatch::new(tx.connection.engine());
+    let mut reads = ReadBatch::default();
     let read_queues = |Handoff { lanes, .. }: &Handoff| {
         let route = lanes.route.map(|lane_id| reads.add(query!(WAITING_IN_ROUTE_LANE, lane_id)));
         (reads.add(query!(WAITING, lane_id = lanes.source)), route)

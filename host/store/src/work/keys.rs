@@ -181,7 +181,7 @@ impl Owners {
         if !derived.is_empty() {
             let owners: Vec<(EventKey, Owner)> = tx.connection.query(derived).await?.all(columns!(key, owner))?;
             self.0.extend(owners);
-            self.insert_unowned(tx, arrivals, ReadBatch::new(tx.connection.engine())).await?;
+            self.insert_unowned(tx, arrivals, ReadBatch::default()).await?;
         }
         // Another transaction may be creating the same missing WorkItem (MAT-6).
         let new: HashSet<i64> = arrivals.iter().filter_map(|arrival| arrival.inserted).collect();
@@ -194,7 +194,7 @@ impl Owners {
 
     /// Locks the owners of `keys`, and replaces what is known about them with their current state.
     async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), sqlx::Error> {
-        let (mut reads, expected) = (ReadBatch::new(tx.connection.engine()), keys.len());
+        let (mut reads, expected) = (ReadBatch::default(), keys.len());
         // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
         reads.add(keys.iter().map(|key| key.clone().owner(Lock::Update)));
         let current = reads.add(keys.into_iter().map(|key| key.owner(Lock::Update)));

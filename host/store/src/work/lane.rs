@@ -19,7 +19,6 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
 
 use super::contention::OnBusy;
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{
     FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query, row_struct,
 };
@@ -158,14 +157,14 @@ impl Lanes {
     /// Locks the lanes that are not locked yet, creating them if necessary.
     pub(crate) async fn load(&mut self, tx: &mut Transaction<'_>, mut keys: Vec<LaneKey>) -> Result<(), sqlx::Error> {
         keys.retain(|key| self.id(key).is_none_or(|id| !self.locked.contains_key(&id)));
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let lookup = self.look_up(tx, &mut reads, keys.clone(), OnBusy::Wait);
         self.receive(&reads.fetch(&mut tx.connection).await?, lookup)?;
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let locks = self.lock(tx, &mut reads, keys.clone());
         self.receive(&reads.fetch(&mut tx.connection).await?, locks)?;
         keys.retain(|key| self.id(key).is_none());
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let by_key = reads.add(keys.iter().map(|key| key.select(Lock::Update)));
         let unseen = LaneReads { by_key, is_exclusive: true, locks: None };
         self.receive(&reads.fetch(&mut tx.connection).await?, unseen)
@@ -235,9 +234,3 @@ impl FromRow for LaneRow {
 }
 
 from_row!(|row| LaneIds { route: row.get("route_lane_id")?, source: row.get("source_lane_id")? });
-
-impl FromColumns for LaneIds {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        Ok(Self { route: columns.next()?, source: columns.next()? })
-    }
-}

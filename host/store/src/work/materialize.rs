@@ -16,31 +16,20 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkState;
 
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::duplicates::{Difference, Duplicates};
 use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook};
 use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, LanePosition, Lanes};
-use super::projection::{self, Projection, ProjectionRole};
+use super::ordinal::{WORK_TYPE, item_ordinal};
+use super::projection::{self, Projection, ProjectionRole, projection};
+use super::supersede::coalesces;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
-use crate::engine::codes::Coded as _;
 use crate::engine::{Query, ReadBatch, query};
 use crate::transaction::{Results, Scope, Transaction};
-
-/// Work type of an Event's original WorkItem, the one created by its webhook.
-pub(crate) const WORK_TYPE: WorkType = WorkType::ConnectorEvent;
-
-/// A WorkItem's ordinal is its Event's ordinal times this value, plus the work type. The SQL fragments `original_item`
-/// and `event_items` hard-code this value and the code of [`WORK_TYPE`].
-pub(crate) const WORK_TYPES_PER_EVENT: i64 = 16;
-
-/// Returns the ordinal of an Event's WorkItem of the given type.
-pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
-    event * WORK_TYPES_PER_EVENT + work_type.code()
-}
 
 const INSERT_RECEIPT: &str = "
     INSERT INTO receipt (ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane, traceparent)
@@ -137,7 +126,7 @@ pub(crate) async fn apply(
         }
         results.push(authorized.map(|()| None));
     }
-    let mut reads = ReadBatch::new(tx.connection.engine());
+    let mut reads = ReadBatch::default();
     let locks = lanes.lock(tx, &mut reads, needed);
     lanes.receive(&owners.resolve(tx, &mut arrivals, reads).await?, locks)?;
 
@@ -156,7 +145,7 @@ async fn look_up(
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
 ) -> Result<(Owners, Lanes, Offers), sqlx::Error> {
-    let (mut reads, mut lanes) = (ReadBatch::new(tx.connection.engine()), Lanes::default());
+    let (mut reads, mut lanes) = (ReadBatch::default(), Lanes::default());
     let tenants =
         tx.authority.look_up(tx.connection.engine(), &mut reads, webhooks.iter().map(|webhook| &webhook.tenant));
     let modes = Offers::look_up(&mut reads, webhooks);
@@ -345,43 +334,4 @@ fn lane_keys(webhook: &Webhook) -> Vec<LaneKey> {
     let projection = (webhook.coalescing == Coalescing::SourceProjection).then_some(&webhook.route);
     let sources = webhook.events.iter().map(|event| event.source_key.as_deref());
     sources.flat_map(|source| lanes(&webhook.tenant, &webhook.pack, route, projection, source)).collect()
-}
-
-/// Returns the route if later events of a source supersede earlier ones.
-pub(crate) fn coalesces(coalescing: Coalescing, route: &RouteName) -> Option<RouteName> {
-    match coalescing {
-        Coalescing::LatestBySource => Some(route.clone()),
-        Coalescing::None | Coalescing::SourceProjection => None,
-    }
-}
-
-/// Returns the projection that an event belongs to, if the route uses source projections.
-pub(crate) fn projection(coalescing: Coalescing, route: &RouteName, source: Option<&str>) -> Option<Projection> {
-    match coalescing {
-        Coalescing::SourceProjection => {
-            source.map(|_| Projection { route: route.clone(), role: ProjectionRole::Generation })
-        }
-        Coalescing::None | Coalescing::LatestBySource => None,
-    }
-}
-
-/// Returns `true` if the ordinal belongs to a replay or an action's WorkItem.
-pub(crate) fn is_replay(ordinal: i64) -> bool {
-    ordinal < 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::engine::codes::constant;
-
-    #[test]
-    fn sql_fragments_match_ordinal_layout() {
-        let original = format!("event.ordinal * {WORK_TYPES_PER_EVENT} + {}", item_ordinal(0, WORK_TYPE));
-        assert_eq!(constant("original_item").unwrap(), original);
-        let last = WORK_TYPES_PER_EVENT - 1;
-        let items =
-            format!("event.ordinal * {WORK_TYPES_PER_EVENT} AND event.ordinal * {WORK_TYPES_PER_EVENT} + {last}");
-        assert_eq!(constant("event_items").unwrap(), items);
-    }
 }

@@ -8,6 +8,7 @@ pub(super) mod enqueue;
 pub(super) mod events;
 mod keys;
 pub(super) mod materialize;
+pub(super) mod ordinal;
 
 pub(super) mod candidate;
 pub(super) mod claim;

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 
 use super::lane::LaneKey;
@@ -47,6 +48,16 @@ pub(crate) enum ProjectionRole {
     Generation,
     /// A replay or a timer. Never superseded.
     Replay,
+}
+
+/// Returns the projection that an event belongs to, if the route uses source projections.
+pub(crate) fn projection(coalescing: Coalescing, route: &RouteName, source: Option<&str>) -> Option<Projection> {
+    match coalescing {
+        Coalescing::SourceProjection => {
+            source.map(|_| Projection { route: route.clone(), role: ProjectionRole::Generation })
+        }
+        Coalescing::None | Coalescing::LatestBySource => None,
+    }
 }
 
 /// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.

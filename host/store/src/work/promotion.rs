@@ -79,7 +79,7 @@ impl LockedLanes {
         departures: &[Departure],
         on_busy: OnBusy,
     ) -> Result<Self, sqlx::Error> {
-        let mut reads = ReadBatch::new(tx.connection.engine());
+        let mut reads = ReadBatch::default();
         let rows = lock_by_id(&mut reads, departures.iter().map(|departure| departure.lanes), on_busy);
         let mut locked = Self::default();
         let results = locked.read_successors(tx, reads, departures).await?;
@@ -100,7 +100,7 @@ impl LockedLanes {
         for departure in departures {
             departure.lanes.ids().for_each(|id| _ = self.successors.remove(&(id, departure.after)));
         }
-        self.read_successors(tx, ReadBatch::new(tx.connection.engine()), departures).await.map(drop)
+        self.read_successors(tx, ReadBatch::default(), departures).await.map(drop)
     }
 
     async fn read_successors(

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use forebay_core::model::names::ReaderName;
 use forebay_core::model::reading::{Reading, RecordedReads};
 
-use crate::engine::row::{Columns, FromColumns};
 use crate::engine::{FromRow, Query, Row, corrupt, query};
 
 /// Format version, stored in the first byte.
@@ -34,19 +33,6 @@ impl FromRow for RecordedReads {
         let Some(blob) = row.get::<Option<Bytes>>("records")? else { return Ok(Self::NONE) };
         if blob.is_empty() {
             return Ok(Self::TooLarge { count: row.get("total")?, bytes: row.get("bytes")? });
-        }
-        let entries = decode(&blob).ok_or_else(|| corrupt("read log", format_args!("{} bytes", blob.len())))?;
-        Ok(Self::Retained(entries))
-    }
-}
-
-impl FromColumns for RecordedReads {
-    fn read(columns: &mut Columns<'_>) -> Result<Self, sqlx::Error> {
-        let stored: (Option<i64>, Option<i64>, Option<Bytes>) = columns.next()?;
-        let (Some(count), Some(bytes), Some(blob)) = stored else { return Ok(Self::NONE) };
-        if blob.is_empty() {
-            let count = u32::try_from(count).unwrap_or(u32::MAX);
-            return Ok(Self::TooLarge { count, bytes: u64::try_from(bytes).unwrap_or(0) });
         }
         let entries = decode(&blob).ok_or_else(|| corrupt("read log", format_args!("{} bytes", blob.len())))?;
         Ok(Self::Retained(entries))

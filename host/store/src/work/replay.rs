@@ -19,7 +19,8 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 
 use super::finalize;
 use super::lane::{LaneIds, Lanes};
-use super::materialize::{ActionRef, PlannedWorkItem, item_ordinal, store_work_items};
+use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
+use super::ordinal::item_ordinal;
 use super::projection::{Projection, ProjectionRole};
 use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::flows::journal::{self, Inheritance};
@@ -174,7 +175,7 @@ impl LockedRows {
         let events = connection.query(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
         let events: BTreeMap<EventId, bool> = BTreeMap::from_iter(events.all(columns!(id, is_projected))?);
         let events = events.into_iter().map(|(id, is_projected)| query!(LOCK_EVENTS, id, is_projected));
-        let mut reads = ReadBatch::new(connection.engine());
+        let mut reads = ReadBatch::default();
         let events = reads.add(events);
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));

@@ -12,7 +12,6 @@ use forebay_core::model::retention::DAY;
 use super::flows::next_step;
 use super::publishing::{admit, outcome};
 use super::*;
-use crate::engine::values::Values;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
 const HOST_TABLES: &str = "audit_entry claim_budget component_chunk cutover generation host mark \
@@ -27,7 +26,7 @@ async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
         "SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()",
         "SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()",
     );
-    let tables: Vec<String> = raw.connection().read_all(list_tables, Values::default()).await.unwrap();
+    let tables: Vec<String> = raw.connection().query_all(Query::unchecked(list_tables)).await.unwrap();
     for table in tables.into_iter().filter(|table| HOST_TABLES.split(' ').all(|host| host != table)) {
         let filter = if table == "send_counter" { "WHERE tenant <> ''" } else { "" };
         let count = raw.count(&format!("SELECT count(*) FROM {table} {filter}")).await;

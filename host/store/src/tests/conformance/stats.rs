@@ -11,7 +11,6 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::engine::values::values;
 
 const WORK_TYPES: [WorkType; 2] = [WorkType::ConnectorEvent, WorkType::WorkflowActionApply];
 
@@ -301,12 +300,12 @@ async fn counters_match_rows_under_random_workload() {
 async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     let mut connection = raw.connection();
     let hex = connection.engine().select("hex", "hex", "");
-    let from = crate::engine::codes::sql!("event {join} event_body ON event_body.id = event.ordinal * {body_parts}");
+    let from = "event {join} event_body ON event_body.id = event.ordinal * {body_parts}";
     let digest = format!(
         "SELECT ordinal, concat_ws('/', {hex}(event.id), {hex}(payload_digest), {hex}(bytes), dedup_key, \
          source_key, receipt, route) FROM {from} ORDER BY ordinal"
     );
-    connection.read_all(&digest, values![]).await.unwrap()
+    connection.query_all(Query::unchecked(&digest)).await.unwrap()
 }
 
 // COA-4: includes replays and supersession. Triggers turn any attempt to modify an Event into an error.

@@ -9,7 +9,6 @@ use tokio::sync::Barrier;
 use super::publishing::{admit, record, schedule_message};
 use super::*;
 use crate::engine::connection::CommitError;
-use crate::engine::values::values;
 use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};
@@ -66,7 +65,11 @@ async fn second_finish_commits_while_the_first_is_blocked() {
     let items = fixture.claim(2).await;
     let mut holder = RawConnection::open(&fixture).await;
     holder.connection().begin();
-    holder.connection().execute("UPDATE work_item SET note = '' WHERE id = ?", values![items[0].id]).await.unwrap();
+    holder
+        .connection()
+        .modify(query!("UPDATE work_item SET note = '' WHERE id = :id", id = items[0].id))
+        .await
+        .unwrap();
     let before = fixture.store.attempts_and_conflicts().0;
     let second = async {
         fixture.store.wait_for_attempt_after(before).await;
@@ -85,7 +88,8 @@ async fn lasting_conflict_fails_only_its_own_request() {
     let store = &fixture.store;
     let messages = fixture.emit((0..40).map(|_| fixture.message("sink", START)).collect()).await;
     let conflict = store.write("test", |tx| {
-        Box::pin(tx.connection.write_expecting("UPDATE shard SET epoch = 0 WHERE id < 0", values![], 1))
+        tx.connection.buffer_exact(query!("UPDATE shard SET epoch = 0 WHERE id < 0"));
+        Box::pin(async { Ok(()) })
     });
     let mut group =
         Box::pin(async { tokio::join!(conflict, join_all(messages.iter().map(|id| store.cancel(*id, START)))) });

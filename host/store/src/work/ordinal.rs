@@ -1,0 +1,38 @@
+//! The layout of a WorkItem's ordinal.
+
+use forebay_core::model::work_item::WorkType;
+
+use crate::engine::codes::Coded as _;
+
+/// Work type of an Event's original WorkItem, the one created by its webhook.
+pub(crate) const WORK_TYPE: WorkType = WorkType::ConnectorEvent;
+
+/// A WorkItem's ordinal is its Event's ordinal times this value, plus the work type. The SQL constants `original_item`
+/// and `event_items` hard-code this value and the code of [`WORK_TYPE`].
+pub(crate) const WORK_TYPES_PER_EVENT: i64 = 16;
+
+/// Returns the ordinal of an Event's WorkItem of the given type.
+pub(crate) fn item_ordinal(event: i64, work_type: WorkType) -> i64 {
+    event * WORK_TYPES_PER_EVENT + work_type.code()
+}
+
+/// Returns `true` if the ordinal belongs to a replay or an action's WorkItem.
+pub(crate) fn is_replay(ordinal: i64) -> bool {
+    ordinal < 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::codes::CONSTANTS;
+
+    #[test]
+    fn sql_constants_match_ordinal_layout() {
+        let original = format!("event.ordinal * {WORK_TYPES_PER_EVENT} + {}", item_ordinal(0, WORK_TYPE));
+        assert!(CONSTANTS.contains(&("original_item", &original)));
+        let last = WORK_TYPES_PER_EVENT - 1;
+        let items =
+            format!("event.ordinal * {WORK_TYPES_PER_EVENT} AND event.ordinal * {WORK_TYPES_PER_EVENT} + {last}");
+        assert!(CONSTANTS.contains(&("event_items", &items)));
+    }
+}
