@@ -62,9 +62,9 @@ pub struct FinishAuthorization {
 pub struct Rekeyed {
     /// ID of the current key.
     pub key_id: String,
-    /// Number of credentials that this request re-encrypted. Repeat the request until it is 0.
+    /// Number of credentials and secrets that this request re-encrypted. Repeat the request until it is 0.
     pub rekeyed: usize,
-    /// Number of credentials that still use another key.
+    /// Number of those that still use another key.
     pub remaining: usize,
 }
 

@@ -22,14 +22,14 @@ pub struct EventSummary {
     pub pack: PackName,
     /// Route on which the webhook arrived.
     pub route: RouteName,
-    /// Deduplication key. Deliveries with the same key are the same event.
+    /// Deduplication key. Webhooks with the same key are the same event.
     pub dedup_key: String,
     /// Source key, or null if the route does not define one.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event, or null if the route's rule found none.
     #[serde(rename = "type")]
     pub event_type: Option<String>,
-    /// Anomalies of the delivery, such as `dedup_key_missing`.
+    /// Anomalies of the webhook, such as `dedup_key_missing`.
     pub anomalies: Vec<Anomaly>,
     /// When the event was admitted.
     pub received_at: Timestamp,
@@ -54,7 +54,7 @@ pub struct EventSummary {
 pub struct EventDetail {
     /// Event ID (`evt_…`).
     pub id: EventId,
-    /// ID of the delivery's receipt.
+    /// ID of the webhook's receipt.
     pub receipt_id: ReceiptId,
     /// Tenant name.
     pub tenant: TenantName,
@@ -64,14 +64,14 @@ pub struct EventDetail {
     pub generation: GenerationNumber,
     /// Route on which the webhook arrived.
     pub route: RouteName,
-    /// Deduplication key. Deliveries with the same key are the same event.
+    /// Deduplication key. Webhooks with the same key are the same event.
     pub dedup_key: String,
     /// Source key, or null if the route does not define one.
     pub source_key: Option<String>,
     /// The provider's name for this kind of event, or null if the route's rule found none.
     #[serde(rename = "type")]
     pub event_type: Option<String>,
-    /// Anomalies of the delivery, such as `dedup_key_missing`.
+    /// Anomalies of the webhook, such as `dedup_key_missing`.
     pub anomalies: Vec<Anomaly>,
     /// When the event was admitted.
     pub received_at: Timestamp,
@@ -83,9 +83,9 @@ pub struct EventDetail {
     pub headers: Vec<HeaderValue>,
     /// Request body.
     pub body: Body,
-    /// Number of times that the event was delivered again, including variants.
+    /// Number of times that the event was resent, including variants.
     pub duplicates: u64,
-    /// Up to 16 redeliveries that differ from the event, oldest first. They are not processed.
+    /// Up to 16 duplicates that differ from the event, oldest first. They are not processed.
     pub variants: Vec<EventVariant>,
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Run>,
@@ -93,7 +93,7 @@ pub struct EventDetail {
     pub messages: Vec<MessageSummary>,
 }
 
-/// A redelivery that differs from its event in body or type.
+/// A duplicate that differs from its event in body or type.
 #[apply(response!)]
 pub struct EventVariant {
     /// When the variant first arrived.

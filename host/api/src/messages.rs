@@ -19,7 +19,7 @@ pub struct MessageSummary {
     pub id: MessageId,
     /// ID of the event whose flow emitted the message, or null if it was sent directly.
     pub event_id: Option<EventId>,
-    /// ID of the run that ran the flow.
+    /// ID of the run that emitted the message.
     pub run_id: Option<WorkItemId>,
     /// The message's own type, or else that of its event.
     #[serde(rename = "type")]

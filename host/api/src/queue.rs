@@ -26,7 +26,7 @@ pub struct QueuedRun {
     pub event_id: EventId,
     /// Tenant name.
     pub tenant: TenantName,
-    /// Pack generation that runs the run.
+    /// Pack generation that executes the run.
     pub generation: GenerationNumber,
     /// Work type.
     pub work_type: WorkType,

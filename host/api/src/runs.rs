@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::{BatchResult, Journal, Reads, Step};
 
-/// A run.
+/// One execution of a flow for an event or a timer, with all its steps.
 #[apply(response!)]
 pub struct Run {
     /// Run ID (`run_…`).
@@ -27,7 +27,7 @@ pub struct Run {
     pub tenant: TenantName,
     /// Pack name.
     pub pack: PackName,
-    /// Pack generation that runs the run.
+    /// Pack generation that executes the run.
     pub generation: GenerationNumber,
     /// Source key of the run's lane, or null if it has none.
     pub source_key: Option<String>,
@@ -61,7 +61,7 @@ pub struct Run {
     pub replayed_at: Option<Timestamp>,
     /// SHA-256 of the output in hexadecimal, or null if no digest was recorded.
     pub output_sha256: Option<String>,
-    /// Reads performed by the last run, or null if there were none.
+    /// Reads performed by the last attempt, or null if there were none.
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
     pub action: Option<MessageId>,

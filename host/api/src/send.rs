@@ -112,7 +112,7 @@ pub struct SentMessage {
 }
 
 impl SendBody {
-    /// Parses either form into its messages. An untagged `Deserialize` would lose the raw bodies and the cause of errors.
+    /// Parses either form into its messages. An untagged `Deserialize` would lose raw bodies and the cause of errors.
     pub fn parse(json: &[u8]) -> serde_json::Result<Vec<SendMessage>> {
         /// Counts a batch without allocating.
         #[derive(Deserialize)]

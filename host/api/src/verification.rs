@@ -49,7 +49,7 @@ pub struct VerifiedRun {
     pub event_id: EventId,
     /// Run ID.
     pub run_id: WorkItemId,
-    /// Pack generation that ran the run.
+    /// Pack generation that executed the run.
     pub generation: GenerationNumber,
     /// Result of the comparison.
     #[serde(flatten)]

@@ -3,17 +3,15 @@
 use std::io::{self, Write};
 
 use clap::Args;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use forebay_api as api;
 use forebay_core::compat::{CutoverStep, ExecutionMode};
 use forebay_core::model::names::PackName;
 
+use super::choice::one_of;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::output::{Table, sanitize};
 use super::time::parse_delay_ms;
-
-const STEPS: [&str; 5] = ["start", "backfill", "drain", "finish", "rollback"];
 
 const HELP: &str = "\
 A legacy worker is a program that polls an inbox table. Without a step, the command shows the mode, who owns how many \
@@ -38,7 +36,7 @@ pub(super) struct Arguments {
     /// Pack name
     pack: PackName,
     /// Step to take
-    #[arg(value_parser = PossibleValuesParser::new(STEPS).try_map(|step| step.parse::<CutoverStep>()))]
+    #[arg(value_parser = one_of(CutoverStep::ALL))]
     step: Option<CutoverStep>,
     /// Time after which a legacy worker's claim is stale; use the worker's own timeout (initially 5m)
     #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms, requires = "step")]

@@ -3,12 +3,12 @@
 use std::fmt::Write;
 use std::str::FromStr;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use forebay_api as api;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 
+use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_fields, optional, plural, sanitize};
@@ -96,7 +96,7 @@ pub(super) struct SetArguments {
     /// TENANT/DESTINATION, or DESTINATION for all tenants
     lane: LaneSelector,
     /// New state of the lane's gate
-    #[arg(value_parser = PossibleValuesParser::new(Gate::ALL.map(Gate::as_str)).try_map(|name| name.parse::<Gate>()))]
+    #[arg(value_parser = one_of(Gate::ALL))]
     gate: Gate,
     /// Reason to display in `forebay lane show`
     #[arg(long, value_name = "TEXT")]

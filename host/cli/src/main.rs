@@ -6,6 +6,7 @@
 mod audit;
 mod backup;
 mod bulk;
+mod choice;
 mod client;
 mod completions;
 mod config;

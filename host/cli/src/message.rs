@@ -2,7 +2,6 @@
 
 mod send;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use forebay_api as api;
 use forebay_core::lanes::BlockReason;
@@ -12,6 +11,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_store::Resolution;
 
 use super::bulk::{Bulk, apply_one};
+use super::choice::one_of;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::output::{
@@ -121,7 +121,7 @@ pub(super) struct ResolveArguments {
     #[arg(value_name = "ID")]
     id: MessageId,
     /// Outcome to record
-    #[arg(long = "as", value_name = "OUTCOME", value_parser = PossibleValuesParser::new(Resolution::ALL.map(Resolution::as_str)).try_map(|name| name.parse::<Resolution>()))]
+    #[arg(long = "as", value_name = "OUTCOME", value_parser = one_of(Resolution::ALL))]
     resolution: Resolution,
     #[command(flatten)]
     host: HostArguments,

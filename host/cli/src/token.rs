@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use forebay_api as api;
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_platform::env::Env;
 
+use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{Table, display_or, format_fields, join, print, print_json, sanitize};
@@ -42,7 +42,7 @@ pub(super) enum Command {
         target: Target,
         /// Roles to grant, separated by commas
         #[arg(long = "role", value_name = "ROLE", required = true, value_delimiter = ',')]
-        #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|name| name.parse::<Role>()))]
+        #[arg(value_parser = one_of(Role::ALL))]
         roles: Vec<Role>,
         /// Lifetime, such as 12h or 90d; by default, the token lasts as long as yours
         #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms)]

@@ -5,6 +5,9 @@ use utoipa::openapi::{ObjectBuilder, Type};
 /// Serializes a type with `Display` and deserializes it with `FromStr`. `$schema` describes the text.
 macro_rules! text_form {
     ($name:ident, $schema:expr) => {
+        text_form!($name as $name, $schema);
+    };
+    ($name:ident as $schema_name:ident, $schema:expr) => {
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
@@ -23,7 +26,11 @@ macro_rules! text_form {
             }
         }
 
-        impl utoipa::ToSchema for $name {}
+        impl utoipa::ToSchema for $name {
+            fn name() -> std::borrow::Cow<'static, str> {
+                stringify!($schema_name).into()
+            }
+        }
     };
 }
 

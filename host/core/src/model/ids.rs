@@ -21,7 +21,7 @@ pub struct ParseIdError {
 }
 
 macro_rules! identifier {
-    ($(#[$doc:meta])* $name:ident, $prefix:literal, $kind:literal) => {
+    ($(#[$doc:meta])* $name:ident $(as $schema_name:ident)?, $prefix:literal, $kind:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Uuid);
@@ -67,7 +67,7 @@ macro_rules! identifier {
             }
         }
 
-        text_form!($name, string_schema().pattern(Some(concat!("^", $prefix, "_[0-9a-f]{32}$"))));
+        text_form!($name $(as $schema_name)?, string_schema().pattern(Some(concat!("^", $prefix, "_[0-9a-f]{32}$"))));
     };
 }
 
@@ -81,7 +81,7 @@ identifier!(
 );
 identifier!(
     /// Identifies a WorkItem, which users know as a run.
-    WorkItemId, "run", "a run"
+    WorkItemId as RunId, "run", "a run"
 );
 identifier!(
     /// Identifies an outbound message. Sent as the `webhook-id` header on every attempt.
