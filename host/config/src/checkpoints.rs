@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forebay_core::model::url;
+use forebay_delivery::timeline::S3Location;
 use forebay_platform::secrets::Secret;
 use forebay_settings::units::Seconds;
 use forebay_settings::{Report, section};
@@ -23,26 +24,7 @@ pub enum CheckpointStorageConfig {
     /// A local directory. Defaults to a subdirectory of the data directory.
     Directory(Option<PathBuf>),
     /// A bucket in an S3-compatible object store.
-    Bucket(BucketConfig),
-}
-
-/// Connection settings for an S3 bucket.
-#[derive(Debug, Clone)]
-pub struct BucketConfig {
-    /// Bucket name.
-    pub bucket: String,
-    /// Prefix for all object keys.
-    pub prefix: String,
-    /// Bucket region.
-    pub region: String,
-    /// Endpoint URL, for object stores other than AWS S3.
-    pub endpoint: Option<String>,
-    /// Access key ID.
-    pub access_key_id: String,
-    /// Secret access key.
-    pub secret_access_key: Secret,
-    /// PEM file of CA certificates to trust in addition to the public roots.
-    pub ca_file: Option<PathBuf>,
+    Bucket(S3Location),
 }
 
 section! {
@@ -112,7 +94,7 @@ impl RawCheckpoints {
         };
         let access_key_id = require("checkpoints.access_key_id", self.access_key_id);
         let secret = require("checkpoints.secret_access_key", self.secret_access_key);
-        CheckpointStorageConfig::Bucket(BucketConfig {
+        CheckpointStorageConfig::Bucket(S3Location {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: self.region,

@@ -22,12 +22,12 @@ mod sources;
 mod tests;
 
 pub use admin::{AdminConfig, TOKEN_BYTES_MIN, TokenSource};
-pub use checkpoints::{BucketConfig, CheckpointStorageConfig, CheckpointsConfig};
+pub use checkpoints::{CheckpointStorageConfig, CheckpointsConfig};
 pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
 pub use reference::reference;
 pub use sections::{
-    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig, QueueProfile,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig,
     RetentionConfig, SendConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forebay_core::lanes::Profile;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_settings::schema::SOCKET_ADDRESS;
 use forebay_settings::section;
@@ -72,7 +73,7 @@ section! {
         /// Executor allocation for packs that mix `bulk` events with other classes. Both profiles reserve a quarter of
         /// the executors for interactive and default work, and share half among all classes, oldest first. The last
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
-        pub queue_profile: QueueProfile = QueueProfile::Reserved,
+        pub queue_profile: Profile = Profile::Reserved,
         /// Log per-stage timings for every event at `debug` level.
         pub stage_timing: bool = false,
         /// Maximum backoff after the first failure. Doubles with each further failure.
@@ -87,16 +88,6 @@ section! {
         #[schemars(range(min = 1, max = 1_000))]
         pub failures_max: u32 = 8,
     }
-}
-
-/// Allocation of a pack's executors to queue classes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum QueueProfile {
-    /// Reserves a quarter for latency-sensitive work and a quarter for bulk work. The rest is shared.
-    Reserved,
-    /// Reserves a quarter for latency-sensitive work. The rest is shared, but one quarter prefers bulk work.
-    DefaultHeavy,
 }
 
 section! {

@@ -91,7 +91,7 @@ fn flags_override_env_and_env_overrides_file() {
     let config = load_with_flags(file, &environment, vec![flag]).unwrap();
     assert_eq!(config.inbound.workers_per_pack, 8);
     assert_eq!(config.inbound.max_processing_rows, Some(24));
-    assert_eq!(config.inbound.queue_profile, QueueProfile::DefaultHeavy);
+    assert_eq!(config.inbound.queue_profile, forebay_core::lanes::Profile::DefaultHeavy);
     assert!(config.inbound.stage_timing);
     assert_eq!(config.flow.deadline, Duration::from_secs(5));
     assert_eq!(config.intake.listen.port(), 3);

@@ -174,7 +174,7 @@ fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Findin
 
 async fn check_bucket(config: &Config) -> Option<Finding> {
     let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage else { return None };
-    Some(match options::s3_location(bucket.clone()).check().await {
+    Some(match bucket.clone().check().await {
         Ok(()) => Finding::ok("checkpoints", format_args!("bucket {} is reachable", bucket.bucket)),
         Err(error) => {
             Finding::failure("checkpoints", error).with_remedy("create the bucket, or correct `[checkpoints]`")

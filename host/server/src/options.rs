@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::health::Finding;
-use forebay_core::lanes::Profile;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::destinations::DestinationDeps;
 use forebay_delivery::publish::PublishOptions;
 use forebay_delivery::timeline::{
-    CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, S3Location, TimelineOptions,
+    CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions,
 };
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
@@ -27,7 +26,7 @@ use forebay_wasm::{GuestHost, GuestOptions, long_calls_max};
 use super::RunningApp;
 use super::descriptors::DescriptorBudget;
 use super::directories::Directories;
-use forebay_config::{BucketConfig, CheckpointStorageConfig, Config, QueueProfile, RetentionConfig};
+use forebay_config::{CheckpointStorageConfig, Config, RetentionConfig};
 use forebay_supervisor::{RetentionOptions, SuperviseOptions};
 
 /// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
@@ -96,11 +95,8 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> Publi
     PublishOptions {
         in_flight_max: config.publish.in_flight_max,
         in_flight_bytes_max: config.memory.publish_bytes() as u64,
-        allow_networks: config.publish.allow_networks.clone(),
+        outbound: outbound(config, deny_addresses),
         tenant_networks: config.publish.tenant_networks.clone(),
-        ca_file: config.publish.ca_file.clone(),
-        deny_addresses: deny_addresses.into(),
-        proxy: config.proxy.clone(),
     }
 }
 
@@ -165,14 +161,9 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
         CheckpointStorageConfig::Directory(dir) => {
             CheckpointLocation::Directory(dir.unwrap_or_else(|| directories.checkpoints.clone()))
         }
-        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(s3_location(bucket)),
+        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(bucket),
     };
     CheckpointOptions { location: storage, interval: config.checkpoints.interval, retained: CHECKPOINTS_RETAINED }
-}
-
-pub(super) fn s3_location(config: BucketConfig) -> S3Location {
-    let BucketConfig { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file } = config;
-    S3Location { bucket, prefix, region, endpoint, access_key_id, secret_access_key, ca_file }
 }
 
 pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {
@@ -207,7 +198,7 @@ pub(super) fn supervise(
         directory: directories.data.clone(),
         execute: ExecuteOptions {
             slots: config.inbound.workers_per_pack,
-            profile: profile(config.inbound.queue_profile),
+            profile: config.inbound.queue_profile,
             tenants: tenants.clone(),
             bodies_bytes_max: config.memory.pack_bytes(),
             deadline_max: config.flow.deadline,
@@ -230,13 +221,6 @@ pub(super) fn retention(config: &Config) -> RetentionOptions {
     let RetentionConfig { events_days, messages_days, failed_days, audit_days, start_after } = config.retention;
     let policy = RetentionPeriods::from_days(events_days, messages_days, (failed_days > 0).then_some(failed_days));
     RetentionOptions { policy, audit: DAY * audit_days, start_after }
-}
-
-fn profile(profile: QueueProfile) -> Profile {
-    match profile {
-        QueueProfile::Reserved => Profile::Reserved,
-        QueueProfile::DefaultHeavy => Profile::DefaultHeavy,
-    }
 }
 
 fn drain_timeout(timeout: Duration) -> Duration {

@@ -37,8 +37,8 @@ pub struct RunningApp {
     intake_addr: SocketAddr,
     admin_addr: SocketAddr,
     stage: watch::Sender<Stage>,
-    upkeep: JoinHandle<()>,
-    history: Option<(JoinHandle<()>, DropGuard)>,
+    _upkeep: AbortOnDropHandle<()>,
+    history: Option<Service>,
     admin: Option<Service>,
     intake: Option<Service>,
     rejections: RejectionLog,
@@ -46,7 +46,7 @@ pub struct RunningApp {
     credentials: Option<Service>,
     /// The registry follows changes in the store until the guard is dropped.
     destinations: Option<(DestinationRegistry, DropGuard)>,
-    timeline: Option<(Timeline, CancellationToken)>,
+    timeline: Option<(Timeline, DropGuard)>,
     supervisor: Option<Supervisor>,
     retention: RetentionTask,
     retention_service: Option<Service>,
@@ -54,15 +54,23 @@ pub struct RunningApp {
     guest_runtime: Option<GuestRuntime>,
 }
 
-/// A background task and its cancellation token.
+/// A background task that is told to stop when this handle is dropped.
 struct Service {
     task: JoinHandle<()>,
-    stop: CancellationToken,
+    stop: DropGuard,
 }
 
 impl Service {
+    fn spawn<F>(name: &'static str, run: impl FnOnce(CancellationToken) -> F) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let stop = CancellationToken::new();
+        Self { task: env::spawn(name, run(stop.clone())), stop: stop.drop_guard() }
+    }
+
     async fn shutdown(self) {
-        self.stop.cancel();
+        drop(self.stop);
         // A panic has already been logged, and the task has finished either way.
         let _ = self.task.await;
     }
@@ -113,9 +121,8 @@ impl RunningApp {
         retention: RetentionTask,
         [intake_addr, admin_addr]: [SocketAddr; 2],
     ) -> Self {
-        let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
-        let (recorder, stop) = (history::Recorder::new(store.clone(), env.clone()), CancellationToken::new());
-        let history = Some((env::spawn("history", recorder.run(stop.clone())), stop.drop_guard()));
+        let upkeep = AbortOnDropHandle::new(env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone())));
+        let history = Service::spawn("history", |stop| history::Recorder::new(store.clone(), env.clone()).run(stop));
         Self {
             env,
             store,
@@ -123,8 +130,8 @@ impl RunningApp {
             intake_addr,
             admin_addr,
             stage: watch::Sender::new(Stage::Starting),
-            upkeep,
-            history,
+            _upkeep: upkeep,
+            history: Some(history),
             admin: None,
             intake: None,
             rejections: RejectionLog::default(),
@@ -172,9 +179,7 @@ impl RunningApp {
             env: self.env.clone(),
             retention: self.retention.clone(),
         };
-        let stop = CancellationToken::new();
-        let task = env::spawn("admin", admin::serve(listener, options, deps, stop.clone()));
-        self.admin = Some(Service { task, stop });
+        self.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps, stop)));
     }
 
     pub(super) fn start_publisher(
@@ -184,9 +189,8 @@ impl RunningApp {
         secrets: Secrets,
     ) -> Result<(), StartError> {
         let destinations = registry.subscribe().borrow().clone();
-        let (tenants, stop) = (registry.tenants().clone(), CancellationToken::new());
-        let task = env::spawn("credentials", Arc::clone(tenants.credentials()).run(stop.clone()));
-        self.credentials = Some(Service { task, stop });
+        let tenants = registry.tenants().clone();
+        self.credentials = Some(Service::spawn("credentials", |stop| Arc::clone(tenants.credentials()).run(stop)));
         let publisher =
             Publisher::start(options, &destinations, self.store.clone(), secrets, tenants, self.env.clone())?;
         let stop = CancellationToken::new();
@@ -203,7 +207,7 @@ impl RunningApp {
         let stop = CancellationToken::new();
         let (store, env) = (self.store.clone(), self.env.clone());
         let timeline = Timeline::start(options, host_id, destinations, store, publisher, env, stop.clone()).await?;
-        self.timeline = Some((timeline, stop));
+        self.timeline = Some((timeline, stop.drop_guard()));
         Ok(())
     }
 
@@ -233,24 +237,26 @@ impl RunningApp {
     }
 
     pub(super) fn start_operational_events(&mut self, options: OperationalEventOptions) {
-        let (timeline, _) = self.timeline.clone().expect("the timeline must start before operational events");
+        let (timeline, _) = self.timeline.as_ref().expect("the timeline must start before operational events");
         let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
         let credentials = Arc::clone(registry.tenants().credentials());
-        let task =
-            OperationalEvents { options, store: self.store.clone(), timeline, credentials, env: self.env.clone() };
+        let task = OperationalEvents {
+            options,
+            store: self.store.clone(),
+            timeline: timeline.clone(),
+            credentials,
+            env: self.env.clone(),
+        };
         self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
     }
 
     /// Starts the deletion of expired rows and the erasure of deleted tenants.
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
-        let stop = CancellationToken::new();
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
-        let erasure = Arc::clone(registry.tenants().resources()).run_erasure(erasure_grace, stop.clone());
-        let retention = self.retention.clone().run(stop.clone());
-        let task = env::spawn("retention", async {
-            tokio::join!(retention, erasure);
-        });
-        self.retention_service = Some(Service { task, stop });
+        let (resources, retention) = (Arc::clone(registry.tenants().resources()), self.retention.clone());
+        self.retention_service = Some(Service::spawn("retention", |stop| async move {
+            tokio::join!(retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
+        }));
     }
 
     pub(super) fn serve_intake(
@@ -261,7 +267,6 @@ impl RunningApp {
         routes: RouteTable,
         secrets: Secrets,
     ) {
-        let stop = CancellationToken::new();
         let (store, env) = (self.store.clone(), self.env.clone());
         let intake = admin::IntakeRoutes {
             table: routes.clone(),
@@ -272,8 +277,7 @@ impl RunningApp {
         };
         let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
         let sends = Arc::new(SendAdmission::new(options.clone(), backlog_max, self.store.clone()));
-        let service = intake::serve(listener, options, deps, stop.clone());
-        self.intake = Some(Service { task: env::spawn("intake", service), stop });
+        self.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
         if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some((destinations, _))) =
             (&self.supervisor, &self.timeline, &self.publisher, &self.destinations)
         {
@@ -315,7 +319,7 @@ impl RunningApp {
         }
         if let Some((timeline, stop)) = self.timeline.take() {
             step.send_replace("settling claimed messages");
-            stop.cancel();
+            drop(stop);
             timeline.stopped().await;
         }
         self.destinations = None;
@@ -327,9 +331,9 @@ impl RunningApp {
             step.send_replace("saving refreshed tokens");
             credentials.shutdown().await;
         }
-        if let Some((task, stop)) = self.history.take() {
+        if let Some(history) = self.history.take() {
             step.send_replace("saving the traffic history");
-            Service { task, stop: stop.disarm() }.shutdown().await;
+            history.shutdown().await;
         }
         if let Some(admin) = self.admin.take() {
             step.send_replace("draining admin requests");
@@ -337,22 +341,6 @@ impl RunningApp {
         }
         step.send_replace("closing the store");
         self.store.close().await;
-    }
-}
-
-impl Drop for RunningApp {
-    fn drop(&mut self) {
-        // Cancel the tasks that `shutdown` did not stop.
-        self.upkeep.abort();
-        for service in [self.intake.take(), self.retention_service.take(), self.credentials.take(), self.admin.take()]
-            .into_iter()
-            .flatten()
-        {
-            service.stop.cancel();
-        }
-        if let Some((_, stop)) = self.timeline.take() {
-            stop.cancel();
-        }
     }
 }
 

@@ -40,7 +40,7 @@ mod tasks;
 mod tests;
 mod verify;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -304,7 +304,7 @@ impl Supervisor {
                     RolloutError::Conflict(_) => tracing::info!(generation, %error, "skipped activation at startup"),
                     error => {
                         tracing::error!(generation, %error, "failed to activate pack at startup");
-                        self.state().activation_errors.push((staged, error));
+                        self.shared.state.lock().activation_errors.push((staged, error));
                     }
                 }
                 break;
@@ -405,7 +405,7 @@ impl Supervisor {
     }
 
     fn record_store_probe(&self, store_error: Option<Finding>) {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         if store_error != state.store_error {
             match &store_error {
                 Some(error) => tracing::warn!("{error}"),
@@ -463,7 +463,7 @@ impl Supervisor {
         let Shared { reconciler, pools, routes, .. } = &*self.shared;
         let mut findings = [reconciler.findings(), pools.findings(), routes.findings()].concat();
         let routed = routes.routed();
-        for (Staged { pack, replaces, .. }, error) in &self.state().activation_errors {
+        for (Staged { pack, replaces, .. }, error) in &self.shared.state.lock().activation_errors {
             // The error matters for as long as the generation that the file should have replaced is serving.
             if routed.contains(&(pack.clone(), *replaces)) {
                 let detail = format!("failed to activate the new version of pack `{pack}` at startup: {error}");
@@ -479,7 +479,7 @@ impl Supervisor {
         let Shared { pools, deps, .. } = &*self.shared;
         let findings = [pools.findings(), deps.store.failing_operations()].concat();
         let now = deps.env.clock.monotonic();
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let reasons: Vec<String> = state.store_error.iter().chain(&findings).map(Finding::to_string).collect();
         gauge!("forebay_stalls").set(reasons.len() as f64);
         if reasons.is_empty() {
@@ -497,9 +497,5 @@ impl Supervisor {
         self.shared.stop.cancel();
         self.shared.tasks.abort_all().await;
         self.shared.pools.drain().await;
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock()
     }
 }

@@ -13,32 +13,12 @@ use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, HostPressure, 
 use forebay_inbound::execute::{ExecutorDeps, Executors};
 use forebay_platform::env::{self, Env};
 use metrics::counter;
-use strum::{IntoStaticStr, VariantArray};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// Counter of scheduler rebuilds, labelled by pack and reason.
 pub(super) const REBUILDS: &str = "forebay_scheduler_rebuilds_total";
-
-/// Reason for rebuilding a scheduler. Queue contents never trigger a rebuild.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
-enum RebuildReason {
-    /// The scheduler task exited unexpectedly.
-    Dead,
-    /// The scheduler was stopped because its configuration changed.
-    Configuration,
-}
-
-impl RebuildReason {
-    const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the metric label value.
-    fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
 
 /// Processes one pack's queue on this host.
 pub struct Pool {
@@ -68,8 +48,8 @@ impl Pool {
             "executor pool started"
         );
         // Register the counters so that they are exported while still zero.
-        for reason in RebuildReason::ALL {
-            counter!(REBUILDS, "pack" => executors.pack().to_string(), "reason" => reason.as_str()).increment(0);
+        for reason in ["dead", "configuration"] {
+            counter!(REBUILDS, "pack" => executors.pack().to_string(), "reason" => reason).increment(0);
         }
         let scheduler = CentralClaimScheduler::new(claim.clone(), executors.clone(), env.clone(), handle.clone());
         let stop_scheduler = stop_claiming.child_token();
@@ -109,14 +89,14 @@ impl Pool {
             self.stop_scheduler.cancel();
         }
         if self.scheduler.is_finished() {
-            let reason = if config_unchanged { RebuildReason::Dead } else { RebuildReason::Configuration };
-            match reason {
-                RebuildReason::Dead => tracing::error!(%pack, "claim scheduler exited unexpectedly; rebuilding"),
-                RebuildReason::Configuration => {
-                    tracing::info!(%pack, "claim scheduler configuration changed; rebuilding")
-                }
-            }
-            counter!(REBUILDS, "pack" => pack.to_string(), "reason" => reason.as_str()).increment(1);
+            let reason = if config_unchanged {
+                tracing::error!(%pack, "claim scheduler exited unexpectedly; rebuilding");
+                "dead"
+            } else {
+                tracing::info!(%pack, "claim scheduler configuration changed; rebuilding");
+                "configuration"
+            };
+            counter!(REBUILDS, "pack" => pack.to_string(), "reason" => reason).increment(1);
             self.claim = claim.clone();
             self.stop_scheduler = self.stop_claiming.child_token();
             let scheduler = CentralClaimScheduler::new(

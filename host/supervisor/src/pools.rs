@@ -1,6 +1,6 @@
 //! The host's executor pools, one per pack. Pools start and stop according to their preconditions.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,7 @@ impl Pools {
 
     /// Returns the packs that have a running pool.
     pub(super) fn packs(&self) -> Vec<PackName> {
-        self.state().pools.keys().cloned().collect()
+        self.state.lock().pools.keys().cloned().collect()
     }
 
     pub(super) fn preconditions(&self) -> &Preconditions {
@@ -71,7 +71,7 @@ impl Pools {
 
     /// Wakes the pack's pool, or starts one if its preconditions are met.
     pub(super) fn wake_or_start(&self, pack: &PackName) {
-        if let Some(pool) = self.state().pools.get(pack) {
+        if let Some(pool) = self.state.lock().pools.get(pack) {
             return pool.wake();
         }
         self.apply_verdicts();
@@ -79,7 +79,7 @@ impl Pools {
 
     /// Reports resource pressure to every pool and restarts its dead tasks.
     pub(super) fn maintain(&self, pressure: HostPressure) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.pressure = pressure;
         for pool in state.pools.values_mut() {
             pool.set_pressure(pressure);
@@ -94,7 +94,7 @@ impl Pools {
         id: WorkItemId,
         class: QueueClass,
     ) -> Option<ManualClaimResult> {
-        let reply = self.state().pools.get(pack)?.run_next(id, class)?;
+        let reply = self.state.lock().pools.get(pack)?.run_next(id, class)?;
         match timeout(RUN_NEXT_TIMEOUT, reply).await {
             Ok(Ok(result)) => Some(result),
             // The scheduler stopped, or no executor became free before the timeout.
@@ -104,7 +104,7 @@ impl Pools {
 
     /// Reports each failed precondition, each pack that waits for one, and each unhealthy pool.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let state = self.state();
+        let state = self.state.lock();
         let mut findings = self.preconditions.gaps();
         let unconfirmed = |pack: &PackName| self.preconditions.verdict(pack) == Verdict::Undecided;
         let has_executors = self.options.execute.slots > 0;
@@ -126,7 +126,7 @@ impl Pools {
     /// Drains all pools. The stop token must already be cancelled.
     pub(super) async fn drain(&self) {
         let (pools, stopping) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             (std::mem::take(&mut state.pools), std::mem::take(&mut state.stopping))
         };
         join_all(stopping.into_values()).await;
@@ -135,7 +135,7 @@ impl Pools {
 
     /// Stops pools whose preconditions have failed, and starts missing pools whose preconditions are met.
     fn apply_verdicts(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if self.stop.is_cancelled() {
             return;
         }
@@ -181,9 +181,5 @@ impl Pools {
             transport: Arc::clone(&self.deps.caller),
             runtime: self.deps.guest_runtime.clone(),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

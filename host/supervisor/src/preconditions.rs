@@ -14,7 +14,7 @@ use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
 use forebay_inbound::service::WorkItemService;
 use forebay_store::{CoverageScan, Store};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::PROBE_TIMEOUT;
@@ -66,37 +66,37 @@ impl Preconditions {
     pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
         if !service.honors_work_types() {
             let finding = Finding::critical("capability", "the claim service does not honour work types");
-            self.state().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
+            self.state.lock().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
             return;
         }
         match timeout(PROBE_TIMEOUT, store.check_claims()).await {
-            Ok(Ok(None)) => self.state().claims = ClaimCheck::Passed,
-            Ok(Ok(Some(gap))) => self.state().claims = ClaimCheck::Failed(gap),
+            Ok(Ok(None)) => self.state.lock().claims = ClaimCheck::Passed,
+            Ok(Ok(Some(gap))) => self.state.lock().claims = ClaimCheck::Failed(gap),
             Ok(Err(error)) => tracing::debug!(%error, "claim prerequisite check failed"),
             Err(_) => tracing::debug!("claim prerequisite check timed out"),
         }
-        let was_failing = std::mem::take(&mut self.state().scan_failed);
+        let was_failing = std::mem::take(&mut self.state.lock().scan_failed);
         if let Ok(Ok(packs)) = timeout(PROBE_TIMEOUT, store.legacy_packs()).await {
-            self.state().legacy_packs = Some(packs);
+            self.state.lock().legacy_packs = Some(packs);
         }
         for _ in 0..COVERAGE_SCANS_MAX {
-            let scan = self.state().coverage.clone();
+            let scan = self.state.lock().coverage.clone();
             match timeout(PROBE_TIMEOUT, store.scan_coverage(&scan)).await {
-                Ok(Ok(scan)) => self.state().coverage = scan,
+                Ok(Ok(scan)) => self.state.lock().coverage = scan,
                 Ok(Err(error)) => {
                     if !was_failing {
                         tracing::warn!(%error, "event coverage scan failed");
                     }
-                    self.state().scan_failed = true;
+                    self.state.lock().scan_failed = true;
                     break;
                 }
                 Err(_) => {
                     tracing::debug!("event coverage scan timed out");
-                    self.state().coverage.reduce_step();
+                    self.state.lock().coverage.reduce_step();
                     break;
                 }
             }
-            if self.state().coverage.is_complete() {
+            if self.state.lock().coverage.is_complete() {
                 break;
             }
         }
@@ -104,7 +104,7 @@ impl Preconditions {
 
     /// Returns whether the pool of `pack` may run.
     pub(super) fn verdict(&self, pack: &PackName) -> Verdict {
-        let state = self.state();
+        let state = self.state.lock();
         if let ClaimCheck::Failed(gap) = &state.claims {
             return Verdict::Failed(gap.clone());
         }
@@ -119,12 +119,12 @@ impl Preconditions {
 
     /// Returns the packs that were in `legacy` mode at the last check.
     pub(super) fn legacy_packs(&self) -> Vec<PackName> {
-        self.state().legacy_packs.clone().unwrap_or_default()
+        self.state.lock().legacy_packs.clone().unwrap_or_default()
     }
 
     /// Returns all confirmed gaps, without duplicates.
     pub(super) fn gaps(&self) -> Vec<Finding> {
-        let state = self.state();
+        let state = self.state.lock();
         let claims = match &state.claims {
             ClaimCheck::Failed(gap) => Some(gap.clone()),
             ClaimCheck::Unknown | ClaimCheck::Passed => None,
@@ -135,12 +135,8 @@ impl Preconditions {
 
     /// Returns `true` if the coverage scan is incomplete and can continue immediately.
     pub(super) fn has_pending_scan(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         matches!(state.claims, ClaimCheck::Passed) && !state.coverage.is_complete() && !state.scan_failed
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -166,16 +162,16 @@ mod tests {
         let fixture = Fixture::new().await;
         let preconditions = Preconditions::default();
         assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided);
-        preconditions.state().claims = ClaimCheck::Passed;
+        preconditions.state.lock().claims = ClaimCheck::Passed;
         assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided, "coverage has not been scanned yet");
         assert!(preconditions.has_pending_scan());
         preconditions.check(&fixture.store, &WorkItemService::new(fixture.store.clone())).await;
         assert_eq!(preconditions.verdict(&pack()), Verdict::Met);
         assert_eq!((preconditions.has_pending_scan(), preconditions.gaps()), (false, vec![]));
-        preconditions.state().claims = ClaimCheck::Unknown;
+        preconditions.state.lock().claims = ClaimCheck::Unknown;
         assert_eq!(preconditions.verdict(&pack()), Verdict::Undecided);
         let gap = Finding::critical("schema", "missing column");
-        preconditions.state().claims = ClaimCheck::Failed(gap.clone());
+        preconditions.state.lock().claims = ClaimCheck::Failed(gap.clone());
         assert_eq!(preconditions.verdict(&pack()), Verdict::Failed(gap.clone()));
         assert_eq!(preconditions.gaps(), [gap]);
     }

@@ -5,7 +5,7 @@
 //!
 //! Every host polls the store, periodically and when notified, so an activation on one host reaches all of them.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,12 +114,12 @@ impl Reconciler {
 
     /// Forgets a permanent load failure, so that the next reconciliation retries the load.
     pub(super) fn clear_load_error(&self, pack: &PackName, number: GenerationNumber) {
-        self.state().unloadable.remove(&(pack.clone(), number));
+        self.state.lock().unloadable.remove(&(pack.clone(), number));
     }
 
     /// Reports each generation that is still loading or failed to load.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let state = self.state();
+        let state = self.state.lock();
         let mut findings = Vec::new();
         // All hosts load a further generation of a pack at the same time, which must not make them all unready.
         let is_rollout =
@@ -142,7 +142,7 @@ impl Reconciler {
     fn unload_unreferenced(&self, required: &BTreeSet<GenerationKey>) {
         let now = self.env.clock.monotonic();
         let loaded = self.generations.all();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.unloadable.retain(|key, _| required.contains(key));
         state.unreferenced.retain(|key, _| !required.contains(key) && loaded.contains(key));
         for key in loaded.into_iter().filter(|key| !required.contains(key)) {
@@ -162,7 +162,7 @@ impl Reconciler {
     /// Returns the required generations that are not loaded, loading or known to be unloadable, and marks them as
     /// loading.
     fn begin_loads(&self, required: &BTreeSet<GenerationKey>) -> Vec<GenerationKey> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.required.clone_from(required);
         let missing: Vec<GenerationKey> = required.iter().filter(|key| self.is_missing(&state, key)).cloned().collect();
         missing.into_iter().filter(|key| state.loading.insert(key.clone())).collect()
@@ -177,17 +177,13 @@ impl Reconciler {
             Ok(generation) => self.register_generation(&key.0, key.1, generation),
             Err(GenerationLoadError::Permanent(reason)) => {
                 tracing::error!(generation = %generation_label(&key.0, key.1), reason, "failed to load generation");
-                self.state().unloadable.insert(key.clone(), reason);
+                self.state.lock().unloadable.insert(key.clone(), reason);
             }
             Err(GenerationLoadError::Store(error)) => {
                 tracing::warn!(generation = %generation_label(&key.0, key.1), %error, "failed to read generation from the store; will retry");
             }
         }
-        self.state().loading.remove(&key);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.state.lock().loading.remove(&key);
     }
 }
 

@@ -25,7 +25,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_store::{PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor, Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Bounds on the pause after a page.
@@ -180,7 +180,7 @@ impl RetentionTask {
     /// Returns the current phase and counters.
     pub fn progress(&self) -> RetentionProgress {
         let monotonic = self.shared.env.clock.monotonic();
-        let state = self.state();
+        let state = self.shared.state.lock();
         let phase = if state.clocks.is_none() || self.time_until_stable(&state, monotonic).is_some() {
             RetentionPhase::Waiting
         } else if state.position.is_some() {
@@ -204,7 +204,7 @@ impl RetentionTask {
 
     /// Returns the category index and cursor of the next page, or `Err` with the time to wait.
     fn next_page(&self, monotonic: Duration) -> Result<(usize, Option<RetentionCursor>), Duration> {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         state.detect_clock_jump(self.shared.env.now(), monotonic);
         if let Some(pause) = self.time_until_stable(&state, monotonic) {
             return Err(pause);
@@ -230,7 +230,7 @@ impl RetentionTask {
         for (kind, rows) in [("events", events), ("work_items", runs), ("messages", messages)] {
             counter!(REMOVED, "kind" => kind).increment(rows);
         }
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         state.removed += page.deleted;
         state.pass.scanned += page.scanned;
         state.pass.removed += page.deleted;
@@ -262,10 +262,6 @@ impl RetentionTask {
             let age = oldest.map_or(Duration::ZERO, |oldest| self.shared.env.now().since(oldest));
             gauge!(OLDEST, "kind" => kind).set(age.as_secs_f64());
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock()
     }
 }
 

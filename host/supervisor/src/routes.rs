@@ -6,7 +6,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_store::{ServingGeneration, Store, StoreError};
 use forebay_wasm::parse_manifest;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The sole writer of this host's route table.
@@ -42,7 +42,7 @@ impl Routes {
             .filter(|generation| generation.active)
             .map(|generation| (generation.pack.clone(), generation.number))
             .collect();
-        if self.state().routed == active {
+        if self.state.lock().routed == active {
             return Ok(());
         }
         let mut routable: Vec<ActiveGeneration> = Vec::new();
@@ -66,7 +66,7 @@ impl Routes {
         for reason in &route_errors {
             tracing::error!(reason, "failed to open routes");
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.routed, state.open, state.route_errors) = (active, routable, route_errors);
         Ok(())
     }
@@ -78,21 +78,22 @@ impl Routes {
 
     /// Returns the active generations from which the table was last built.
     pub(super) fn routed(&self) -> Vec<GenerationKey> {
-        self.state().routed.clone()
+        self.state.lock().routed.clone()
     }
 
     /// Returns the generations with open routes that declare schedules.
     pub(super) fn scheduled(&self) -> Vec<ActiveGeneration> {
-        self.state().open.iter().filter(|generation| !generation.manifest.schedules.is_empty()).cloned().collect()
+        self.state.lock().open.iter().filter(|generation| !generation.manifest.schedules.is_empty()).cloned().collect()
     }
 
     /// Reports each active generation whose routes could not be opened.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let remedy = "replace the pack, or run `forebay pack deactivate`";
-        self.state().route_errors.iter().map(|error| Finding::critical("routes", error).with_remedy(remedy)).collect()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.state
+            .lock()
+            .route_errors
+            .iter()
+            .map(|error| Finding::critical("routes", error).with_remedy(remedy))
+            .collect()
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_api::CredentialState;
 use forebay_core::model::destination::Destination;
 use forebay_platform::outbound::Client;
-use forebay_platform::outbound::sink::{Sink, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
 use forebay_store::testing::{Fixture, pack, tenant};
 use forebay_store::{ResourceKey, ResourceOp};

@@ -1,8 +1,6 @@
 //! Dry runs, which execute a flow without side effects or logging and measure its fuel, and output digests.
 
-use super::call::FuelMeter;
 use forebay_core::model::failure::Failure;
-use forebay_core::model::reading::RequestedRead;
 use sha2::{Digest, Sha256};
 
 use super::{Due, EmittedMessage, FlowOutput, RunOutcome, StateChange, TimerChange};
@@ -17,23 +15,6 @@ pub struct DryRunResult {
     pub outcome: Outcome,
     /// Total fuel consumed by `prepare` and `run`.
     pub fuel: u64,
-}
-
-/// A dry run that has passed `prepare` and is waiting for its reads.
-#[derive(Debug)]
-pub struct PendingDryRun {
-    /// Reads requested by `prepare`. May be empty.
-    pub reads: Vec<RequestedRead>,
-    pub(super) meter: FuelMeter,
-}
-
-/// State of a dry run after `prepare`.
-#[derive(Debug)]
-pub enum DryRunStep {
-    /// The call failed.
-    Finished(DryRunResult),
-    /// Continue with [`LoadedGeneration::finish_dry_run`](crate::LoadedGeneration::finish_dry_run).
-    Pending(PendingDryRun),
 }
 
 impl RunOutcome {

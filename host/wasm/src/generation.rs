@@ -16,7 +16,7 @@ use wasmtime::{Engine, Store, Trap, WasmBacktrace};
 use super::cache::ArtifactCache;
 use super::call::{Call, FuelMeter, InstancePool, with_deadline};
 use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_readings, lower_response};
-use super::dry_run::{DryRunResult, DryRunStep, PendingDryRun};
+use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint, LinkedComponent, link};
 use super::journal::Stop;
@@ -329,38 +329,13 @@ impl LoadedGeneration {
 
     /// Dry-runs a flow, using the reads recorded by the original run.
     pub async fn dry_run(&self, invocation: Invocation<'_>, reads: &RecordedReads, deadline: Instant) -> DryRunResult {
-        match self.start_dry_run(invocation, deadline).await {
-            DryRunStep::Finished(result) => result,
-            DryRunStep::Pending(pending) => {
-                let readings = replay_reads(&pending.reads, reads);
-                self.finish_dry_run(invocation, pending, readings, deadline).await
-            }
-        }
-    }
-
-    /// Starts a dry run by calling `prepare`.
-    pub async fn start_dry_run(&self, invocation: Invocation<'_>, deadline: Instant) -> DryRunStep {
         let mut meter = FuelMeter { fuel: 0, muted: true };
-        match self.prepare_metered(invocation, deadline, &mut meter).await {
-            Ok(reads) => DryRunStep::Pending(PendingDryRun { reads, meter }),
-            Err(failure) => DryRunStep::Finished(DryRunResult { outcome: Err(failure), fuel: meter.fuel }),
-        }
-    }
-
-    /// Finishes a dry run by calling `run`. If `readings` is an error, it becomes the outcome instead.
-    pub async fn finish_dry_run(
-        &self,
-        invocation: Invocation<'_>,
-        pending: PendingDryRun,
-        readings: Result<Vec<Reading>, Failure>,
-        deadline: Instant,
-    ) -> DryRunResult {
-        let mut meter = pending.meter;
-        let outcome = match readings {
-            Ok(readings) => self.run_metered(invocation, &readings, deadline, &mut meter).await,
-            Err(failure) => Err(failure),
+        let run = async {
+            let requested = self.prepare_metered(invocation, deadline, &mut meter).await?;
+            let readings = replay_reads(&requested, reads)?;
+            self.run_metered(invocation, &readings, deadline, &mut meter).await
         };
-        DryRunResult { outcome, fuel: meter.fuel }
+        DryRunResult { outcome: run.await, fuel: meter.fuel }
     }
 
     async fn start_call(&self, state: CallState, deadline: Instant) -> Result<Call, Failure> {

@@ -35,13 +35,6 @@ pub(super) enum EntryPoint {
     Run,
 }
 
-impl EntryPoint {
-    /// Returns the function's WIT name.
-    fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 /// Per-call state, owned by the call's store.
 pub(super) struct CallState {
     pub(super) memory: MemoryLimiter,
@@ -74,11 +67,11 @@ impl CallState {
         let origin = LogOrigin {
             generation: super::generation_label(&event.pack, event.generation),
             event: event.id.to_string(),
-            call: entry.as_str(),
+            call: entry.into(),
         };
         let generation = event.generation.0;
         let seed = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
-        let random = DeterministicRng { seed, generation, call: entry.as_str(), counter: 0 };
+        let random = DeterministicRng { seed, generation, call: entry.into(), counter: 0 };
         Self {
             journal: (entry == EntryPoint::Run).then(|| JournalCursor::new(invocation.journal)),
             setting_overrides: invocation.settings.cloned(),
@@ -100,7 +93,7 @@ impl CallState {
         let origin = LogOrigin {
             generation: super::generation_label(&manifest.name, number),
             event: format!("reader {}", reader.name),
-            call: entry.as_str(),
+            call: entry.into(),
         };
         let mut digest = Sha256::new().chain_update(reader.name.as_str());
         for key in keys {
@@ -109,7 +102,7 @@ impl CallState {
         }
         let mut seed = [0; 16];
         seed.copy_from_slice(&digest.finalize()[..16]);
-        let random = DeterministicRng { seed, generation: number.0, call: entry.as_str(), counter: 0 };
+        let random = DeterministicRng { seed, generation: number.0, call: entry.into(), counter: 0 };
         Self { setting_overrides: context.settings.clone(), ..Self::new(manifest, origin, context.now, random) }
     }
 

@@ -51,7 +51,7 @@ pub use self::build::{
 };
 pub use self::check::ComponentInterfaces;
 pub use self::contract::ReadResponse;
-pub use self::dry_run::{DryRunResult, DryRunStep, Outcome, PendingDryRun, ignored_digest};
+pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::long_calls::long_calls_max;

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use forebay_platform::outbound::sink::{Sink, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_testkit::database::{DatabaseServer, Product};
 use forebay_testkit::http::{get, post};
 use forebay_testkit::optional::skip_test;

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use strum::IntoStaticStr;
 
+use crate::model::retry::exponential_delay;
 use crate::model::time::Timestamp;
 
 /// Thresholds and timeouts of a circuit.
@@ -189,8 +190,7 @@ impl Circuit {
     }
 
     fn open(policy: &CircuitPolicy, openings: u32, now: Timestamp) -> Circuit {
-        let doublings = openings.saturating_sub(1).min(31);
-        let duration = policy.open_initial.saturating_mul(1 << doublings).min(policy.open_max);
+        let duration = exponential_delay(policy.open_initial, policy.open_max, openings.saturating_sub(1));
         Circuit::Open { until: now + duration, openings }
     }
 }

@@ -13,8 +13,6 @@
 //!   shard placement.
 
 mod block_reason;
-#[cfg(any(test, feature = "test-util"))]
-mod bounds;
 mod circuit;
 mod drr;
 mod endpoint;
@@ -24,12 +22,12 @@ mod permits;
 mod placement;
 mod pressure;
 mod shape;
+#[cfg(any(test, feature = "test-util"))]
+mod testing;
 mod turn;
 mod work;
 
 pub use block_reason::BlockReason;
-#[cfg(any(test, feature = "test-util"))]
-pub use bounds::{Share, work_until};
 pub use circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
 pub use endpoint::Endpoint;
@@ -41,5 +39,7 @@ pub use pressure::{
     DESCRIPTORS_FLOOR, DISK_FLOOR, PressureLevel, RESOURCE_COUNT, Resource, ResourcePressure, unrecorded_attempts_level,
 };
 pub use shape::{Layout, Profile, Rotation, Shape};
+#[cfg(any(test, feature = "test-util"))]
+pub use testing::{Share, work_until};
 pub use turn::{MESSAGE_COST_MAX, Offer, Turn, TurnLimits, message_cost};
 pub use work::{Amount, WORK_CLASS_COUNT, WorkClass, WorkPlan, WorkPlanError, WorkScheduler, WorkShare};

@@ -71,14 +71,14 @@ impl Shape {
     }
 }
 
-/// Strategy for dividing executors into shapes (`inbound.queue_profile`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// Allocation of a pack's executors to queue classes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum Profile {
-    /// A quarter for latency, a quarter for bulk, and the rest shared.
+    /// Reserves a quarter for latency-sensitive work and a quarter for bulk work. The rest is shared.
     #[default]
     Reserved,
-    /// A quarter for latency, a quarter that prefers bulk, and the rest shared. Only latency executors can be idle
-    /// while work is ready.
+    /// Reserves a quarter for latency-sensitive work. The rest is shared, but one quarter prefers bulk work.
     DefaultHeavy,
 }
 

@@ -22,7 +22,7 @@ pub struct Failure {
 }
 
 /// Classification of a [`Failure`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, EnumString, VariantNames)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, EnumString, VariantNames, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub enum FailureClass {
     /// The guest requested a retry.
@@ -99,12 +99,6 @@ impl FailureClass {
             | FailureClass::Host
             | FailureClass::NotRun => false,
         }
-    }
-}
-
-impl fmt::Display for FailureClass {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

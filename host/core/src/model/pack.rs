@@ -5,12 +5,13 @@ use std::fmt;
 use std::time::Duration;
 
 use http::HeaderName;
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use super::handshake::Handshake;
 use super::names::{DestinationName, PackName, ReaderName, RouteName, TypePattern};
 use super::queue::{QueueClass, QueueClasses};
 use super::verification::Verification;
+use crate::named_enum;
 
 /// Number of an installed, immutable version of a pack, starting at 1.
 #[derive(
@@ -137,10 +138,8 @@ impl Manifest {
 }
 
 /// A host interface that a component may import, if its manifest declares it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
-#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "snake_case")]
+#[apply(named_enum!)]
+#[derive(schemars::JsonSchema)]
 pub enum ImportName {
     /// Size-limited logging.
     Log,
@@ -150,22 +149,6 @@ pub enum ImportName {
     Clock,
     /// Random bytes seeded from event and generation.
     Random,
-}
-
-impl ImportName {
-    /// All imports that the host provides.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the name used in WIT and in manifests.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
-impl fmt::Display for ImportName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
 }
 
 /// Resource limits of one guest call.

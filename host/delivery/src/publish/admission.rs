@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use forebay_store::{ShardId, ShardLease};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::claim::{Claim, TimeUpperBound};
@@ -65,7 +65,7 @@ impl AdmissionQueue {
 
     /// Enqueues claims made under `lease`.
     pub(super) fn push(&self, lease: ShardLease, latest: TimeUpperBound, claims: Vec<Claim>) {
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         let queue = queues.entry((lease.shard, lease.epoch)).or_default();
         queue.extend(claims.into_iter().map(|claim| QueuedClaim { lease, latest, claim }));
     }
@@ -73,7 +73,7 @@ impl AdmissionQueue {
     /// Waits for a call permit and returns it with the next batch of every lease, or `None` if the queue is empty.
     pub(super) async fn next_batches(&self) -> Option<(Vec<AdmissionBatch>, SemaphorePermit<'_>)> {
         let call_permit = self.calls.acquire().await.expect("semaphore is never closed");
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         let batches: Vec<_> = queues.values_mut().filter_map(pop_batch).collect();
         queues.retain(|_, queue| !queue.is_empty());
         (!batches.is_empty()).then_some((batches, call_permit))
@@ -83,7 +83,7 @@ impl AdmissionQueue {
     pub(super) fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage, Duration) -> bool) {
         let mut recalled = Vec::new();
         {
-            let mut queues = self.queues();
+            let mut queues = self.queues.lock();
             let key = (lease.shard, lease.epoch);
             let Some(queue) = queues.get_mut(&key) else { return };
             for entry in std::mem::take(queue) {
@@ -95,10 +95,6 @@ impl AdmissionQueue {
             }
         }
         recalled.into_iter().for_each(|claim| claim.settle(ClaimResult::Recalled));
-    }
-
-    fn queues(&self) -> MutexGuard<'_, LeaseQueues> {
-        self.queues.lock()
     }
 }
 

@@ -34,7 +34,6 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use adapter::check_secret;
@@ -48,7 +47,7 @@ use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{self, Dialer, Guard, PoolLimits, Proxy};
+use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
@@ -72,16 +71,10 @@ pub struct PublishOptions {
     pub in_flight_max: usize,
     /// Maximum total size of in-flight bodies and headers, in bytes.
     pub in_flight_bytes_max: u64,
-    /// Non-public networks that may be called, in CIDR notation.
-    pub allow_networks: Vec<String>,
-    /// Replaces `allow_networks` for tenants' own destinations.
+    /// Settings for connections to destinations.
+    pub outbound: ClientOptions,
+    /// Replaces `outbound.allow_networks` for tenants' own destinations.
     pub tenant_networks: Vec<String>,
-    /// PEM file of CA certificates to trust in addition to the public roots.
-    pub ca_file: Option<PathBuf>,
-    /// The host's own listeners, which must never be called.
-    pub deny_addresses: Vec<std::net::SocketAddr>,
-    /// Egress proxy, if any.
-    pub proxy: Option<Proxy>,
 }
 
 /// Current resource usage of the publisher.
@@ -134,13 +127,14 @@ impl Publisher {
         env: Env,
         adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
     ) -> Result<Self, PublishError> {
-        let tls = outbound::client_config("publish.ca_file", options.ca_file.as_deref()).map_err(PublishError)?;
+        let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
+        let tls = outbound::client_config("publish.ca_file", ca_file.as_deref()).map_err(PublishError)?;
         let client = |networks: &[String]| {
-            let guard = Guard::new(networks, &options.deny_addresses).map_err(PublishError)?;
-            let dialer = Dialer::new(guard, options.proxy.clone());
-            Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), PoolLimits::DEFAULT, env.clone()))
+            let guard = Guard::new(networks, deny_addresses).map_err(PublishError)?;
+            let dialer = Dialer::new(guard, proxy.clone());
+            Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()))
         };
-        let shared = Arc::new(client(&options.allow_networks)?);
+        let shared = Arc::new(client(allow_networks)?);
         let owned = Arc::new(client(&options.tenant_networks)?.with_hosts_max(TENANT_HOSTS_MAX));
         let (http, tenant_http) = (Arc::clone(&shared), Arc::clone(&owned));
         let make_adapter = move |destination: &Arc<Destination>| {

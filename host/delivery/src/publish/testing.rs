@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use forebay_core::model::destination::Destinations;
 use forebay_platform::env::Env;
+use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_store::{Payload, Store};
 use forebay_tenants::Access;
 use futures_util::FutureExt;
@@ -21,11 +22,14 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
     PublishOptions {
         in_flight_max,
         in_flight_bytes_max: 64 << 20,
-        allow_networks: vec!["127.0.0.0/8".to_owned()],
+        outbound: ClientOptions {
+            allow_networks: vec!["127.0.0.0/8".to_owned()],
+            ca_file: None,
+            deny_addresses: Vec::new(),
+            pool: PoolLimits::DEFAULT,
+            proxy: None,
+        },
         tenant_networks: Vec::new(),
-        ca_file: None,
-        deny_addresses: Vec::new(),
-        proxy: None,
     }
 }
 

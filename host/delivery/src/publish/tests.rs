@@ -15,7 +15,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
 use forebay_platform::outbound::Client;
-use forebay_platform::outbound::sink::{Sink, SinkRequest, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_store::testing::{self, CommitFault, LEASE, START, tenant};
 use forebay_store::{CancelOutcome, MessageDetail, OutcomeRecord, ShardId};
 use forebay_tenants::Tenants;

@@ -26,9 +26,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::context::ShardContext;
-#[cfg(test)]
-use super::failpoint;
 use super::shard::Shard;
+#[cfg(test)]
+use super::tests::failpoint;
 
 /// Default restart policy for a panicked shard actor.
 pub const PANIC_RESTART_POLICY: RetryPolicy =

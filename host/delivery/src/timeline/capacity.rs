@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::database::MemoryBudget;
 use super::evidence::ServiceEvidence;
+use super::watchers::spawn_watcher;
 use crate::publish::{PublishLoad, Publisher};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +65,13 @@ pub(super) struct ResourceMonitor {
 }
 
 impl ResourceMonitor {
+    /// Spawns the monitor, taking the first sample synchronously.
+    pub(super) fn spawn(self, stop: &CancellationToken) -> watch::Receiver<ResourcePressure> {
+        spawn_watcher("timeline capacity", self.measure(), stop, move |pressure, stop| {
+            self.clone().watch(pressure, stop)
+        })
+    }
+
     /// Returns the current pressure and updates the gauges. A resource that cannot be measured counts as normal.
     pub(super) fn measure(&self) -> ResourcePressure {
         let PublishLoad { channels, channels_max, outcomes_waiting } = self.publisher.load();
@@ -92,7 +100,7 @@ impl ResourceMonitor {
     }
 
     /// Publishes a sample every [`SAMPLE_INTERVAL`] until `stop` is cancelled.
-    pub(super) async fn watch(self, pressure: watch::Sender<ResourcePressure>, stop: CancellationToken) {
+    async fn watch(self, pressure: watch::Sender<ResourcePressure>, stop: CancellationToken) {
         while !stop.is_cancelled() {
             let current = self.measure();
             let previous = pressure.send_replace(current);

@@ -15,14 +15,14 @@ use forebay_store::{ShardId, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::capacity::{ResourceFloors, ResourceMonitor};
+use super::capacity::ResourceFloors;
 use super::checkpoint::{CheckpointOptions, Checkpoints};
 use super::clock::{self, TimeSource};
 use super::database::MemoryBudget;
 use super::evidence::ServiceEvidence;
 use super::feed;
 use super::gates::{self, Gates};
-use super::placement::{HostHeartbeat, Placement};
+use super::placement::Placement;
 use super::watchers::spawn_watcher;
 use crate::publish::Publisher;
 
@@ -111,15 +111,6 @@ impl Subscriptions {
     }
 }
 
-/// Creates a heartbeat-driven placement if the store is shared, and a standalone one otherwise.
-pub(super) fn placement(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Placement {
-    if heartbeat.store.is_shared() {
-        Placement::shared(heartbeat, stop.clone())
-    } else {
-        Placement::standalone(&heartbeat.store)
-    }
-}
-
 /// Spawns the feed poller. The returned channel closes if it exits.
 pub(super) fn poll_feeds(
     store: &Store,
@@ -127,12 +118,8 @@ pub(super) fn poll_feeds(
     wake: watch::Receiver<u64>,
     stop: &CancellationToken,
 ) -> watch::Receiver<()> {
-    let (running, receiver) = watch::channel(());
-    let (store, task_stop) = (store.clone(), stop.clone());
-    spawn_watcher("feed poller", running, stop.clone(), move |_| {
-        feed::poll(store.clone(), interval, wake.clone(), task_stop.clone())
-    });
-    receiver
+    let store = store.clone();
+    spawn_watcher("feed poller", (), stop, move |_, stop| feed::poll(store.clone(), interval, wake.clone(), stop))
 }
 
 /// Spawns the gate watcher.
@@ -141,36 +128,10 @@ pub(super) fn watch_gates(
     tenants: TenantDirectory,
     stop: &CancellationToken,
 ) -> watch::Receiver<Option<Arc<Gates>>> {
-    let (gates, receiver) = watch::channel(None);
-    let (store, task_stop) = (store.clone(), stop.clone());
-    spawn_watcher("lane gates", gates, stop.clone(), move |gates| {
-        gates::watch_gates(store.clone(), tenants.clone(), gates, task_stop.clone())
-    });
-    receiver
-}
-
-/// Spawns the resource monitor, taking the first sample synchronously.
-pub(super) fn watch_resources(
-    options: &TimelineOptions,
-    publisher: &Publisher,
-    memory: &Arc<MemoryBudget>,
-    evidence: &Arc<ServiceEvidence>,
-    stop: &CancellationToken,
-) -> watch::Receiver<ResourcePressure> {
-    let (dir, floors) = (options.directory.clone(), options.floors);
-    let monitor = ResourceMonitor {
-        dir,
-        floors,
-        publisher: publisher.clone(),
-        memory: Arc::clone(memory),
-        evidence: Arc::clone(evidence),
-    };
-    let (pressure, receiver) = watch::channel(monitor.measure());
-    let task_stop = stop.clone();
-    spawn_watcher("timeline capacity", pressure, stop.clone(), move |pressure| {
-        monitor.clone().watch(pressure, task_stop.clone())
-    });
-    receiver
+    let store = store.clone();
+    spawn_watcher("lane gates", None, stop, move |gates, stop| {
+        gates::watch_gates(store.clone(), tenants.clone(), gates, stop)
+    })
 }
 
 /// Returns the time source, spawning a sampler if the database clock is used.
@@ -178,10 +139,7 @@ pub(super) fn time_source(store: &Store, env: &Env, stop: &CancellationToken) ->
     if !store.uses_database_clock() {
         return TimeSource::System;
     }
-    let (samples, receiver) = watch::channel(None);
-    let (store, env, task_stop) = (store.clone(), env.clone(), stop.clone());
-    spawn_watcher("database clock", samples, stop.clone(), move |samples| {
-        clock::watch_database(store.clone(), env.clone(), samples, task_stop.clone())
-    });
-    TimeSource::Database(receiver)
+    let (store, env) = (store.clone(), env.clone());
+    let task = move |samples, stop| clock::watch_database(store.clone(), env.clone(), samples, stop);
+    TimeSource::Database(spawn_watcher("database clock", None, stop, task))
 }

@@ -4,6 +4,9 @@
 //! machine crash rolls the index back to an earlier consistent state, identified by its owner epoch and applied
 //! sequence number.
 
+#[cfg(test)]
+mod testing;
+
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,10 +16,10 @@ use rocksdb::{
     ErrorKind, Options, ReadOptions, WriteBatch, WriteBufferManager, WriteOptions,
 };
 
-#[cfg(test)]
-use super::failpoint;
 use super::frame;
 use super::keys::ColumnFamily;
+#[cfg(test)]
+use super::tests::failpoint;
 
 /// Level 0 file counts per column family at which RocksDB slows and stops writes. These are its defaults.
 pub(super) const LEVEL0_SLOWDOWN: i32 = 20;
@@ -249,33 +252,6 @@ impl Database {
     /// Table files are hard-linked. Concurrent writes are allowed.
     pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), IndexError> {
         Ok(Checkpoint::new(&self.db)?.create_checkpoint(path)?)
-    }
-
-    #[cfg(test)]
-    pub(super) fn set_auto_compaction(&self, enabled: bool) {
-        let value = if enabled { "false" } else { "true" };
-        for family in ColumnFamily::ALL {
-            self.db.set_options_cf(self.handle(family), &[("disable_auto_compactions", value)]).unwrap();
-        }
-    }
-
-    #[cfg(test)]
-    pub(super) fn compact_all(&self) {
-        for family in ColumnFamily::ALL {
-            self.db.compact_range_cf(self.handle(family), None::<&[u8]>, None::<&[u8]>);
-        }
-    }
-
-    /// Returns a stored value, including its frame header.
-    #[cfg(test)]
-    pub(super) fn get_raw(&self, family: ColumnFamily, key: &[u8]) -> Vec<u8> {
-        self.db.get_cf(self.handle(family), key).unwrap().unwrap()
-    }
-
-    /// Adds a value to `batch` without framing it.
-    #[cfg(test)]
-    pub(super) fn put_raw(&self, batch: &mut WriteBatch, family: ColumnFamily, key: &[u8], value: &[u8]) {
-        batch.put_cf(self.handle(family), key, value);
     }
 
     /// Flushes all memtables, so that the next open has no WAL to replay.

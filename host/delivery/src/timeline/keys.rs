@@ -24,7 +24,7 @@ use super::frame::{FieldReader, encode_time};
 use super::index_vec::Idx;
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
-const VERSION: u8 = 7;
+pub(super) const VERSION: u8 = 7;
 
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;
@@ -216,11 +216,6 @@ pub(super) fn order_end() -> Vec<u8> {
 
 pub(super) fn decode_order(key: &[u8]) -> Option<DestinationName> {
     std::str::from_utf8(key.strip_prefix(&[ORDER, VERSION])?).ok()?.parse().ok()
-}
-
-/// Returns the index format version.
-pub(super) const fn version() -> u8 {
-    VERSION
 }
 
 fn key(tag: u8, parts: &[&[u8]]) -> Vec<u8> {

@@ -29,8 +29,6 @@ mod clock;
 mod context;
 mod database;
 mod evidence;
-#[cfg(test)]
-mod failpoint;
 mod feed;
 mod frame;
 mod gates;
@@ -71,11 +69,12 @@ pub use metrics::describe;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::capacity::ResourceMonitor;
 use self::checkpoint::Checkpoints;
 use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
-use self::placement::HostHeartbeat;
+use self::placement::{HostHeartbeat, Placement};
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
@@ -149,10 +148,17 @@ impl Timeline {
         let (wake, wake_rx) = watch::channel(0);
         let evidence = Arc::new(ServiceEvidence::new(store.clone()));
         env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
+        let monitor = ResourceMonitor {
+            dir: options.directory.clone(),
+            floors: options.floors,
+            publisher: publisher.clone(),
+            memory: Arc::clone(&memory),
+            evidence: Arc::clone(&evidence),
+        };
         let subscriptions = Subscriptions {
             destinations: destinations.clone(),
             gates: context::watch_gates(&store, options.tenants.clone(), &stop),
-            pressure: context::watch_resources(&options, &publisher, &memory, &evidence, &stop),
+            pressure: monitor.spawn(&stop),
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
@@ -160,7 +166,7 @@ impl Timeline {
             HostHeartbeat { store: store.clone(), env: env.clone(), host_id, ttl: options.lease, wake: wake_rx };
         let ctx = Arc::new(ShardContext {
             time: context::time_source(&store, &env, &stop),
-            placement: context::placement(heartbeat, &stop),
+            placement: Placement::start(heartbeat, &stop),
             options: options.clone(),
             host_id,
             store,

@@ -47,21 +47,17 @@ pub(super) struct HostHeartbeat {
 }
 
 impl Placement {
-    /// Creates a fixed placement that assigns every shard to this host.
-    pub(super) fn standalone(store: &Store) -> Self {
-        let all = (0..store.shard_count()).map(ShardId).collect();
-        Self { shards: watch::channel(Some(all)).1, refresh: None }
-    }
-
-    /// Creates a placement that `heartbeat` keeps up to date until `stop` is cancelled.
-    pub(super) fn shared(heartbeat: HostHeartbeat, stop: CancellationToken) -> Self {
-        let (assignment_tx, assignment_rx) = watch::channel(None);
+    /// Creates a placement that `heartbeat` keeps up to date until `stop` is cancelled. If the store is not shared,
+    /// every shard is assigned to this host for good.
+    pub(super) fn start(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Self {
+        if !heartbeat.store.is_shared() {
+            let all = (0..heartbeat.store.shard_count()).map(ShardId).collect();
+            return Self { shards: watch::channel(Some(all)).1, refresh: None };
+        }
         let refresh = Arc::new(Notify::new());
-        let (task_refresh, task_stop) = (Arc::clone(&refresh), stop.clone());
-        spawn_watcher("shard placement", assignment_tx, stop, move |assignment_tx| {
-            heartbeat.clone().run(assignment_tx, Arc::clone(&task_refresh), task_stop.clone())
-        });
-        Self { shards: assignment_rx, refresh: Some(refresh) }
+        let task_refresh = Arc::clone(&refresh);
+        let task = move |assignment_tx, stop| heartbeat.clone().run(assignment_tx, Arc::clone(&task_refresh), stop);
+        Self { shards: spawn_watcher("shard placement", None, stop, task), refresh: Some(refresh) }
     }
 
     /// Returns `true` if other hosts can own shards.

@@ -249,7 +249,7 @@ impl<'s> Session<'s> {
         let time = self.clock.read();
         let is_lease_valid = self.clock.monotonic() < held.deadline;
         self.backpressure.update(self.config.host_pressure(), &self.queues, self.ctx.options.claimed_max, monotonic)?;
-        self.status.set_active(self.catch_up.is_done() && time.is_ok() && is_lease_valid);
+        self.status.set_active(self.catch_up.is_done && time.is_ok() && is_lease_valid);
         // Claim only after loading the gates and the entire feed: a later feed row may hold a message that is ordered
         // before those already applied.
         let now = time.ok().filter(|_| is_lease_valid && self.is_up_to_date());
@@ -265,7 +265,7 @@ impl<'s> Session<'s> {
         self.blocked = match time {
             Err(_) => Some(BlockReason::ClockUntrusted),
             Ok(_) if !(is_lease_valid && self.is_up_to_date()) => Some(BlockReason::Recovering),
-            Ok(_) if self.claimer.is_at_capacity(self.queues.claims(), self.backpressure.pressure(), monotonic) => {
+            Ok(_) if self.claimer.is_at_capacity(self.queues.claims(), &self.backpressure.pressure, monotonic) => {
                 Some(BlockReason::Capacity)
             }
             Ok(_) => None,
@@ -275,7 +275,7 @@ impl<'s> Session<'s> {
 
     /// Returns `true` once the feed has caught up and all lanes have their gates.
     fn is_up_to_date(&self) -> bool {
-        self.catch_up.is_done() && self.config.gates_loaded()
+        self.catch_up.is_done && self.config.gates_loaded()
     }
 
     /// Returns the next class that has work. Claiming, expiry and sweeping run only if `may_publish` is set.
@@ -286,10 +286,10 @@ impl<'s> Session<'s> {
         let control = self.config.has_changes() || needs_store;
         let outcomes = self.inbox.has_settlements();
         // During catch-up the feed is the only source of writes, so RocksDB's own throttling is sufficient.
-        let can_apply_feed = !self.catch_up.is_done() || self.backpressure.pressure().index_accepts_new();
+        let can_apply_feed = !self.catch_up.is_done || self.backpressure.pressure.index_accepts_new();
         let feed = self.inbox.has_page() && can_apply_feed;
-        let expiry = may_publish && self.expirer.timer().is_ready(monotonic);
-        let due = may_publish && self.claimer.timer().is_ready(monotonic);
+        let expiry = may_publish && self.expirer.timer.is_ready(monotonic);
+        let due = may_publish && self.claimer.timer.is_ready(monotonic);
         let query = self.inbox.has_request() || self.inspection.is_requested() || self.totals.is_due(monotonic);
         let lease = self.lease.has_changed();
         // Pending configuration changes refer to lanes and endpoints by number.
@@ -297,7 +297,7 @@ impl<'s> Session<'s> {
         let batches = self.queues.index().database().batches_written();
         let has_disk = self.backpressure.has_disk_for_checkpoints();
         let checkpoint = self.checkpointer.is_done()
-            || (self.catch_up.is_done() && self.checkpointer.should_start(batches, monotonic, has_disk));
+            || (self.catch_up.is_done && self.checkpointer.should_start(batches, monotonic, has_disk));
         self.work.next(|class| match class {
             WorkClass::LeaseFence => lease,
             WorkClass::Gc => gc,
@@ -331,7 +331,7 @@ impl<'s> Session<'s> {
             }
             (WorkClass::DueScheduler, Some(now)) => {
                 let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
-                self.claimer.turn(&mut self.queues, self.backpressure.pressure(), lease, deadline, now)?
+                self.claimer.turn(&mut self.queues, &self.backpressure.pressure, lease, deadline, now)?
             }
             (WorkClass::Query, _) => amount(self.query_turn()?),
             (WorkClass::Checkpoint, _) => {
@@ -461,7 +461,7 @@ impl<'s> Session<'s> {
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
         metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
-        metrics.set_pressure(self.backpressure.pressure(), self.backpressure.stats());
+        metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
         let newest = self.checkpointer.newest();
         metrics.set_newest_checkpoint(newest.map(|row| (self.ctx.env.now().since(row.created_at), row.bytes)));
     }
@@ -471,19 +471,19 @@ impl<'s> Session<'s> {
         ShardView {
             shard: self.lease.lease().shard,
             applied: self.queues.index().applied(),
-            lag: self.catch_up.lag(),
+            lag: self.catch_up.lag,
             pending: lanes.iter().map(|lane| lane.pending()).sum(),
             in_flight: self.queues.claims().active_count() as u64 + self.queues.claims().unresolved() as u64,
             lanes: lanes.iter().filter(|lane| !lane.is_vacant).count() as u64,
             blocked_by: self.blocked,
             pressure: self
                 .backpressure
-                .pressure()
+                .pressure
                 .constrained()
                 .map(|(resource, level)| ShardPressure { resource, level })
                 .collect(),
-            restored_from: self.catch_up.restored_from(),
-            rows_read: self.catch_up.rows_read() + self.reconciler.rows_read(),
+            restored_from: self.catch_up.restored_from,
+            rows_read: self.catch_up.rows_read + self.reconciler.rows_read(),
             waits: WorkClass::ALL
                 .map(|class| WorkWait {
                     class,
@@ -496,14 +496,14 @@ impl<'s> Session<'s> {
 
     /// Schedules immediate claim and expiry turns.
     fn wake_timers(&mut self) {
-        self.claimer.wake();
-        self.expirer.wake();
+        self.claimer.timer.wake_now();
+        self.expirer.timer.wake_now();
     }
 
     /// Returns the time until the next timer fires, capped at the poll interval.
     fn idle_timeout(&self, earliest: Timestamp) -> Duration {
         let (monotonic, poll) = (self.clock.monotonic(), self.ctx.options.poll);
-        let delays = [self.claimer.timer(), self.expirer.timer()].map(|timer| timer.ready_in(earliest, monotonic));
+        let delays = [&self.claimer.timer, &self.expirer.timer].map(|timer| timer.ready_in(earliest, monotonic));
         delays.into_iter().flatten().min().unwrap_or(poll).min(poll)
     }
 

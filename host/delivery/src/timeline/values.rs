@@ -276,7 +276,7 @@ pub(super) struct ShardState {
 
 impl ShardState {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut value = vec![keys::version()];
+        let mut value = vec![keys::VERSION];
         value.extend_from_slice(&self.shard.0.to_be_bytes());
         value.extend_from_slice(&self.epoch.to_be_bytes());
         value.extend_from_slice(&self.applied.to_be_bytes());
@@ -286,7 +286,7 @@ impl ShardState {
     /// Decodes the STATE value. Returns `None` if it is malformed or has a different format version.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let mut fields = FieldReader::new(value);
-        if fields.u8()? != keys::version() {
+        if fields.u8()? != keys::VERSION {
             return None;
         }
         let shard = ShardId(u16::from_be_bytes(fields.bytes()?));

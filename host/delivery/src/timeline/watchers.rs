@@ -10,17 +10,20 @@ use forebay_platform::env;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Spawns `task` with a clone of `sender`, restarting it after a panic until `stop` is cancelled.
+/// Spawns `task` to update a channel that starts at `initial`, restarting it after a panic until `stop` is cancelled.
 pub(super) fn spawn_watcher<T, F>(
     name: &'static str,
-    sender: watch::Sender<T>,
-    stop: CancellationToken,
-    task: impl Fn(watch::Sender<T>) -> F + Send + Sync + 'static,
-) where
+    initial: T,
+    stop: &CancellationToken,
+    task: impl Fn(watch::Sender<T>, CancellationToken) -> F + Send + Sync + 'static,
+) -> watch::Receiver<T>
+where
     T: Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    env::spawn("timeline watcher", supervise(name, sender, stop, env::RESTART_DELAY, task));
+    let (sender, receiver) = watch::channel(initial);
+    env::spawn("timeline watcher", supervise(name, sender, stop.clone(), env::RESTART_DELAY, task));
+    receiver
 }
 
 async fn supervise<T, F>(
@@ -28,11 +31,11 @@ async fn supervise<T, F>(
     sender: watch::Sender<T>,
     stop: CancellationToken,
     restart_delay: Duration,
-    task: impl Fn(watch::Sender<T>) -> F,
+    task: impl Fn(watch::Sender<T>, CancellationToken) -> F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
-    if let Err(error) = env::restart_on_panic(name, restart_delay, &stop, || task(sender.clone())).await {
+    if let Err(error) = env::restart_on_panic(name, restart_delay, &stop, || task(sender.clone(), stop.clone())).await {
         tracing::error!(task = name, %error, "timeline watcher disabled; shards will stop using its last value");
     }
 }
@@ -52,7 +55,7 @@ mod tests {
         let starts = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&starts);
         let stop = CancellationToken::new();
-        let task = move |sender: watch::Sender<u32>| {
+        let task = move |sender: watch::Sender<u32>, _| {
             let number = counter.fetch_add(1, Ordering::SeqCst);
             async move {
                 assert!(number >= times, "injected watcher panic");

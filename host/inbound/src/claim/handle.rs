@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::queue::QueueClass;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::manual::{ManualClaim, ManualClaimResult};
@@ -40,7 +40,7 @@ impl SchedulerHandle {
 
     /// Updates the host pressure and wakes the scheduler if any part of it has eased.
     pub fn set_host_pressure(&self, host: HostPressure) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let previous = std::mem::replace(&mut state.host, host);
         let eased = (previous.probe == ProbeStatus::Failed && host.probe == ProbeStatus::Succeeded)
             || previous.pool > host.pool
@@ -54,7 +54,7 @@ impl SchedulerHandle {
 
     /// Returns the most recently measured host pressure.
     pub fn host_pressure(&self) -> HostPressure {
-        self.state().host
+        self.state.lock().host
     }
 
     /// Requests that one work item be claimed ahead of the queue.
@@ -63,7 +63,7 @@ impl SchedulerHandle {
     /// requests are already pending.
     pub fn request_claim(&self, id: WorkItemId, class: QueueClass) -> Option<oneshot::Receiver<ManualClaimResult>> {
         let (reply, receiver) = oneshot::channel();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Discard requests whose receiver was dropped.
         state.manual_claims.retain(|claim| !claim.reply.is_closed());
         if state.manual_claims.len() >= MANUAL_CLAIMS_MAX {
@@ -77,13 +77,9 @@ impl SchedulerHandle {
 
     /// Removes and returns the oldest manual claim whose class satisfies `serves`.
     pub(super) fn next_manual_claim(&self, serves: impl Fn(QueueClass) -> bool) -> Option<ManualClaim> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.manual_claims.retain(|claim| !claim.reply.is_closed());
         let position = state.manual_claims.iter().position(|claim| serves(claim.class))?;
         state.manual_claims.remove(position)
-    }
-
-    fn state(&self) -> MutexGuard<'_, HandleState> {
-        self.state.lock()
     }
 }

@@ -18,9 +18,7 @@ pub(super) struct BodyBudget {
 }
 
 /// Memory reserved for one body. Released on drop.
-pub(super) struct BodyPermit {
-    inner: OwnedSemaphorePermit,
-}
+pub(super) type BodyPermit = OwnedSemaphorePermit;
 
 impl BodyBudget {
     /// Creates a budget of `bytes_max`, rounded down to whole units (at least one).
@@ -32,21 +30,20 @@ impl BodyBudget {
     /// Reserves `bytes` without waiting. Returns `None` if capacity is short or other rows are queued.
     pub(super) fn try_acquire(&self, bytes: u64) -> Option<BodyPermit> {
         // The semaphore assigns free permits to its first waiter, so this cannot jump the queue.
-        let permit = Arc::clone(&self.semaphore).try_acquire_many_owned(self.cost(bytes)).ok()?;
-        Some(BodyPermit { inner: permit })
+        Arc::clone(&self.semaphore).try_acquire_many_owned(self.cost(bytes)).ok()
     }
 
     /// Shrinks a permit to `bytes` and releases the surplus.
     pub(super) fn shrink(&self, mut permit: BodyPermit, bytes: u64) -> BodyPermit {
-        let surplus = permit.inner.num_permits().saturating_sub(self.cost(bytes) as usize);
-        drop(permit.inner.split(surplus));
+        let surplus = permit.num_permits().saturating_sub(self.cost(bytes) as usize);
+        drop(permit.split(surplus));
         permit
     }
 
     /// Reserves `bytes`, waiting in FIFO order.
     pub(super) async fn acquire(&self, bytes: u64) -> BodyPermit {
         let permit = Arc::clone(&self.semaphore).acquire_many_owned(self.cost(bytes)).await;
-        BodyPermit { inner: permit.expect("the semaphore is never closed") }
+        permit.expect("the semaphore is never closed")
     }
 
     /// Returns the cost in units. It is capped at the whole budget, so that an oversized body can run alone.

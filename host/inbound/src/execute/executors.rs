@@ -466,7 +466,7 @@ impl Shared {
         }
         self.streaks.end(&mut row.streak);
         let finish_start = self.monotonic();
-        if let Some(shape) = row.slot.shape() {
+        if let Some(shape) = row.slot.shape {
             self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
         }
         let recorded = match self.should_hand_off(&row, &disposition, policy.coalescing) {

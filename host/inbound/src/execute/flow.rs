@@ -5,9 +5,7 @@ use std::sync::Arc;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_wasm::{
-    DecodedRecords, FlowOutput, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, RunOutcome,
-};
+use forebay_wasm::{DecodedRecords, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -97,37 +95,6 @@ impl Flow for LoadedGeneration {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
         LoadedGeneration::run(self, invocation, readings, deadline).boxed()
-    }
-}
-
-/// A native flow that accepts every event and emits nothing. `forebay-bench drain` uses it to measure queue overhead.
-pub struct NoopFlow {
-    manifest: Arc<Manifest>,
-}
-
-impl NoopFlow {
-    /// Creates a no-op flow with the given manifest.
-    pub fn new(manifest: Arc<Manifest>) -> Self {
-        Self { manifest }
-    }
-}
-
-impl Flow for NoopFlow {
-    fn manifest(&self) -> &Arc<Manifest> {
-        &self.manifest
-    }
-
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
-        ready(Ok(Vec::new())).boxed()
-    }
-
-    fn run<'a>(
-        &'a self,
-        _: Invocation<'a>,
-        _: &'a [Reading],
-        _: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
-        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY))).boxed()
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::work_item::ClaimedWorkItem;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The leases of all in-flight rows. Clones share state.
@@ -44,7 +44,7 @@ impl LeaseTable {
     pub(super) fn register(&self, item: &ClaimedWorkItem, expires_at: Duration) -> LeaseGuard {
         let lost = CancellationToken::new();
         let lease = Lease { token: item.lease, epoch: item.epoch, expires_at, lost: lost.clone() };
-        if let Some(previous) = self.lock().insert(item.id, lease) {
+        if let Some(previous) = self.rows.lock().insert(item.id, lease) {
             previous.lost.cancel();
         }
         LeaseGuard { table: self.clone(), id: item.id, epoch: item.epoch, lost }
@@ -52,14 +52,14 @@ impl LeaseTable {
 
     /// Returns the keys of all leases that have not been lost.
     pub(super) fn keys(&self) -> Vec<LeaseKey> {
-        let rows = self.lock();
+        let rows = self.rows.lock();
         let active = rows.iter().filter(|(_, lease)| !lease.lost.is_cancelled());
         active.map(|(id, lease)| (*id, lease.token, lease.epoch)).collect()
     }
 
     /// Returns the earliest expiry among the leases that have not been lost.
     pub(super) fn next_expiry(&self) -> Option<Duration> {
-        let rows = self.lock();
+        let rows = self.rows.lock();
         rows.values().filter(|lease| !lease.lost.is_cancelled()).map(|lease| lease.expires_at).min()
     }
 
@@ -72,7 +72,7 @@ impl LeaseTable {
         confirmed: &BTreeSet<WorkItemId>,
         expires_at: Duration,
     ) -> usize {
-        let mut rows = self.lock();
+        let mut rows = self.rows.lock();
         let mut lost = 0;
         for (id, _, epoch) in requested {
             let Some(lease) = rows.get_mut(id).filter(|lease| lease.epoch == *epoch) else { continue };
@@ -88,13 +88,9 @@ impl LeaseTable {
 
     /// Marks expired leases as lost, which cancels their executions, and returns their number.
     pub(super) fn expire(&self, now: Duration) -> usize {
-        let rows = self.lock();
+        let rows = self.rows.lock();
         let expired = rows.values().filter(|lease| lease.expires_at <= now && !lease.lost.is_cancelled());
         expired.map(|lease| lease.lost.cancel()).count()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<WorkItemId, Lease>> {
-        self.rows.lock()
     }
 }
 
@@ -106,7 +102,7 @@ impl LeaseGuard {
 
     /// Returns whether the lease is valid at the monotonic time `now`.
     pub(super) fn is_valid(&self, now: Duration) -> bool {
-        let rows = self.table.lock();
+        let rows = self.table.rows.lock();
         let current = rows.get(&self.id).filter(|lease| lease.epoch == self.epoch);
         current.is_some_and(|lease| now < lease.expires_at && !lease.lost.is_cancelled())
     }
@@ -114,7 +110,7 @@ impl LeaseGuard {
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        let mut rows = self.table.lock();
+        let mut rows = self.table.rows.lock();
         if rows.get(&self.id).is_some_and(|lease| lease.epoch == self.epoch) {
             rows.remove(&self.id);
         }

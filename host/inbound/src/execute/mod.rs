@@ -38,6 +38,8 @@ pub mod simulation;
 mod slots;
 mod span;
 mod streak;
+#[cfg(any(test, feature = "stubs"))]
+pub mod stubs;
 mod suspended;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
@@ -49,7 +51,7 @@ use std::time::Duration;
 
 pub use catalog::Generations;
 pub use executors::{ExecutorDeps, Executors};
-pub use flow::{Flow, NoopFlow};
+pub use flow::Flow;
 use forebay_core::lanes::Profile;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
@@ -57,8 +59,7 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use metrics::DrainProgress;
 pub use reads::{
-    CallOutcome, DestinationTransport, DisabledTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause,
-    read_all,
+    CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
 };
 pub use row::ClaimTimes;
 pub use slots::{Reservation, rows_in_flight_max};

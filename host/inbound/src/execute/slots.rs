@@ -26,11 +26,14 @@ pub(super) struct Slots {
 }
 
 /// Reserved slots that have not been assigned to rows yet.
-pub struct Reservation(SlotPermits);
+pub struct Reservation(Slot);
 
 /// A row's execution slot or finishing permit. Released on drop.
 pub(super) struct Slot {
-    permits: SlotPermits,
+    permits: Option<OwnedSemaphorePermit>,
+    /// `None` for a finishing permit.
+    pub(super) shape: Option<Shape>,
+    usage: Arc<SlotUsage>,
 }
 
 /// Usage counts and release notifications, shared by all permits.
@@ -42,13 +45,6 @@ struct SlotUsage {
     scheduler: Notify,
     /// Wakes the tasks waiting for all permits to be released.
     idle: Notify,
-}
-
-struct SlotPermits {
-    permits: Option<OwnedSemaphorePermit>,
-    /// `None` for a finishing permit.
-    shape: Option<Shape>,
-    usage: Arc<SlotUsage>,
 }
 
 impl Slots {
@@ -95,14 +91,14 @@ impl Slots {
         }
         let permits = Arc::clone(&self.free).try_acquire_many_owned(count).ok()?;
         self.usage.in_use[shape.index()].fetch_add(count, Ordering::AcqRel);
-        Some(Reservation(SlotPermits { permits: Some(permits), shape: Some(shape), usage: Arc::clone(&self.usage) }))
+        Some(Reservation(Slot { permits: Some(permits), shape: Some(shape), usage: Arc::clone(&self.usage) }))
     }
 
     /// Waits for a finishing permit and releases `slot` in exchange.
     pub(super) async fn begin_finish(&self, slot: Slot) -> Slot {
         let permit = Arc::clone(&self.finishing_free).acquire_owned().await.expect("the semaphore is never closed");
         drop(slot);
-        Slot { permits: SlotPermits { permits: Some(permit), shape: None, usage: Arc::clone(&self.usage) } }
+        Slot { permits: Some(permit), shape: None, usage: Arc::clone(&self.usage) }
     }
 
     /// Waits until a permit has been released since the previous call. Supports only one waiter at a time.
@@ -122,23 +118,16 @@ impl Slots {
     }
 }
 
-impl Slot {
-    /// Returns the shape of an execution slot, or `None` for a finishing permit.
-    pub(super) fn shape(&self) -> Option<Shape> {
-        self.permits.shape
-    }
-}
-
 impl Reservation {
     /// Splits off one slot. Panics if the reservation is empty.
     pub(super) fn take_one(&mut self) -> Slot {
         let permits = self.0.permits.as_mut().and_then(|permits| permits.split(1));
         let permits = permits.expect("claim should not exceed the reserved slots");
-        Slot { permits: SlotPermits { permits: Some(permits), shape: self.0.shape, usage: Arc::clone(&self.0.usage) } }
+        Slot { permits: Some(permits), shape: self.0.shape, usage: Arc::clone(&self.0.usage) }
     }
 }
 
-impl Drop for SlotPermits {
+impl Drop for Slot {
     fn drop(&mut self) {
         // Release before notifying, so that woken tasks see the free permits.
         if let Some(permits) = self.permits.take()

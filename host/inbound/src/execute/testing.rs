@@ -27,9 +27,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use super::{
-    ClaimTimes, DisabledTransport, ExecuteOptions, ExecutorDeps, Executors, Flow, Generations, SERVED_WORK_TYPES,
-};
+use super::stubs::DisabledTransport;
+use super::{ClaimTimes, ExecuteOptions, ExecutorDeps, Executors, Flow, Generations, SERVED_WORK_TYPES};
 use crate::service::WorkItemService;
 
 /// A store, a generation catalog and a manual clock.

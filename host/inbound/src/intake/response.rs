@@ -213,27 +213,7 @@ pub(super) fn rejected(rejection: Rejection, entropy: &dyn Entropy) -> Response<
         Rejection::Stopping | Rejection::ConnectionsFull | Rejection::BodyTimeout => {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        Rejection::Truncated
-        | Rejection::Unstorable
-        | Rejection::SignatureMissing
-        | Rejection::SignatureRepeated
-        | Rejection::SignatureMalformed
-        | Rejection::SignatureStale
-        | Rejection::SignatureMismatch
-        | Rejection::HandshakeMalformed
-        | Rejection::HandshakeDenied
-        | Rejection::NoRoute
-        | Rejection::TooLarge
-        | Rejection::RequestsFull
-        | Rejection::BytesFull
-        | Rejection::TenantFull
-        | Rejection::UploadsFull
-        | Rejection::StoreBusy
-        | Rejection::StoreUnavailable
-        | Rejection::SecretInvalid
-        | Rejection::PublicUrlUnset
-        | Rejection::StoreUnknown
-        | Rejection::CommitTimeout => {}
+        _ => {}
     }
     response
 }

@@ -102,21 +102,6 @@ impl Client {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
-impl Client {
-    /// Creates a test client that may call the given non-public networks.
-    pub fn allowing(networks: &[&str]) -> Self {
-        let options = ClientOptions {
-            allow_networks: networks.iter().map(|network| (*network).to_owned()).collect(),
-            ca_file: None,
-            deny_addresses: Vec::new(),
-            pool: PoolLimits { idle_connections_max: 1, connection_lifetime: std::time::Duration::from_secs(1) },
-            proxy: None,
-        };
-        Self::new(&options).unwrap()
-    }
-}
-
 fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
     match find_cause::<ConnectError>(error) {
         Some(error @ (ConnectError::Denied(_) | ConnectError::Host(_))) => CallFailure::Denied(error.to_string()),

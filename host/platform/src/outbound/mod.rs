@@ -16,7 +16,7 @@ mod tls;
 
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
-pub mod sink;
+pub mod testing;
 
 use std::error::Error as StdError;
 
@@ -41,10 +41,5 @@ pub fn root_cause<'a>(error: &'a (dyn StdError + 'static)) -> &'a (dyn StdError 
 
 /// Iterates over `error` and its sources.
 fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    let mut next = Some(error);
-    std::iter::from_fn(move || {
-        let error = next?;
-        next = error.source();
-        Some(error)
-    })
+    std::iter::successors(Some(error), |&error| error.source())
 }

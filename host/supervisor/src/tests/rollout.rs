@@ -55,7 +55,7 @@ impl TestHost {
             guests: guests.clone(),
             routes: RouteTable::empty(),
             env: fixture.env.clone(),
-            caller: Arc::new(forebay_inbound::execute::DisabledTransport),
+            caller: Arc::new(forebay_inbound::execute::stubs::DisabledTransport),
             guest_runtime: Handle::current(),
         };
         let supervisor = Supervisor::start(options(), packs, deps).await.unwrap();

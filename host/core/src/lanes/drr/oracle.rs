@@ -9,7 +9,7 @@ use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt, SeedableRng, TryRng};
 
 use super::{Drr, DrrOptions};
-pub(in crate::lanes) use crate::lanes::bounds::{Share, work_until};
+pub(in crate::lanes) use crate::lanes::testing::{Share, work_until};
 use crate::lanes::turn::{Offer, Turn, TurnLimits};
 
 /// Default number of configurations per test.

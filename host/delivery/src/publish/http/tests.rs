@@ -7,7 +7,7 @@ use forebay_core::model::event::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::Outcome;
 use forebay_platform::env::{Clock, ManualClock};
-use forebay_platform::outbound::sink::{Sink, SinkRequest, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_platform::outbound::{Guard, client_config};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, StatusCode};

@@ -193,7 +193,7 @@ async fn admitted_attempt_survives_a_change_of_host() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let url = format!("http://localhost:{}/", sink.address.port()).parse().unwrap();
     let mut options = options(64);
-    options.allow_networks.push("::1/128".to_owned());
+    options.outbound.allow_networks.push("::1/128".to_owned());
     let fixture = Fixture::with_destination(Destination { url, ..destination(&sink) }, options).await;
     let message = fixture.emit(1).await.remove(0);
     let route = fixture.publisher.engine.routes.get(&message.destination).unwrap();

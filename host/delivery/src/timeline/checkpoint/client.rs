@@ -1,6 +1,5 @@
 //! HTTP transport for the S3 client. Uses the host's TLS configuration, no proxy and no redirects.
 
-use std::error::Error as StdError;
 use std::path::Path;
 use std::time::Duration;
 
@@ -61,18 +60,10 @@ impl HttpService for Client {
 /// Classifies a transport error for `object_store`'s retry logic.
 fn request_error(error: Error) -> HttpError {
     let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
-    HttpError::new(kind, root_cause(Box::new(error)))
+    // hyper's own message does not name the cause.
+    HttpError::new(kind, std::io::Error::other(outbound::root_cause(&error).to_string()))
 }
 
 fn body_error(error: hyper::Error) -> HttpError {
     HttpError::new(HttpErrorKind::Interrupted, error)
-}
-
-/// Extracts the root cause, because hyper's top-level message has no detail.
-fn root_cause(error: Box<dyn StdError>) -> std::io::Error {
-    let mut cause: &dyn StdError = &*error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    std::io::Error::other(cause.to_string())
 }

@@ -22,7 +22,7 @@ const RESTORE_REQUESTS_MAX: usize = 4;
 const OPERATIONS: &str = "forebay_timeline_object_store_operations";
 
 /// Registers the descriptions of this module's metrics.
-pub(super) fn describe() {
+pub(in crate::timeline) fn describe() {
     describe_gauge!(OPERATIONS, "In-flight requests to the checkpoint object store, by purpose");
 }
 

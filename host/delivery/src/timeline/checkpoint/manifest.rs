@@ -1,60 +1,42 @@
 //! Checkpoint manifests, which identify a checkpoint and list the name, size and digest of each file.
 
-use data_encoding::HEXLOWER;
 use forebay_store::ShardId;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// Manifest format version. Other versions are rejected.
-const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 2;
 /// Size limit when downloading a manifest.
 pub(super) const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 /// File name length limit, above anything that RocksDB generates.
 const NAME_BYTES_MAX: usize = 64;
 
 /// A checkpoint's manifest.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
+    pub(super) format: u32,
+    /// The store's root path in the object store.
+    pub(super) store: String,
     pub(super) shard: ShardId,
     pub(super) epoch: u64,
     pub(super) number: u64,
     /// Lower bound on the checkpoint's applied feed position.
     pub(super) applied: u64,
-    /// Index format version.
-    pub(super) version: u8,
+    pub(super) index_version: u8,
     pub(super) files: Vec<ManifestFile>,
 }
 
 /// An index file listed in a manifest.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct ManifestFile {
     pub(super) name: String,
     pub(super) bytes: u64,
-    pub(super) digest: [u8; 32],
+    /// Hexadecimal digest of the contents, which also names the object.
+    pub(super) sha256: String,
     /// Epoch under which the file was uploaded.
     pub(super) epoch: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Document {
-    format: u32,
-    store: String,
-    shard: u16,
-    epoch: u64,
-    number: u64,
-    applied: u64,
-    index_version: u8,
-    files: Vec<FileDocument>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct FileDocument {
-    name: String,
-    bytes: u64,
-    sha256: String,
-    epoch: u64,
 }
 
 impl Manifest {
@@ -63,50 +45,18 @@ impl Manifest {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Serializes the manifest as JSON. `store` is the store's root path in the object store.
-    pub(super) fn encode(&self, store: &str) -> Vec<u8> {
-        let files = self.files.iter().map(|file| FileDocument {
-            name: file.name.clone(),
-            bytes: file.bytes,
-            sha256: HEXLOWER.encode(&file.digest),
-            epoch: file.epoch,
-        });
-        let document = Document {
-            format: FORMAT,
-            store: store.to_owned(),
-            shard: self.shard.0,
-            epoch: self.epoch,
-            number: self.number,
-            applied: self.applied,
-            index_version: self.version,
-            files: files.collect(),
-        };
-        serde_json::to_vec(&document).expect("manifest serialization is infallible")
+    /// Serializes the manifest as JSON.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("manifest serialization is infallible")
     }
 
     /// Parses a manifest. Returns `None` if it is invalid or belongs to another store.
     pub(super) fn decode(bytes: &[u8], store: &str) -> Option<Self> {
-        let document: Document = serde_json::from_slice(bytes).ok()?;
-        if document.format != FORMAT || document.store != store {
-            return None;
-        }
-        let file = |file: FileDocument| {
-            let digest = HEXLOWER.decode(file.sha256.as_bytes()).ok()?.try_into().ok()?;
-            is_safe_file_name(&file.name).then_some(ManifestFile {
-                name: file.name,
-                bytes: file.bytes,
-                digest,
-                epoch: file.epoch,
-            })
-        };
-        Some(Self {
-            shard: ShardId(document.shard),
-            epoch: document.epoch,
-            number: document.number,
-            applied: document.applied,
-            version: document.index_version,
-            files: document.files.into_iter().map(file).collect::<Option<_>>()?,
-        })
+        let manifest: Self = serde_json::from_slice(bytes).ok()?;
+        // The digest becomes part of a path too.
+        let is_safe = |file: &ManifestFile| is_safe_file_name(&file.name) && is_safe_file_name(&file.sha256);
+        let is_valid = manifest.format == FORMAT && manifest.store == store && manifest.files.iter().all(is_safe);
+        is_valid.then_some(manifest)
     }
 }
 
@@ -127,18 +77,27 @@ mod tests {
     use super::*;
 
     fn manifest(name: &str) -> Manifest {
-        let file = ManifestFile { name: name.to_owned(), bytes: 7, digest: [9; 32], epoch: 2 };
-        Manifest { shard: ShardId(3), epoch: 4, number: 1, applied: 70, version: 2, files: vec![file] }
+        let file = ManifestFile { name: name.to_owned(), bytes: 7, sha256: "09".repeat(32), epoch: 2 };
+        Manifest {
+            format: FORMAT,
+            store: "ours".to_owned(),
+            shard: ShardId(3),
+            epoch: 4,
+            number: 1,
+            applied: 70,
+            index_version: 2,
+            files: vec![file],
+        }
     }
 
     // TL-2
     #[test]
     fn round_trips_and_rejects_foreign_manifests() {
         let original = manifest("000012.sst");
-        assert_eq!(Manifest::decode(&original.encode("ours"), "ours"), Some(original.clone()));
-        assert_eq!(Manifest::decode(&original.encode("theirs"), "ours"), None);
+        assert_eq!(Manifest::decode(&original.encode(), "ours"), Some(original.clone()));
+        assert_eq!(Manifest::decode(&original.encode(), "theirs"), None);
         assert_eq!(Manifest::decode(b"{}", "ours"), None);
-        let newer = String::from_utf8(original.encode("ours")).unwrap().replace("\"format\":2", "\"format\":3");
+        let newer = String::from_utf8(original.encode()).unwrap().replace("\"format\":2", "\"format\":3");
         assert_eq!(Manifest::decode(newer.as_bytes(), "ours"), None);
     }
 
@@ -146,7 +105,10 @@ mod tests {
     #[test]
     fn rejects_unsafe_file_names() {
         for name in ["", "..", "../CURRENT", "a/b", ".hidden", "/etc/passwd", "a\\b", "ä"] {
-            assert_eq!(Manifest::decode(&manifest(name).encode("ours"), "ours"), None, "{name}");
+            assert_eq!(Manifest::decode(&manifest(name).encode(), "ours"), None, "{name}");
+            let mut bad_digest = manifest("000012.sst");
+            bad_digest.files[0].sha256 = name.to_owned();
+            assert_eq!(Manifest::decode(&bad_digest.encode(), "ours"), None, "{name}");
         }
     }
 }

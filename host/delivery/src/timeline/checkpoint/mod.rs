@@ -41,6 +41,7 @@ pub(super) use error::{CheckpointError, CheckpointRejection};
 use forebay_platform::env::Env;
 use forebay_store::{CheckpointRow, ShardId, ShardLease, Store, StoreError};
 use futures_util::TryStreamExt as _;
+pub(super) use limiter::describe;
 pub use location::{CheckpointLocation, S3Location};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
@@ -67,11 +68,6 @@ const OBJECTS_MAX: usize = 65_536;
 
 /// Maximum number of connections to the object store.
 pub(super) const CONNECTIONS_MAX: usize = limiter::requests_max();
-
-/// Registers the descriptions of this module's metrics.
-pub(super) fn describe() {
-    limiter::describe();
-}
 
 /// Checkpoint configuration.
 #[derive(Debug, Clone)]
@@ -123,13 +119,7 @@ struct IndexSnapshot {
     dir: PathBuf,
     /// Index state read just before the snapshot was taken.
     state: ShardState,
-    files: Vec<SnapshotFile>,
-}
-
-struct SnapshotFile {
-    name: String,
-    bytes: u64,
-    digest: [u8; 32],
+    files: Vec<ManifestFile>,
 }
 
 impl Checkpoints {
@@ -160,8 +150,8 @@ impl Checkpoints {
         format!("{}/shard-{:05}", self.root, shard.0)
     }
 
-    fn file_path(&self, shard: ShardId, epoch: u64, digest: &[u8; 32]) -> ObjectPath {
-        format!("{}/{epoch:020}/{}.file", self.shard_prefix(shard), HEXLOWER.encode(digest)).into()
+    fn file_path(&self, shard: ShardId, epoch: u64, sha256: &str) -> ObjectPath {
+        format!("{}/{epoch:020}/{sha256}.file", self.shard_prefix(shard)).into()
     }
 
     fn manifest_path(&self, shard: ShardId, epoch: u64, number: u64) -> ObjectPath {
@@ -213,7 +203,7 @@ impl Checkpoints {
             () = stop.cancelled() => return Err(CheckpointError::Stopped),
         };
         // Always await the snapshot task, because it keeps the index open.
-        let snapshot = take_snapshot(database, staging, stop.clone()).await?;
+        let snapshot = take_snapshot(database, staging, lease.epoch, stop.clone()).await?;
         tokio::select! {
             result = self.upload_snapshot(lease, number, snapshot) => result,
             () = stop.cancelled() => Err(CheckpointError::Stopped),
@@ -227,32 +217,29 @@ impl Checkpoints {
         number: u64,
         snapshot: IndexSnapshot,
     ) -> Result<CreatedCheckpoint, CheckpointError> {
-        let IndexSnapshot { dir, state, files } = snapshot;
+        let IndexSnapshot { dir, state, mut files } = snapshot;
         let existing = self.list(lease.shard).await?;
         let reusable = self.reusable_files(&lease, &existing).await?;
-        let mut manifest = Manifest {
+        let mut uploaded_bytes = 0;
+        for file in &mut files {
+            if let Some(epoch) = reusable.get(&file.sha256) {
+                file.epoch = *epoch;
+            } else {
+                self.upload(&self.file_path(lease.shard, file.epoch, &file.sha256), &dir.join(&file.name)).await?;
+                uploaded_bytes += file.bytes;
+            }
+        }
+        let manifest = Manifest {
+            format: manifest::FORMAT,
+            store: self.root.clone(),
             shard: lease.shard,
             epoch: lease.epoch,
             number,
             applied: state.applied,
-            version: keys::version(),
-            files: Vec::new(),
+            index_version: keys::VERSION,
+            files,
         };
-        let mut uploaded_bytes = 0;
-        for file in files {
-            let epoch = match reusable.get(&file.digest) {
-                Some(epoch) => *epoch,
-                None => {
-                    let path = self.file_path(lease.shard, lease.epoch, &file.digest);
-                    self.upload(&path, &dir.join(&file.name)).await?;
-                    uploaded_bytes += file.bytes;
-                    lease.epoch
-                }
-            };
-            let SnapshotFile { name, bytes, digest } = file;
-            manifest.files.push(ManifestFile { name, bytes, digest, epoch });
-        }
-        let document = manifest.encode(&self.root);
+        let document = manifest.encode();
         let digest = manifest::digest(&document);
         let path = self.manifest_path(lease.shard, lease.epoch, number);
         self.limiter.run(Purpose::Backup, self.objects.put(&path, PutPayload::from(document))).await?;
@@ -276,17 +263,17 @@ impl Checkpoints {
         &self,
         lease: &ShardLease,
         existing: &HashMap<ObjectPath, u64>,
-    ) -> Result<HashMap<[u8; 32], u64>, CheckpointError> {
+    ) -> Result<HashMap<String, u64>, CheckpointError> {
         let Some(newest) = self.store.shard_checkpoints(lease.shard).await?.into_iter().next() else {
             return Ok(HashMap::new());
         };
         // Nothing can be reused if the manifest is unreadable or in another host's directory.
         let Ok(manifest) = self.fetch_manifest(&newest, Purpose::Backup).await else { return Ok(HashMap::new()) };
         let exists = |file: &ManifestFile| {
-            let path = self.file_path(lease.shard, file.epoch, &file.digest);
+            let path = self.file_path(lease.shard, file.epoch, &file.sha256);
             existing.get(&path) == Some(&file.bytes)
         };
-        Ok(manifest.files.iter().filter(|file| exists(file)).map(|file| (file.digest, file.epoch)).collect())
+        Ok(manifest.files.iter().filter(|file| exists(file)).map(|file| (file.sha256.clone(), file.epoch)).collect())
     }
 
     async fn upload(&self, object: &ObjectPath, path: &Path) -> Result<(), CheckpointError> {
@@ -324,7 +311,7 @@ impl Checkpoints {
             referenced.insert(self.manifest_path(row.shard, row.epoch, row.number));
             match self.fetch_manifest(row, Purpose::Backup).await {
                 Ok(manifest) => {
-                    let paths = manifest.files.iter().map(|file| self.file_path(row.shard, file.epoch, &file.digest));
+                    let paths = manifest.files.iter().map(|file| self.file_path(row.shard, file.epoch, &file.sha256));
                     referenced.extend(paths);
                 }
                 // Either the manifest is stored elsewhere, or the lease was lost and a successor replaced the
@@ -367,7 +354,7 @@ impl Checkpoints {
 
     async fn fetch_into(&self, row: &CheckpointRow, dir: &Path) -> Result<(), CheckpointRejection> {
         let manifest = self.fetch_manifest(row, Purpose::Restore).await?;
-        if manifest.version != keys::version() {
+        if manifest.index_version != keys::VERSION {
             return Err(CheckpointRejection::Outdated);
         }
         Database::destroy(dir)?;
@@ -400,7 +387,7 @@ impl Checkpoints {
         file: &ManifestFile,
         dir: &Path,
     ) -> Result<(), CheckpointRejection> {
-        let path = self.file_path(row.shard, file.epoch, &file.digest);
+        let path = self.file_path(row.shard, file.epoch, &file.sha256);
         let object = self.limiter.run(Purpose::Restore, self.objects.get(&path)).await?;
         if object.meta.size != file.bytes {
             return Err(CheckpointRejection::Corrupt);
@@ -418,8 +405,8 @@ impl Checkpoints {
         output.flush().await?;
         // RocksDB assumes that existing table files are durable.
         output.sync_all().await?;
-        let digest: [u8; 32] = hasher.finalize().into();
-        if remaining == 0 && digest == file.digest { Ok(()) } else { Err(CheckpointRejection::Corrupt) }
+        let sha256 = HEXLOWER.encode(&hasher.finalize());
+        if remaining == 0 && sha256 == file.sha256 { Ok(()) } else { Err(CheckpointRejection::Corrupt) }
     }
 }
 
@@ -427,6 +414,7 @@ impl Checkpoints {
 async fn take_snapshot(
     database: Arc<Database>,
     dir: PathBuf,
+    epoch: u64,
     stop: CancellationToken,
 ) -> Result<IndexSnapshot, CheckpointError> {
     let task = tokio::task::spawn_blocking(move || {
@@ -435,7 +423,7 @@ async fn take_snapshot(
         let state = state.ok_or(IndexError::Corrupt { family: ColumnFamily::Meta })?;
         database.create_checkpoint(&dir)?;
         drop(database);
-        let files = hash_files(&dir, &stop)?;
+        let files = hash_files(&dir, epoch, &stop)?;
         Ok(IndexSnapshot { dir, state, files })
     });
     match task.await {
@@ -444,7 +432,7 @@ async fn take_snapshot(
     }
 }
 
-fn hash_files(dir: &Path, stop: &CancellationToken) -> Result<Vec<SnapshotFile>, CheckpointError> {
+fn hash_files(dir: &Path, epoch: u64, stop: &CancellationToken) -> Result<Vec<ManifestFile>, CheckpointError> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         if stop.is_cancelled() {
@@ -455,7 +443,7 @@ fn hash_files(dir: &Path, stop: &CancellationToken) -> Result<Vec<SnapshotFile>,
             return Err(CheckpointError::Io(std::io::Error::other("index file name is not valid UTF-8")));
         };
         let (bytes, digest) = hash_file(&entry.path())?;
-        files.push(SnapshotFile { name, bytes, digest });
+        files.push(ManifestFile { name, bytes, sha256: HEXLOWER.encode(&digest), epoch });
     }
     files.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(files)

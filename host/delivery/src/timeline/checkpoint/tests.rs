@@ -220,24 +220,23 @@ async fn foreign_or_outdated_manifest_is_rejected() {
     let row = harness.create(1).await.row;
     let path = harness.checkpoints.manifest_path(SHARD, row.epoch, row.number);
     let manifest = harness.checkpoints.fetch_manifest(&row, Purpose::Backup).await.unwrap();
-    for (foreign, root) in [
-        (manifest.clone(), "another".to_owned()),
-        (manifest::Manifest { shard: ShardId(1), ..manifest.clone() }, harness.checkpoints.root.clone()),
-        (manifest::Manifest { epoch: 77, ..manifest.clone() }, harness.checkpoints.root.clone()),
+    for foreign in [
+        manifest::Manifest { store: "another".to_owned(), ..manifest.clone() },
+        manifest::Manifest { shard: ShardId(1), ..manifest.clone() },
+        manifest::Manifest { epoch: 77, ..manifest.clone() },
     ] {
-        let document = foreign.encode(&root);
+        let document = foreign.encode();
         let recorded = CheckpointRow { digest: manifest::digest(&document), ..row.clone() };
         harness.put(&path, document.clone()).await;
         assert_eq!(harness.fetch(&recorded).await, Err(CheckpointRejection::Foreign));
         assert_eq!(harness.fetch(&row).await, Err(CheckpointRejection::Corrupt), "digest should not match the row");
     }
-    harness.put(&path, manifest.encode(&harness.checkpoints.root)).await;
-    let older =
-        manifest::Manifest { version: manifest.version - 1, ..manifest.clone() }.encode(&harness.checkpoints.root);
+    harness.put(&path, manifest.encode()).await;
+    let older = manifest::Manifest { index_version: manifest.index_version - 1, ..manifest.clone() }.encode();
     let recorded = CheckpointRow { digest: manifest::digest(&older), ..row.clone() };
     harness.put(&path, older).await;
     assert_eq!(harness.fetch(&recorded).await, Err(CheckpointRejection::Outdated));
-    harness.put(&path, manifest.encode(&harness.checkpoints.root)).await;
+    harness.put(&path, manifest.encode()).await;
 
     // Another store in the same bucket uses a different prefix.
     let location = options(CheckpointLocation::Directory(harness.dir.path().into()));
@@ -263,7 +262,7 @@ async fn cleanup_keeps_only_retained_checkpoints() {
         referenced.insert(harness.checkpoints.manifest_path(SHARD, row.epoch, row.number));
         let manifest = harness.checkpoints.fetch_manifest(row, Purpose::Backup).await.unwrap();
         referenced
-            .extend(manifest.files.iter().map(|file| harness.checkpoints.file_path(SHARD, file.epoch, &file.digest)));
+            .extend(manifest.files.iter().map(|file| harness.checkpoints.file_path(SHARD, file.epoch, &file.sha256)));
     }
     assert_eq!(harness.paths().await, referenced.into_iter().collect::<Vec<_>>());
 }

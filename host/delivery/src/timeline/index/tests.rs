@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::timeline::database::MemoryBudget;
-use crate::timeline::failpoint::{self, WritePhase};
+use crate::timeline::tests::failpoint::{self, WritePhase};
 use crate::timeline::values::EntryState;
 
 const SHARD: ShardId = ShardId(3);
@@ -304,7 +304,7 @@ fn open_rejects_incompatible_index() {
 
     let mut batch = WriteBatch::new();
     let database = Database::open(&path, &memory()).unwrap();
-    database.put(&mut batch, ColumnFamily::Meta, &keys::state(), &[keys::version() + 1, 0, 0]);
+    database.put(&mut batch, ColumnFamily::Meta, &keys::state(), &[keys::VERSION + 1, 0, 0]);
     database.write(batch).unwrap();
     drop(database);
     assert_eq!(reopen(&dir, 6, 7).err(), Some(RebuildReason::VersionMismatch));

@@ -16,8 +16,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Latest backpressure measurements.
 #[derive(Debug, Default)]
 pub(super) struct Backpressure {
-    pressure: ResourcePressure,
-    stats: IndexStats,
+    pub(super) pressure: ResourcePressure,
+    pub(super) stats: IndexStats,
     /// Monotonic time at which `stats` is next refreshed.
     next_sample_at: Duration,
 }
@@ -40,14 +40,6 @@ impl Backpressure {
             .with(Resource::Index, self.stats.level())
             .with(Resource::UnrecordedAttempts, unresolved_level);
         Ok(())
-    }
-
-    pub(super) fn pressure(&self) -> &ResourcePressure {
-        &self.pressure
-    }
-
-    pub(super) fn stats(&self) -> &IndexStats {
-        &self.stats
     }
 
     /// Returns `true` if there is enough disk space for a periodic checkpoint, which pins obsolete files while it

@@ -7,13 +7,13 @@ use crate::timeline::feed::Page;
 /// Feed catch-up progress.
 #[derive(Debug)]
 pub(super) struct CatchUp {
-    restored_from: RestoredFrom,
+    pub(super) restored_from: RestoredFrom,
     /// Number of store rows read for catch-up.
-    rows_read: u64,
+    pub(super) rows_read: u64,
     /// Whether the session has reached the end of the feed at least once.
-    is_done: bool,
+    pub(super) is_done: bool,
     /// Number of feed changes after the last applied page.
-    lag: u64,
+    pub(super) lag: u64,
 }
 
 impl CatchUp {
@@ -28,21 +28,5 @@ impl CatchUp {
             self.rows_read += page.rows.len() as u64;
         }
         self.is_done |= page.lag == 0;
-    }
-
-    pub(super) fn restored_from(&self) -> RestoredFrom {
-        self.restored_from
-    }
-
-    pub(super) fn rows_read(&self) -> u64 {
-        self.rows_read
-    }
-
-    pub(super) fn is_done(&self) -> bool {
-        self.is_done
-    }
-
-    pub(super) fn lag(&self) -> u64 {
-        self.lag
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct Claimer<'s> {
     /// Whether the last turn left requests for in-flight permits.
     has_waiters: bool,
     /// Schedules the next turn. Deferred while admissions fail.
-    timer: WorkTimer,
+    pub(super) timer: WorkTimer,
     admission_backoff: Backoff,
     /// Whether a turn has run with active lanes.
     has_claimed: bool,
@@ -56,15 +56,6 @@ impl<'s> Claimer<'s> {
             admission_backoff: Backoff::new(ADMISSION_BACKOFF, ADMISSION_BACKOFF_MAX),
             has_claimed: false,
         }
-    }
-
-    pub(super) fn timer(&self) -> &WorkTimer {
-        &self.timer
-    }
-
-    /// Schedules an immediate turn.
-    pub(super) fn wake(&mut self) {
-        self.timer.wake_now();
     }
 
     /// Claims due messages and returns their count and total size.

@@ -37,21 +37,12 @@ enum ExpiryOutcome {
 pub(super) struct Expirer<'s> {
     store: &'s Store,
     metrics: &'s ShardMetrics,
-    timer: WorkTimer,
+    pub(super) timer: WorkTimer,
 }
 
 impl<'s> Expirer<'s> {
     pub(super) fn new(store: &'s Store, metrics: &'s ShardMetrics) -> Self {
         Self { store, metrics, timer: WorkTimer::new() }
-    }
-
-    pub(super) fn timer(&self) -> &WorkTimer {
-        &self.timer
-    }
-
-    /// Schedules an immediate turn.
-    pub(super) fn wake(&mut self) {
-        self.timer.wake_now();
     }
 
     /// Expires one batch of messages and returns the number processed.

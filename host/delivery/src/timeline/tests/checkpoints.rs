@@ -8,7 +8,7 @@ use forebay_core::model::message::AfterAttempt;
 use forebay_store::{Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, ShardLease};
 
 use super::*;
-use crate::timeline::failpoint::{self, WritePhase};
+use crate::timeline::tests::failpoint::{self, WritePhase};
 
 pub(super) const SHARD: ShardId = ShardId(0);
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -3,7 +3,7 @@
 use forebay_store::CancelOutcome;
 
 use super::*;
-use crate::timeline::failpoint::{self, WritePhase};
+use crate::timeline::tests::failpoint::{self, WritePhase};
 
 /// Upper bound on the workload's index writes.
 const BATCHES_MAX: usize = 64;

@@ -11,6 +11,7 @@ mod crash;
 mod destinations;
 mod due;
 mod expiry;
+pub(super) mod failpoint;
 mod gates;
 mod lanes;
 mod outages;
@@ -178,13 +179,8 @@ impl Harness {
         std::fs::create_dir_all(&secrets_directory).unwrap();
         let env = env_of(&clock);
         let options = PublishOptions {
-            in_flight_max: self.in_flight_max,
-            in_flight_bytes_max: 64 << 20,
-            allow_networks: vec!["127.0.0.0/8".to_owned()],
             tenant_networks: vec!["127.0.0.0/8".to_owned()],
-            ca_file: None,
-            deny_addresses: Vec::new(),
-            proxy: None,
+            ..crate::publish::testing::options(self.in_flight_max)
         };
         let secrets = Secrets::open(&secrets_directory, env.clone()).unwrap();
         let registry = self.registry(secrets.clone()).await;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use forebay_platform::outbound::sink::{Sink, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkResponse};
 
 use super::*;
 

@@ -4,7 +4,7 @@ use forebay_api::{FaultRecovery, ShardFault};
 use forebay_store::testing::tenant;
 
 use super::*;
-use crate::timeline::failpoint::{self, WritePhase};
+use crate::timeline::tests::failpoint::{self, WritePhase};
 
 fn index_path(harness: &Harness) -> PathBuf {
     harness.fixture.directory.path().join("timeline").join("shard-00000")

@@ -20,7 +20,7 @@ use forebay_wasm::ReadContext;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::SelectAll;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -82,13 +82,9 @@ impl ReadBatcher {
         std::iter::repeat_with(ticket).take(count).collect()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Accounts for one ticket, and flushes the batch if it was the last.
     fn submit(self: &Arc<Self>, waiter: Option<Waiter>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.outstanding -= 1;
         let is_first = state.waiters.is_empty() && waiter.is_some();
         state.waiters.extend(waiter);
@@ -101,7 +97,7 @@ impl ReadBatcher {
             drop(env::spawn_on(&self.runtime, "executor gathering", async move {
                 env::sleep(LINGER_MAX).await;
                 // Requests that arrive later form a new batch.
-                let waiters = std::mem::take(&mut batcher.state().waiters);
+                let waiters = std::mem::take(&mut batcher.state.lock().waiters);
                 batcher.flush(waiters);
             }));
         }

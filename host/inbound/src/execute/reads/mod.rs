@@ -29,7 +29,7 @@ pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher};
 pub use self::bisect::SuspectedCause;
 pub use self::destination::DestinationTransport;
 pub(super) use self::group::BatchReader;
-pub use self::transport::{CallOutcome, DisabledTransport, ReadCallError, ReadTransport, ReaderCall};
+pub use self::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall};
 
 /// Registers the descriptions of the batch read metrics.
 pub(super) fn describe() {

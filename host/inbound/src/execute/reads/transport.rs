@@ -8,8 +8,7 @@ use forebay_core::model::pack::Reader;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::parse_retry_after;
 use forebay_wasm::{ReadRequest, ReadResponse};
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, ready};
+use futures_util::future::BoxFuture;
 use http::StatusCode;
 use http::header::HeaderMap;
 use strum::IntoStaticStr;
@@ -190,13 +189,4 @@ pub(super) fn check_status(
         }
         _ => ReadCallError::transient(CallOutcome::Rejected, reader, None, summary).with_cause(SuspectedCause::Key),
     })
-}
-
-/// A transport that rejects every call, for flows without readers.
-pub struct DisabledTransport;
-
-impl ReadTransport for DisabledTransport {
-    fn call<'a>(&'a self, call: ReaderCall<'a>, _: Instant) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>> {
-        ready(Err(ReadCallError::permanent(CallOutcome::Denied, call.reader, "reader calls are disabled"))).boxed()
-    }
 }

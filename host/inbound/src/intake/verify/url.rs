@@ -24,13 +24,7 @@ const HUBSPOT_ESCAPES: [(&str, char); 12] = [
 pub(super) fn candidates<'request>(scheme: &SignatureScheme, uri: &'request str) -> Vec<Cow<'request, str>> {
     let form = scheme.signed.iter().find_map(|part| match part {
         SignedPart::Uri(form) => Some(*form),
-        SignedPart::Body
-        | SignedPart::Payload
-        | SignedPart::Form
-        | SignedPart::Method
-        | SignedPart::Timestamp
-        | SignedPart::Header(_)
-        | SignedPart::Literal(_) => None,
+        _ => None,
     });
     match form {
         Some(UriForm::HubSpot) if uri.contains('%') => vec![Cow::Owned(hubspot_decode(uri))],

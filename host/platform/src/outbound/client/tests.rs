@@ -4,7 +4,7 @@ use http_body_util::Full;
 
 use super::*;
 use crate::env;
-use crate::outbound::sink::{Sink, SinkResponse};
+use crate::outbound::testing::{Sink, SinkResponse};
 
 const BYTES_MAX: usize = 1024;
 /// Long enough for a loaded machine.

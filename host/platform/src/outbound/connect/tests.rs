@@ -1,7 +1,7 @@
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::outbound::sink::{Sink, SinkResponse};
+use crate::outbound::testing::{Sink, SinkResponse};
 
 #[tokio::test]
 async fn any_denied_address_rejects_the_connection() {

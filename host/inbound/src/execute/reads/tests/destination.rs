@@ -6,7 +6,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::outbound::Client;
-use forebay_platform::outbound::sink::{Sink, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::Fixture;
 use forebay_tenants::{CredentialId, Tenants};

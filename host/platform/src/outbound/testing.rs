@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
+use super::{Client, ClientOptions, PoolLimits};
 use crate::env;
 
 /// Scripted response of a [`Sink`].
@@ -179,4 +180,18 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<SinkRequest> 
     request.body.resize(length, 0);
     stream.read_exact(&mut request.body).await.ok()?;
     Some(request)
+}
+
+impl Client {
+    /// Creates a test client that may call the given non-public networks.
+    pub fn allowing(networks: &[&str]) -> Self {
+        let options = ClientOptions {
+            allow_networks: networks.iter().map(|network| (*network).to_owned()).collect(),
+            ca_file: None,
+            deny_addresses: Vec::new(),
+            pool: PoolLimits { idle_connections_max: 1, connection_lifetime: std::time::Duration::from_secs(1) },
+            proxy: None,
+        };
+        Self::new(&options).unwrap()
+    }
 }

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 
 /// Timing of a failpoint relative to the write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WritePhase {
+pub(in crate::timeline) enum WritePhase {
     Before,
     After,
 }
 
 /// Panic payload that simulates a host crash. The actor exits without cleanup or restart.
-pub(super) struct Crash;
+pub(in crate::timeline) struct Crash;
 
 #[derive(Debug, Clone, Copy)]
 struct Failpoint {
@@ -29,12 +29,12 @@ struct Failpoint {
 static FAILPOINTS: Mutex<BTreeMap<PathBuf, Failpoint>> = Mutex::new(BTreeMap::new());
 
 /// Simulates a crash of the index at `path` after `batches` successful writes.
-pub(super) fn arm_crash(path: &Path, batches: usize, phase: WritePhase) {
+pub(in crate::timeline) fn arm_crash(path: &Path, batches: usize, phase: WritePhase) {
     insert(path, Failpoint { batches, phase, panics: None });
 }
 
 /// Makes each of the next `panics` writes to the index at `path` panic, across actor restarts.
-pub(super) fn arm_panics(path: &Path, phase: WritePhase, panics: u32) {
+pub(in crate::timeline) fn arm_panics(path: &Path, phase: WritePhase, panics: u32) {
     insert(path, Failpoint { batches: 0, phase, panics: Some(panics) });
 }
 
@@ -43,12 +43,12 @@ fn insert(path: &Path, failpoint: Failpoint) {
 }
 
 /// Removes a failpoint. Returns `true` if it was still armed.
-pub(super) fn disarm(path: &Path) -> bool {
+pub(in crate::timeline) fn disarm(path: &Path) -> bool {
     FAILPOINTS.lock().remove(path).is_some()
 }
 
 /// Evaluates the failpoint for `path`. Called before and after every write.
-pub(super) fn evaluate(path: &Path, phase: WritePhase) {
+pub(in crate::timeline) fn evaluate(path: &Path, phase: WritePhase) {
     let mut failpoints = FAILPOINTS.lock();
     let Some(failpoint) = failpoints.get_mut(path) else { return };
     if failpoint.batches == 0 && failpoint.phase == phase {
