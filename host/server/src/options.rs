@@ -58,7 +58,7 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         queue_requests_max: QUEUE_REQUESTS_MIN.max(2 * config.intake.requests_max),
         queue_bytes_max: 2 * config.memory.intake_bytes(),
         writers: config.store.writers(),
-        readers: config.store.read_connections(),
+        read_connections: config.store.read_connections(),
         read_timeout: READ_TIMEOUT,
         timeouts: transaction_timeouts(config),
     })

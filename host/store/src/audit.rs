@@ -74,8 +74,8 @@ impl Store {
             filter.operation.as_deref().map(|operation| query!("AND operation = :operation", operation)),
         ];
         let conditions = Vec::from_iter(conditions.into_iter().flatten());
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let next_window = scan.narrow(&mut connection, page.after, &conditions).await?;
         let items: Vec<AuditEntry> = scan.fetch(&mut connection, COLUMNS, "", &conditions, limit.into()).await?;
         Ok(Page { next: items.get(limit as usize - 1).map(|entry| entry.id).or(next_window), items })

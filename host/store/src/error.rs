@@ -8,7 +8,7 @@ pub enum StoreError {
     /// A queue is full. Nothing was written; retry later.
     #[error("the store is busy: the {queue} queue is full")]
     Busy {
-        /// The limit that was reached: `requests`, `bytes` or `readers`.
+        /// The limit that was reached: `requests`, `bytes` or `read`.
         queue: &'static str,
     },
     /// A transient database failure. Nothing was written; a retry may succeed.
@@ -32,7 +32,7 @@ pub enum StoreError {
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         match error {
-            sqlx::Error::PoolTimedOut => StoreError::Busy { queue: "readers" },
+            sqlx::Error::PoolTimedOut => StoreError::Busy { queue: "read" },
             sqlx::Error::Decode(_) | sqlx::Error::ColumnDecode { .. } => StoreError::InvalidState(format!(
                 "failed to decode a stored row ({error}): fix the row or restore a backup"
             )),

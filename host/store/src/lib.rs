@@ -51,7 +51,7 @@ pub use audit::AuditFilter;
 pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
 pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
-pub use engine::readers::PoolWaits;
+pub use engine::read_pool::PoolWaits;
 pub use engine::schema::{check_unlocked, is_missing};
 pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
@@ -111,7 +111,7 @@ pub use work::shares::TenantShares;
 pub use work::sweep::{Sweep, SweepCursor};
 pub use writer::commit::describe_metrics;
 
-use self::engine::readers::{Reader, ReaderPool};
+use self::engine::read_pool::{ReadConnection, ReadPool};
 use self::engine::row::Rows;
 use self::engine::schema::{self, DataDir};
 use self::engine::server::{Isolation, Server};
@@ -136,8 +136,8 @@ pub struct StoreOptions {
     pub queue_bytes_max: usize,
     /// Number of connections for webhooks, and again for finishes, on a shared database.
     pub writers: u32,
-    /// Size of the reader pool.
-    pub readers: u32,
+    /// Size of the read pool.
+    pub read_connections: u32,
     /// Timeout for acquiring a read connection. Message reads get the same amount again for the query.
     pub read_timeout: Duration,
     /// Transaction timeouts on a shared database.
@@ -154,19 +154,19 @@ pub enum LeaseClock {
 }
 
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
-/// [`StoreOptions::readers`].
-pub fn connections_max(writers: u32, readers: u32) -> u32 {
-    readers + engine::readers::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
+/// [`StoreOptions::read_connections`].
+pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
+    read_connections + engine::read_pool::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
 }
 
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
-/// [`StoreOptions::readers`].
-pub fn descriptors_max(writers: u32, readers: u32) -> usize {
-    let server = connections_max(writers, readers);
-    let readers = readers + engine::readers::RESERVED_CONNECTIONS;
-    // The readers, the writer and the checkpointer each open the database and the WAL. The shared-memory file and the
-    // descriptor for syncing exist once.
-    let sqlite = 2 * (readers + 2) + 2;
+/// [`StoreOptions::read_connections`].
+pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
+    let server = connections_max(writers, read_connections);
+    let pooled = read_connections + engine::read_pool::RESERVED_CONNECTIONS;
+    // Each read connection, the writer and the checkpointer open the database and the WAL. The shared-memory file and
+    // the descriptor for syncing exist once.
+    let sqlite = 2 * (pooled + 2) + 2;
     sqlite.max(server) as usize
 }
 
@@ -174,7 +174,7 @@ pub fn descriptors_max(writers: u32, readers: u32) -> usize {
 #[derive(Clone)]
 pub struct Store {
     writer: Arc<Writer>,
-    readers: Arc<ReaderPool>,
+    read_pool: Arc<ReadPool>,
     shards: u16,
     lease_clock: LeaseClock,
 }
@@ -198,13 +198,13 @@ impl Store {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut Connection::sqlite(&mut connection), options.shards).await?;
         let path = dir.database_path();
-        let readers = ReaderPool::for_file(path.clone(), options.readers, options.read_timeout, env.clone())?;
-        let readers = Arc::new(readers);
+        let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
+        let read_pool = Arc::new(read_pool);
         let writer_connection = WriterConnection::for_file(connection, &path).await?;
-        let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
+        let deps = WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, readers, shards, lease_clock })
+        Ok(Self { writer, read_pool, shards, lease_clock })
     }
 
     async fn open_server(
@@ -219,11 +219,12 @@ impl Store {
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
         session.close().await;
         let server = Arc::new(server);
-        let readers = Arc::new(ReaderPool::for_server(&server, options.readers, options.read_timeout, env.clone()));
-        let deps = WriterDeps { dir, shards, readers: Arc::clone(&readers), env };
+        let read_pool =
+            Arc::new(ReadPool::for_server(&server, options.read_connections, options.read_timeout, env.clone()));
+        let deps = WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         let lease_clock = options.lease_clock;
-        let store = Self { writer, readers, shards, lease_clock };
+        let store = Self { writer, read_pool, shards, lease_clock };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }
@@ -232,7 +233,7 @@ impl Store {
 
     /// Returns `true` if this is the embedded SQLite store, which no other host can share.
     pub fn is_embedded(&self) -> bool {
-        !self.readers.engine().is_server()
+        !self.read_pool.engine().is_server()
     }
 
     /// Subscribes to commits that make work claimable. A notification is only a hint: a claim may still find nothing.
@@ -256,7 +257,7 @@ impl Store {
         self.writer.notifiers.resources.subscribe()
     }
 
-    /// Checks that the database is reachable through both the reader pool and the writer.
+    /// Checks that the database is reachable through both the read pool and the writer.
     pub async fn probe(&self) -> Result<(), StoreError> {
         self.query(query!("SELECT 1 FROM shard LIMIT 1")).await?;
         self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await
@@ -267,13 +268,13 @@ impl Store {
         self.writer.close().await;
     }
 
-    /// Returns and resets the reader pool's wait statistics. Intended for a single consumer.
+    /// Returns and resets the read pool's wait statistics. Intended for a single consumer.
     pub fn take_pool_waits(&self) -> PoolWaits {
-        self.readers.take_waits()
+        self.read_pool.take_waits()
     }
 
-    async fn reader(&self) -> Result<Reader, StoreError> {
-        Ok(self.readers.acquire().await?)
+    async fn read_connection(&self) -> Result<ReadConnection, StoreError> {
+        Ok(self.read_pool.acquire().await?)
     }
 
     /// Runs `queries` on a connection of the read pool, unless there are none.
@@ -283,7 +284,7 @@ impl Store {
             if queries.is_empty() {
                 return Ok(Rows::default());
             }
-            Ok(self.reader().await?.connection().query(queries).await?)
+            Ok(self.read_connection().await?.connection().query(queries).await?)
         })
     }
 
@@ -309,12 +310,12 @@ impl Store {
         read: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let query = async {
-            let mut reader = self.readers.acquire_reserved().await?;
-            read(&mut reader.connection()).await
+            let mut pooled = self.read_pool.acquire_reserved().await?;
+            read(&mut pooled.connection()).await
         };
         let on_timeout = |_| Err(StoreError::Unavailable("database read timed out".to_owned()));
         // Allow one timeout for acquiring the connection and one for the query.
-        let result = timeout_at(env::deadline(2 * self.readers.timeout()), query).await.unwrap_or_else(on_timeout);
+        let result = timeout_at(env::deadline(2 * self.read_pool.timeout()), query).await.unwrap_or_else(on_timeout);
         self.writer.health.record(operation, result.as_ref().err());
         result
     }

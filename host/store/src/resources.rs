@@ -307,7 +307,7 @@ pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantNam
 fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
     let last = head + ids.len() as u64;
     tx.connection.buffer((head + 1..).zip(ids).map(|(version, resource_id)| query!(LOG_PURGES, version, resource_id)));
-    // Only a logged purge may trim the log. It tells readers that older entries are missing.
+    // Only a logged purge may trim the log. It tells hosts that older entries are missing.
     if last > head {
         tx.connection.buffer(query!(TRIM_PURGES, version = last.saturating_sub(PURGE_LOG_VERSIONS)));
     }

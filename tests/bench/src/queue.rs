@@ -87,7 +87,7 @@ impl Queue {
             writers: 2,
             queue_requests_max: 4_096,
             queue_bytes_max: 64 << 20,
-            readers: 4,
+            read_connections: 4,
             read_timeout: Duration::from_secs(10),
             timeouts: TransactionTimeouts::for_lease(Duration::from_secs(30)),
         };

@@ -143,7 +143,7 @@ mod tests {
         let probes = PressureProbes::new(fixture.store.clone(), fixture.directory.path().to_owned());
         assert_eq!(probes.measure(ProbeStatus::Failed).probe, ProbeStatus::Failed);
         // Occupy every read connection so that the next read times out.
-        let connections = fixture.store.hold_readers().await;
+        let connections = fixture.store.hold_read_pool().await;
         assert!(fixture.store.queue_mark(&pack()).await.is_err());
         assert_eq!(probes.measure(ProbeStatus::Succeeded).pool, PressureLevel::Exhausted);
         drop(connections);

@@ -134,8 +134,8 @@ async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(E
 impl Store {
     /// Returns the status of a pack's cutover. Reads every retained Event that was offered to legacy workers.
     pub async fn cutover_status(&self, pack: &PackName, now: Timestamp) -> Result<CutoverStatus, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
         Ok(CutoverStatus::read(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
@@ -143,7 +143,7 @@ impl Store {
     /// Returns the packs in `legacy` mode, whose executor pools must not run.
     pub async fn legacy_packs(&self) -> Result<Vec<PackName>, StoreError> {
         let packs = query!("SELECT pack FROM cutover WHERE mode = 'legacy'");
-        Ok(self.reader().await?.connection().query_all(packs).await?)
+        self.query_all(packs).await
     }
 
     /// Takes a step of a cutover and returns the resulting mode. `lease` changes the duration of legacy leases.

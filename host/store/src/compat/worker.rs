@@ -148,8 +148,8 @@ impl Store {
         limit: u32,
         now: Timestamp,
     ) -> Result<Vec<LegacyEvent>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
         let mut select = query!(UNFINISHED, pack).then(stage.guard());
@@ -199,7 +199,7 @@ impl Store {
     }
 
     async fn claimer(&self, worker: &str, now: Timestamp) -> Result<Claimer, StoreError> {
-        let stage = SchemaStage::detect(&mut self.reader().await?.connection()).await?;
+        let stage = SchemaStage::detect(&mut self.read_connection().await?.connection()).await?;
         Ok(Claimer { worker: worker.to_owned(), stage, now })
     }
 }

@@ -71,7 +71,7 @@ mod translate;
 pub(super) mod file_identity;
 pub(super) mod migrations;
 mod quota;
-pub(super) mod readers;
+pub(super) mod read_pool;
 pub(super) mod schema;
 pub(super) mod sequences;
 pub(super) mod server;

@@ -30,7 +30,7 @@ const QUICK_CHECK_BYTES_MAX: i64 = 64 * 1024 * 1024;
 /// Busy timeout of the writer: long enough for a backup step, short enough to fail callers promptly.
 const WRITER_BUSY_MAX: Duration = Duration::from_secs(1);
 
-/// Busy timeout of readers, which rarely block in WAL mode.
+/// Busy timeout of read connections, which rarely block in WAL mode.
 const READER_BUSY_MAX: Duration = Duration::from_secs(1);
 
 /// Page size of a new database. A body of a few kilobytes fits without the overflow pages that 4 KiB would need.
@@ -190,9 +190,9 @@ pub(crate) fn checkpoint_options(path: &Path) -> SqliteConnectOptions {
 }
 
 /// Returns the options for a pooled read connection.
-pub(crate) fn reader_options(path: &Path) -> SqliteConnectOptions {
+pub(crate) fn read_options(path: &Path) -> SqliteConnectOptions {
     options(path)
-        .thread_name(|number| format!("store-reader-{number}"))
+        .thread_name(|number| format!("store-read-{number}"))
         .read_only(true)
         .busy_timeout(READER_BUSY_MAX)
         // 4 MiB per connection.

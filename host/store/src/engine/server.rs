@@ -146,7 +146,7 @@ impl Server {
         Session::connect(Arc::new(self.session_options(isolation))).await
     }
 
-    pub(super) fn reader_options(&self) -> SessionOptions {
+    pub(super) fn read_options(&self) -> SessionOptions {
         SessionOptions {
             repeatable: true,
             request_timeout: QUERY_TIMEOUT,

@@ -75,8 +75,8 @@ const DELETE_INPUT: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch}
 impl Store {
     /// Returns the journal of a WorkItem, which is empty if the item recorded nothing or does not exist.
     pub async fn journal(&self, id: WorkItemId) -> Result<Journal, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let journals = JournalReads::push(&mut reads, vec![id]);
         Ok(journals.decode(&reads.fetch(&mut connection).await?)?.remove(&id).unwrap_or_default())

@@ -56,8 +56,8 @@ impl Store {
         if query == FlowQuery::default() {
             return Ok(LoadedFlows::default());
         }
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let journals = JournalReads::push(&mut reads, query.journals);
         let outcomes = reads.add(query.outcomes.into_iter().map(|(id, number)| query!(journal::OUTCOMES, id, number)));

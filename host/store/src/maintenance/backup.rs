@@ -118,8 +118,8 @@ async fn verified_copy(
     if !fs::metadata(source).map_err(|error| failure(source, error))?.is_file() {
         return Err(failure(source, "is not a regular file"));
     }
-    let mut reader = schema::reader_options(source).connect().await.map_err(sql_error)?;
-    let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut reader).await;
+    let mut connection = schema::read_options(source).connect().await.map_err(sql_error)?;
+    let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut connection).await;
     if application.map_err(sql_error)? != APPLICATION_ID {
         return Err(failure(source, "is not a Forebay database"));
     }
@@ -127,10 +127,10 @@ async fn verified_copy(
     let file = Builder::new().prefix("forebay-").suffix(".partial").tempfile_in(directory);
     let file = file.map_err(|error| failure(directory, error))?;
     let path = file.path().to_str().ok_or_else(|| failure(directory, "is not a UTF-8 path"))?;
-    let copy = sqlx::query("VACUUM INTO ?").bind(path).execute(&mut reader);
+    let copy = sqlx::query("VACUUM INTO ?").bind(path).execute(&mut connection);
     let copied = || CopyProgress::Copied(file.as_file().metadata().map_or(0, |metadata| metadata.len()));
     with_progress(copy, || progress(copied())).await.map_err(sql_error)?;
-    reader.close().await?;
+    connection.close().await?;
 
     let mut connection = schema::options(file.path()).connect().await.map_err(sql_error)?;
     let check = sqlx::query_scalar::<_, String>("PRAGMA integrity_check(1)").fetch_one(&mut connection);

@@ -84,8 +84,8 @@ const LOCK_REPAIRS: &str =
 impl Store {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
     pub async fn counter_mismatches(&self) -> Result<Vec<CounterMismatch>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(sample(&mut reader.connection()).await?)
+        let mut pooled = self.read_connection().await?;
+        Ok(sample(&mut pooled.connection()).await?)
     }
 }
 

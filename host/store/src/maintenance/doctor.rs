@@ -86,7 +86,8 @@ impl Inspection {
         self.findings.push(check_clock(clock_ahead_ms(&mut connection, env).await?));
         let settings = Settings::load(&mut connection).await?;
         self.findings.extend(settings.check());
-        self.findings.extend(settings.check_connections(crate::connections_max(options.writers, options.readers)));
+        self.findings
+            .extend(settings.check_connections(crate::connections_max(options.writers, options.read_connections)));
         let schema = migrations::pending(&mut connection, MIGRATIONS).await?;
         // The probes write to a table of ours.
         let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);

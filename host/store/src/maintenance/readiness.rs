@@ -165,8 +165,8 @@ const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'c
 impl Store {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
     pub async fn check_claims(&self) -> Result<Option<Finding>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         // On SQLite, write access to the file was verified when the store was opened.
         let writes = if connection.engine() == Engine::Sqlite { &WRITES[..0] } else { &WRITES[..] };
         match migrations::compare(&mut connection, MIGRATIONS).await {
@@ -197,8 +197,8 @@ impl Store {
     /// Scans the next range. Also returns the new watermark if the caller must persist one.
     async fn advance_coverage_scan(&self, scan: &CoverageScan) -> Result<(CoverageScan, Option<i64>), StoreError> {
         let mut scan = scan.clone();
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let events = scan.gaps.values().flat_map(|gap| gap.events.keys().copied()).collect();
         let uncovered = coverage::load_uncovered(&mut connection, events).await?;
         scan.retain_uncovered(&uncovered);

@@ -75,11 +75,11 @@ impl Store {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
-        let mut reader = self.reader().await?;
-        let rows = reader.connection().query(ids.iter().map(|&id| query!(INPUTS, id))).await?;
+        let mut pooled = self.read_connection().await?;
+        let rows = pooled.connection().query(ids.iter().map(|&id| query!(INPUTS, id))).await?;
         let mut actions: Vec<(WorkItemId, DueAction)> = rows.all(columns!(work_item_id, action))?;
         for (_, action) in &mut actions {
-            bodies::complete(&mut reader.connection(), action.id, &mut action.body).await?;
+            bodies::complete(&mut pooled.connection(), action.id, &mut action.body).await?;
         }
         Ok(actions.into_iter().collect())
     }

@@ -146,8 +146,8 @@ impl Store {
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations with their outstanding work, by pack and then newest first.
     pub async fn list_generations(&self, pack: Option<&PackName>) -> Result<Vec<GenerationStatus>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let generations: Vec<Generation> =
             connection.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await?;
         let counts = connection.query(query!(UNFINISHED, pack)).await?;

@@ -99,8 +99,8 @@ pub struct MessageDetail {
 impl Store {
     /// Looks up an event with its WorkItems and messages.
     pub async fn event(&self, id: EventId) -> Result<Option<EventDetail>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let Some(event) = events::load(&mut connection, &[id], u32::MAX).await?.pop() else {
             return Ok(None);
         };
@@ -121,8 +121,8 @@ impl Store {
 
     /// Looks up a WorkItem by id.
     pub async fn work_item(&self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let mut item = connection.query_optional(query!(WORK_ITEM, id)).await?;
         summary::attach(&mut connection, item.as_mut_slice()).await?;
         Ok(item)
@@ -130,14 +130,14 @@ impl Store {
 
     /// Returns the reads that a WorkItem recorded when it finished.
     pub async fn recorded_reads(&self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
+        let mut pooled = self.read_connection().await?;
+        Ok(pooled.connection().query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.
     pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let Some(mut detail) = connection.query_optional::<MessageDetail>(query!(MESSAGE, id)).await? else {
             return Ok(None);
         };

@@ -26,8 +26,8 @@ impl Store {
         filter: &EventFilter,
         page: PageRequest<EventId>,
     ) -> Result<Page<EventSummary, EventId>, StoreError> {
-        let mut reader = self.reader().await?;
-        events(&mut reader.connection(), filter, page).await
+        let mut pooled = self.read_connection().await?;
+        events(&mut pooled.connection(), filter, page).await
     }
 
     /// Like [`Store::list_events`], for messages.
@@ -36,8 +36,8 @@ impl Store {
         filter: &MessageFilter,
         page: PageRequest<MessageId>,
     ) -> Result<Page<MessageSummary, MessageId>, StoreError> {
-        let mut reader = self.reader().await?;
-        messages(&mut reader.connection(), filter, page).await
+        let mut pooled = self.read_connection().await?;
+        messages(&mut pooled.connection(), filter, page).await
     }
 }
 

@@ -136,8 +136,8 @@ impl Store {
         precision: Precision,
         now: Timestamp,
     ) -> Result<ExactStats, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
         Ok(read(&mut connection, pack, precision, now).await?)
     }

@@ -20,8 +20,8 @@ pub enum RowId {
 impl Store {
     /// Returns the tenant of each row, or `None` if the row does not exist.
     pub async fn owners(&self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
             RowId::Event(id) => reads.add(query!("SELECT tenant FROM event WHERE id = :id", id)),

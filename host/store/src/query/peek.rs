@@ -114,8 +114,8 @@ impl Store {
     /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
     /// regardless of the backlog.
     pub async fn peek(&self, request: &PeekRequest) -> Result<QueuePreview, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(request.now);
         let limit = request.rows_max.min(PEEK_ROWS_MAX);
         let pack = &request.pack;

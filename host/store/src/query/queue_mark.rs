@@ -20,14 +20,14 @@ const MARK: &str = "
 impl Store {
     /// Returns `true` if other hosts may write to this database. Their commits do not trigger notifications here.
     pub fn is_shared(&self) -> bool {
-        self.readers.engine() != Engine::Sqlite
+        self.read_pool.engine() != Engine::Sqlite
     }
 
     /// Returns the fingerprint of a pack's queue. A change means that there may be new work.
     pub async fn queue_mark(&self, pack: &PackName) -> Result<QueueMark, StoreError> {
-        let mut reader = self.reader().await?;
+        let mut pooled = self.read_connection().await?;
         let (Sum(total), Sum(ready)) =
-            reader.connection().query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
+            pooled.connection().query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
         Ok(QueueMark { total, ready })
     }
 }

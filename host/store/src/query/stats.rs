@@ -74,17 +74,17 @@ impl Store {
 
     /// Returns the admission time of the oldest uncertain attempt.
     pub async fn oldest_uncertain(&self) -> Result<Option<Timestamp>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let query = connection.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
         Ok(connection.query_one(query).await?)
     }
 
     /// Reads both tables in one statement. Separate reads could show a finished item without its messages.
     async fn read_stats(&self, query: Query) -> Result<Stats, StoreError> {
-        let mut reader = self.reader().await?;
+        let mut pooled = self.read_connection().await?;
         let mut stats = Stats::zero();
-        reader.connection().query(query).await?.all(|row| stats.add(row))?;
+        pooled.connection().query(query).await?.all(|row| stats.add(row))?;
         Ok(stats)
     }
 }

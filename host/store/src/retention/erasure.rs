@@ -90,7 +90,7 @@ row_struct! {
 impl Store {
     /// Returns the progress of those `tenants` that are being erased.
     pub async fn erasures(&self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
-        Ok(load(&mut self.reader().await?.connection(), tenants, Lock::None).await?)
+        Ok(load(&mut self.read_connection().await?.connection(), tenants, Lock::None).await?)
     }
 
     /// Makes one pass over those `tenants` that are deleted, and returns the ones that are now gone. The others need
@@ -153,8 +153,8 @@ impl Store {
 
     /// Returns a page of all tenants' messages, and the time on the store's clock.
     async fn scan_messages(&self, before: i64, now: Timestamp) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let rows = connection.query_all(query!(MESSAGES, before, limit = SCAN_ROWS)).await?;
         Ok((rows, database_now(&mut connection, self.lease_clock).await?.unwrap_or(now)))
     }

@@ -135,8 +135,8 @@ impl Store {
         now: Timestamp,
     ) -> Result<PurgePage, StoreError> {
         let (page, request) = {
-            let mut reader = self.reader().await?;
-            let mut connection = reader.connection();
+            let mut pooled = self.read_connection().await?;
+            let mut connection = pooled.connection();
             let database_now = database_now(&mut connection, self.lease_clock).await?;
             let cutoffs = policy.cutoffs(database_now.map_or(now, |database| database.min(now)));
             find_candidates(&mut connection, category, cutoffs, from).await?

@@ -28,8 +28,8 @@ impl Store {
         policy: &RetentionPeriods,
         now: Timestamp,
     ) -> Result<RetentionCategories, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.map_or(now, |database| database.min(now));
         Ok(RetentionCategories {
             messages: category_stats(&mut connection, RetentionCategory::Messages, policy, now).await?,
@@ -41,8 +41,8 @@ impl Store {
 
     /// Returns the finish time of the oldest row in `category`.
     pub async fn oldest_finished_at(&self, category: RetentionCategory) -> Result<Option<Timestamp>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(oldest(&mut reader.connection(), category).await?)
+        let mut pooled = self.read_connection().await?;
+        Ok(oldest(&mut pooled.connection(), category).await?)
     }
 }
 

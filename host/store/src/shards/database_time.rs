@@ -43,7 +43,7 @@ impl Store {
 
     /// Returns the earlier of `now` and the database's time, so that a fast clock cannot delete anything early.
     pub(crate) async fn retention_time(&self, now: Timestamp) -> Result<Timestamp, StoreError> {
-        let database = database_now(&mut self.reader().await?.connection(), self.lease_clock).await?;
+        let database = database_now(&mut self.read_connection().await?.connection(), self.lease_clock).await?;
         Ok(database.map_or(now, |database| database.min(now)))
     }
 }

@@ -94,7 +94,7 @@ impl Store {
 
     /// Returns the sequence number and destination for a page of non-terminal messages.
     async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
-        let page = match self.readers.engine() {
+        let page = match self.read_pool.engine() {
             Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = SCAN_PAGE_ROWS),
             Engine::Sqlite | Engine::Postgres => query!(OPEN, shard, after, limit = SCAN_PAGE_ROWS),
         };

@@ -24,7 +24,7 @@ use forebay_testkit::database::Backend;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use super::engine::readers::Reader;
+use super::engine::read_pool::ReadConnection;
 pub use super::writer::faults::CommitFault;
 use super::{
     ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome, LeaseClock,
@@ -80,7 +80,7 @@ pub fn options(directory: &TempDir) -> StoreOptions {
         queue_requests_max: 4_096,
         queue_bytes_max: 64 * 1024 * 1024,
         writers: 1,
-        readers: 2,
+        read_connections: 2,
         read_timeout: Duration::from_secs(30),
         timeouts: TIMEOUTS,
     }
@@ -391,17 +391,17 @@ impl Store {
         self.writer.queued_requests()
     }
 
-    /// Exhausts the reader pool until the returned guard is dropped.
-    pub async fn hold_readers(&self) -> ReaderPoolGuard {
-        let mut readers = Vec::new();
-        for _ in 0..self.readers.connections() {
-            readers.push(self.readers.acquire().await.unwrap());
+    /// Exhausts the read pool until the returned guard is dropped.
+    pub async fn hold_read_pool(&self) -> ReadPoolGuard {
+        let mut held = Vec::new();
+        for _ in 0..self.read_pool.connections() {
+            held.push(self.read_pool.acquire().await.unwrap());
         }
-        ReaderPoolGuard { _readers: readers }
+        ReadPoolGuard { _held: held }
     }
 }
 
-/// Guard that holds every connection of the reader pool.
-pub struct ReaderPoolGuard {
-    _readers: Vec<Reader>,
+/// Guard that holds every connection of the read pool.
+pub struct ReadPoolGuard {
+    _held: Vec<ReadConnection>,
 }

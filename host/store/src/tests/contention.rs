@@ -194,7 +194,7 @@ fn conflicts() -> u64 {
     line.map_or(0, |count| count.parse().unwrap())
 }
 
-// MAT-3, CLM-1, CLM-3, TL-2: no operation fails, and no feed reader skips a message.
+// MAT-3, CLM-1, CLM-3, TL-2: no operation fails, and no feed consumer skips a message.
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contending_writers_never_fail() {
@@ -232,7 +232,7 @@ async fn contending_writers_never_fail() {
 
     let scheduled = first.store.stats().await.unwrap().messages[&MessageState::Scheduled];
     let followed: usize = followed.iter().map(BTreeSet::len).sum();
-    assert_eq!(followed as u64, scheduled, "a feed reader skipped a message");
+    assert_eq!(followed as u64, scheduled, "a feed consumer skipped a message");
 
     let drained = first.drain().await.len();
     assert_eq!(tally.finished + drained, tally.stored + tally.replays, "each WorkItem should finish once");

@@ -14,7 +14,7 @@ async fn ready_count(store: &Store) -> u64 {
     store.count_rows().await.unwrap().work_items[&WorkState::Ready]
 }
 
-/// Yields until at least `events` ready WorkItems are visible to readers.
+/// Yields until at least `events` ready WorkItems are visible to reads.
 async fn wait_until_visible(fixture: &Fixture, events: u64) {
     while ready_count(&fixture.store).await < events {
         tokio::task::yield_now().await;

@@ -191,7 +191,7 @@ async fn tidb_errors_are_classified() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn probe_enables_optional_locks() {
-    let engine = start().await.store.readers.engine();
+    let engine = start().await.store.read_pool.engine();
     match Backend::current() {
         Backend::MariaDb | Backend::MySql => {
             assert_eq!(engine, Engine::MySql { shared_locks: true, skip_locked: true })

@@ -86,18 +86,18 @@ impl Store {
     /// Returns the id and epoch of the rows leased with the request's token. Used to recover from a claim with an
     /// unknown outcome.
     pub async fn find_claimed(&self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
-        let mut reader = self.reader().await?;
+        let mut pooled = self.read_connection().await?;
         let queries = scopes(request).into_iter().map(|Scope { pack, work_type, generation }| {
             query!(BY_LEASE_TOKEN, pack = &pack, work_type, generation, lease = request.lease)
         });
-        Ok(reader.connection().query(queries).await?.all(columns!(id, epoch))?)
+        Ok(pooled.connection().query(queries).await?.all(columns!(id, epoch))?)
     }
 
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is
     /// constant, plus one row read per expired lease.
     pub async fn processing_rows(&self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
         let (Sum(rows), stale) =
             connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
@@ -110,8 +110,8 @@ impl Store {
     /// ones. `from` should be close to the current time, because it is used to convert the database's clock to the
     /// caller's.
     pub async fn next_claimable_at(&self, pack: &PackName, from: Timestamp) -> Result<Option<Timestamp>, StoreError> {
-        let mut reader = self.reader().await?;
-        let mut connection = reader.connection();
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
         let database_now = database_now(&mut connection, self.lease_clock).await?;
         let offset_ms = database_now.map_or(0, |now| now.as_millis() - from.as_millis());
         let from = from.as_millis() + offset_ms;

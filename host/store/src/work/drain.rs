@@ -103,26 +103,26 @@ impl Store {
         from: GenerationNumber,
         after: i64,
     ) -> Result<Vec<(i64, MessageId)>, StoreError> {
-        let mut reader = self.reader().await?;
+        let mut pooled = self.read_connection().await?;
         let page = query!(PENDING_ACTIONS, pack, generation = from, after, limit = BATCH_ROWS);
-        Ok(reader.connection().query(page).await?.all(columns!(ordinal, id))?)
+        Ok(pooled.connection().query(page).await?.all(columns!(ordinal, id))?)
     }
 
     async fn count_actions(&self, pack: &PackName, from: GenerationNumber) -> Result<u64, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().query_one(query!(ACTIONS, pack, generation = from)).await?)
+        let mut pooled = self.read_connection().await?;
+        Ok(pooled.connection().query_one(query!(ACTIONS, pack, generation = from)).await?)
     }
 
     /// Counts a generation's non-terminal WorkItems.
     async fn count_unfinished(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().query_one::<Sum>(query!(UNFINISHED, pack, generation)).await?.0)
+        let mut pooled = self.read_connection().await?;
+        Ok(pooled.connection().query_one::<Sum>(query!(UNFINISHED, pack, generation)).await?.0)
     }
 
     /// Returns `true` if a generation has ready, delayed or processing WorkItems.
     async fn has_claimable(&self, pack: &PackName, generation: GenerationNumber) -> Result<bool, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().query_one(query!(HAS_CLAIMABLE, pack, generation)).await?)
+        let mut pooled = self.read_connection().await?;
+        Ok(pooled.connection().query_one(query!(HAS_CLAIMABLE, pack, generation)).await?)
     }
 
     /// Returns the next batch of a generation's non-terminal rows. Paging by ordinal makes the drain a single table
@@ -132,8 +132,7 @@ impl Store {
         if self.count_unfinished(pack, from).await? == 0 && !self.has_claimable(pack, from).await? {
             return Ok(Vec::new());
         }
-        let mut reader = self.reader().await?;
-        Ok(reader.connection().query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await?)
+        self.query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await
     }
 }
 

@@ -30,14 +30,14 @@ impl Store {
 
     /// Loads the Events whose body is at most `body_bytes_max` bytes, in unspecified order. Larger bodies are not read.
     pub async fn load_small_events(&self, ids: &[EventId], body_bytes_max: u32) -> Result<Vec<Event>, StoreError> {
-        let mut reader = self.reader().await?;
-        Ok(load(&mut reader.connection(), ids, body_bytes_max).await?)
+        let mut pooled = self.read_connection().await?;
+        Ok(load(&mut pooled.connection(), ids, body_bytes_max).await?)
     }
 
     /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
     pub async fn event_sizes(&self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
-        let mut reader = self.reader().await?;
-        let sizes = reader.connection().query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+        let mut pooled = self.read_connection().await?;
+        let sizes = pooled.connection().query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(sizes.all(columns!(id, body_bytes))?.into_iter().collect())
     }
 }

@@ -48,15 +48,15 @@ impl Store {
 
     /// Scans a page of blocked lanes and returns those that appear to need repair.
     async fn find_suspect_lanes(&self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
-        let mut reader = self.reader().await?;
+        let mut pooled = self.read_connection().await?;
         let mut sweep = Sweep::default();
         let mut suspects = Vec::new();
         for kind in [LaneKind::Route, LaneKind::Source] {
-            let lanes = next_blocked_lanes(&mut reader.connection(), kind, from.get(kind)).await?;
+            let lanes = next_blocked_lanes(&mut pooled.connection(), kind, from.get(kind)).await?;
             *sweep.next.get_mut(kind) =
                 if lanes.len() < SWEEP_LANES_MAX { 0 } else { lanes.last().copied().unwrap_or(0) };
             sweep.lanes += lanes.len() as u64;
-            let observed = observe(&mut reader.connection(), kind, lanes).await?;
+            let observed = observe(&mut pooled.connection(), kind, lanes).await?;
             suspects.extend(
                 observed
                     .into_iter()

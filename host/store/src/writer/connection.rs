@@ -11,7 +11,7 @@ use super::durability::WalFile;
 use super::wal_checkpoint;
 use crate::engine::connection::Connection;
 use crate::engine::file_identity::FileIdentity;
-use crate::engine::readers::ReaderPool;
+use crate::engine::read_pool::ReadPool;
 use crate::engine::schema;
 use crate::engine::sequences::{Reservation, Sequences};
 use crate::engine::server::{Isolation, Server};
@@ -29,12 +29,12 @@ pub(crate) enum Connector {
 
 impl Connector {
     /// Opens a connection. An SQLite file must still have the expected schema version and shard count.
-    pub(crate) async fn connect(&self, shards: u16, readers: &ReaderPool) -> Result<WriterConnection, sqlx::Error> {
+    pub(crate) async fn connect(&self, shards: u16, read_pool: &ReadPool) -> Result<WriterConnection, sqlx::Error> {
         match self {
             Connector::File(path) => {
                 let conn = WriterConnection::for_file(schema::reconnect(path, shards).await?, path).await?;
                 if let Database::File { file, .. } = &conn.database {
-                    readers.reopen_if_changed(file);
+                    read_pool.reopen_if_changed(file);
                 }
                 Ok(conn)
             }
@@ -43,7 +43,7 @@ impl Connector {
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
                 let database = Database::Server(server.connect(isolation).await?);
                 // This may be a new primary. Read connections that stayed on the former one would miss what is written here.
-                readers.reconnect();
+                read_pool.reconnect();
                 Ok(WriterConnection {
                     database,
                     sequences: sequences.clone(),

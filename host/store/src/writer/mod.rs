@@ -34,7 +34,7 @@ use self::queue::{Inbox, Queue};
 use self::requests::{Reply, Request};
 use self::task::{Task, TaskDeps};
 use crate::StoreOptions;
-use crate::engine::readers::ReaderPool;
+use crate::engine::read_pool::ReadPool;
 use crate::engine::schema::DataDir;
 use crate::engine::sequences::Sequences;
 use crate::engine::server::Server;
@@ -71,7 +71,7 @@ pub(super) struct Writer {
 pub(super) struct WriterDeps {
     pub(super) dir: DataDir,
     pub(super) shards: u16,
-    pub(super) readers: Arc<ReaderPool>,
+    pub(super) read_pool: Arc<ReadPool>,
     pub(super) env: Env,
 }
 
@@ -159,7 +159,7 @@ impl Writer {
             timeouts: options.timeouts,
             shard_count: deps.shards,
             partitions: self.partitions.subscribe(),
-            readers: deps.readers,
+            read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
             env: deps.env,
             #[cfg(any(test, feature = "test-util"))]

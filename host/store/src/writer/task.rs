@@ -27,7 +27,7 @@ use super::group::Group;
 use super::queue::Inbox;
 use super::wal_checkpoint::{self, Checkpointer};
 use crate::LeaseClock;
-use crate::engine::readers::ReaderPool;
+use crate::engine::read_pool::ReadPool;
 use crate::engine::schema::DataDir;
 use crate::engine::timeouts::TransactionTimeouts;
 use crate::error::StoreError;
@@ -51,7 +51,7 @@ pub(crate) struct TaskDeps {
     pub(crate) timeouts: TransactionTimeouts,
     pub(crate) shard_count: u16,
     pub(crate) partitions: watch::Receiver<Partitions>,
-    pub(crate) readers: Arc<ReaderPool>,
+    pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) env: Env,
     #[cfg(any(test, feature = "test-util"))]
@@ -180,7 +180,7 @@ impl Task {
         if self.failed_at.is_some_and(|failed_at| now < failed_at + RECONNECT_DELAY) {
             return Err(StoreError::Unavailable("waiting to reconnect after a connection failure".to_owned()));
         }
-        match self.deps.connector.connect(self.deps.shard_count, &self.deps.readers).await {
+        match self.deps.connector.connect(self.deps.shard_count, &self.deps.read_pool).await {
             Ok(conn) => {
                 self.failed_at = None;
                 Ok(conn)
@@ -201,7 +201,7 @@ impl Task {
     }
 
     async fn shutdown(mut self) {
-        self.deps.readers.close().await;
+        self.deps.read_pool.close().await;
         let Some(conn) = self.conn.take() else { return };
         if let Err(error) = conn.close().await {
             tracing::warn!(%error, "failed to close the database");

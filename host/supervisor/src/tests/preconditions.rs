@@ -108,11 +108,11 @@ async fn unavailable_store_does_not_stop_pools() {
     let harness = Harness::new().await;
     let supervisor = start_supervisor(&harness).await;
     process_event(&harness, "before").await;
-    let readers = harness.store.hold_readers().await;
+    let connections = harness.store.hold_read_pool().await;
     // Simulates a tick in which the probe succeeds but every later query times out.
     supervisor.check_preconditions().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
-    drop(readers);
+    drop(connections);
     supervisor.tick().await;
     assert_eq!(supervisor.shared.pools.packs().len(), 1);
     assert!(supervisor.shared.pools.preconditions().gaps().is_empty());

@@ -43,10 +43,10 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
         assert_eq!(fixture.store.check_claims().await.unwrap(), None, "{restore_sql}");
     }
     // RDY-2: an inconclusive check is an error, not a gap.
-    let readers = fixture.store.hold_readers().await;
+    let held = fixture.store.hold_read_pool().await;
     assert!(fixture.store.check_claims().await.is_err());
     assert!(fixture.store.scan_coverage(&CoverageScan::default()).await.is_err());
-    drop(readers);
+    drop(held);
     assert_eq!(fixture.store.check_claims().await.unwrap(), None);
 }
 

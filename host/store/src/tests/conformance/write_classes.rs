@@ -39,10 +39,10 @@ async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T
 // WRK-1, WRK-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn queries_and_maintenance_cannot_starve_webhook() {
+async fn queries_and_maintenance_cannot_starve_delivery() {
     let fixture = start().await;
     let store = &fixture.store;
-    let _queries = store.hold_readers().await;
+    let _queries = store.hold_read_pool().await;
     let deliver = async {
         let (id, lease) = schedule_message(&fixture).await;
         store.heartbeat(fixture.host_id(), LEASE, START).await.unwrap();
@@ -177,7 +177,7 @@ async fn gauges_show_busy_connections_and_waiting_requests() {
         let rendered = recorder.handle().render();
         assert!(rendered.lines().any(|other| other.strip_prefix("forebay_store_") == Some(line)), "{line}: {rendered}");
     };
-    let _queries = fixture.store.hold_readers().await;
+    let _queries = fixture.store.hold_read_pool().await;
     let mut webhook = Box::pin(fixture.deliver("d-1", None));
     with_maintenance_stuck(&fixture.store, async {
         assert!(futures_util::poll!(&mut webhook).is_pending());

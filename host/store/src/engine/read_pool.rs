@@ -23,11 +23,11 @@ use super::session::{Session, SessionOptions};
 /// Age at which a server connection is replaced, so that the pool follows changes in DNS or a load balancer.
 const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// Number of additional connections for the reads that webhook depends on, which queries cannot use (WRK-2).
+/// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
 pub(crate) const RESERVED_CONNECTIONS: u32 = 2;
 
 /// Pool of read connections.
-pub(crate) struct ReaderPool {
+pub(crate) struct ReadPool {
     connections: u32,
     timeout: Duration,
     pool: Pool,
@@ -116,7 +116,7 @@ impl Drop for PooledSession {
 }
 
 /// A pooled connection. Returns to the pool on drop, unless a request to a server was cancelled.
-pub(crate) struct Reader {
+pub(crate) struct ReadConnection {
     connection: PooledConnection,
     _permit: QuotaPermit,
 }
@@ -126,7 +126,7 @@ enum PooledConnection {
     Server(PooledSession),
 }
 
-impl Reader {
+impl ReadConnection {
     pub(crate) fn connection(&mut self) -> Connection<'_> {
         match &mut self.connection {
             PooledConnection::File(connection) => Connection::sqlite(connection),
@@ -135,7 +135,7 @@ impl Reader {
     }
 }
 
-impl ReaderPool {
+impl ReadPool {
     pub(crate) fn for_file(path: PathBuf, connections: u32, timeout: Duration, env: Env) -> std::io::Result<Self> {
         let file = FileIdentity::from_path(&path)?;
         let current = RwLock::new((file, file_pool(&path, connections, timeout)));
@@ -144,7 +144,7 @@ impl ReaderPool {
 
     pub(crate) fn for_server(server: &Arc<Server>, connections: u32, timeout: Duration, env: Env) -> Self {
         let pool = Pool::Server(Arc::new(SessionPool {
-            options: Arc::new(server.reader_options()),
+            options: Arc::new(server.read_options()),
             closed: AtomicBool::new(false),
             idle: Mutex::default(),
             epoch: AtomicU64::new(0),
@@ -177,26 +177,26 @@ impl ReaderPool {
     }
 
     /// Acquires a connection and records the wait time.
-    pub(crate) async fn acquire(&self) -> Result<Reader, sqlx::Error> {
+    pub(crate) async fn acquire(&self) -> Result<ReadConnection, sqlx::Error> {
         let started_at = self.env.clock.monotonic();
-        let reader = self.acquire_within(&self.queries).await;
+        let pooled = self.acquire_within(&self.queries).await;
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.waits.longest_micros.fetch_max(elapsed, Ordering::Relaxed);
-        if matches!(reader, Err(sqlx::Error::PoolTimedOut)) {
+        if matches!(pooled, Err(sqlx::Error::PoolTimedOut)) {
             self.waits.timeouts.fetch_add(1, Ordering::Relaxed);
         }
-        reader
+        pooled
     }
 
     /// Acquires one of the [`RESERVED_CONNECTIONS`].
-    pub(crate) async fn acquire_reserved(&self) -> Result<Reader, sqlx::Error> {
+    pub(crate) async fn acquire_reserved(&self) -> Result<ReadConnection, sqlx::Error> {
         self.acquire_within(&self.reserved).await
     }
 
-    async fn acquire_within(&self, quota: &Quota) -> Result<Reader, sqlx::Error> {
+    async fn acquire_within(&self, quota: &Quota) -> Result<ReadConnection, sqlx::Error> {
         let permit = quota.acquire(self.timeout).await?;
-        Ok(Reader { connection: self.acquire_inner().await?, _permit: permit })
+        Ok(ReadConnection { connection: self.acquire_inner().await?, _permit: permit })
     }
 
     /// Returns and resets the wait statistics.
@@ -256,5 +256,5 @@ fn file_pool(path: &Path, connections: u32, timeout: Duration) -> SqlitePool {
         .test_before_acquire(false)
         .idle_timeout(None)
         .max_lifetime(None)
-        .connect_lazy_with(schema::reader_options(path))
+        .connect_lazy_with(schema::read_options(path))
 }
