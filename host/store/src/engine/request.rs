@@ -8,9 +8,11 @@ use sqlx::sqlite::SqliteArguments;
 use super::dialect::Engine;
 use super::errors::{self, Class};
 use super::row::Row;
-use super::session::REQUEST_BYTES_MAX;
 use super::sql::Query;
 use super::values::Value;
+
+/// Value bytes at which a request is split, to bound memory use and stay within the server's packet limit.
+pub(super) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// One statement of a request.
 pub(super) enum Command<'a> {

@@ -16,14 +16,11 @@ use tokio::time::timeout;
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::errors::{self, Class};
-use super::request::{Command, CommitError, Output, Response};
+use super::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
 use super::row::Row;
 use super::url::{DatabaseUrl, Options};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Value bytes at which a request is split, to bound memory use and stay within the server's packet limit.
-pub(super) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How a session is set up, and what it adds to the caller's statements.
 pub(super) struct SessionOptions {

@@ -5,7 +5,7 @@
 //! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again.
 
 use crate::StoreError;
-use crate::engine::dialect::Engine;
+use crate::engine::Engine;
 
 /// After this many deferrals, a request's transaction waits for its lanes, so that the request cannot starve.
 ///
