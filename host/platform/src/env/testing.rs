@@ -12,32 +12,32 @@ use super::{Clock, Entropy};
 
 /// A manually advanced clock for tests.
 pub struct ManualClock {
-    wall_millis: AtomicI64,
+    /// Wall-clock time minus monotonic time. Advancing changes a single value, so no reader mistakes it for a jump.
+    offset_millis: AtomicI64,
     monotonic_millis: AtomicI64,
 }
 
 impl ManualClock {
     /// Creates a clock set to `now`.
     pub fn at(now: Timestamp) -> Self {
-        Self { wall_millis: AtomicI64::new(now.as_millis()), monotonic_millis: AtomicI64::new(0) }
+        Self { offset_millis: AtomicI64::new(now.as_millis()), monotonic_millis: AtomicI64::new(0) }
     }
 
     /// Advances both wall-clock and monotonic time.
     pub fn advance(&self, by: Duration) {
         let millis = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
-        self.wall_millis.fetch_add(millis, Ordering::SeqCst);
         self.monotonic_millis.fetch_add(millis, Ordering::SeqCst);
     }
 
     /// Sets the wall clock without changing monotonic time, like an NTP step.
     pub fn jump_to(&self, now: Timestamp) {
-        self.wall_millis.store(now.as_millis(), Ordering::SeqCst);
+        self.offset_millis.store(now.as_millis() - self.monotonic_millis.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 }
 
 impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_millis(self.wall_millis.load(Ordering::SeqCst))
+        Timestamp::from_millis(self.offset_millis.load(Ordering::SeqCst)) + self.monotonic()
     }
 
     fn monotonic(&self) -> Duration {

@@ -274,7 +274,7 @@ async fn destination_changes_reach_every_host() {
     let first = harness.start().await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    super::placement::wait_for_placement(&first, &second, [1, 1]).await;
+    super::placement::wait_for_placement(&harness, [&first, &second], [1, 1]).await;
     let mut sent = harness.emit(names.iter().map(|name| harness.message(name, START)).collect()).await;
     for name in &names {
         harness.set_destination(name, "ok", json!({})).await;

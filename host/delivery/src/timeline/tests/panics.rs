@@ -130,20 +130,9 @@ async fn repeated_panics_move_shard_to_another_host() {
     wait_for_fault(&first, |fault| fault.recovery == FaultRecovery::Withdrawn).await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    let arrived = async {
-        loop {
-            first.advance(SECOND / 10);
-            second.advance(SECOND / 10);
-            env::sleep(Duration::from_millis(5)).await;
-            if let Ok((id, _)) = peer.receiver.received.try_recv() {
-                break id;
-            }
-        }
-    };
-    let arrived = tokio::time::timeout_at(env::deadline(TIMEOUT), arrived)
-        .await
-        .expect("timed out waiting for delivery by the second host");
-    assert_eq!(arrived, message);
+    let is_published = async || harness.entry(message).await.state == MessageState::Published;
+    super::placement::advance_until(&harness, [&first, &second], is_published).await;
+    assert_eq!(peer.receiver.next().await, message);
     let withdrawals = harness.store.withdrawals().await.unwrap();
     assert!(withdrawals.iter().any(|withdrawal| withdrawal.reason.contains("shard actor panicked")), "{withdrawals:?}");
     failpoint::disarm(&index_path(&harness));

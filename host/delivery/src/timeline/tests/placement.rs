@@ -1,7 +1,7 @@
 //! Tests for shard placement across two hosts that share a database.
 
 use forebay_core::model::message::MessageState;
-use forebay_store::testing::tenant;
+use forebay_store::testing::{RawConnection, tenant};
 
 use super::*;
 
@@ -14,19 +14,29 @@ pub(super) fn names(store: &Store) -> Vec<String> {
     (0..store.shard_count()).map(name_for_shard).collect()
 }
 
-/// Advances both clocks until the hosts serve the given numbers of shards.
-pub(super) async fn wait_for_placement(first: &TestHost, second: &TestHost, shard_counts: [usize; 2]) {
+/// Advances the clocks of both hosts until `condition` holds.
+///
+/// The clocks stand still while a heartbeat is overdue. Otherwise a slow database would make a host appear dead.
+pub(super) async fn advance_until(harness: &Harness, hosts: [&TestHost; 2], mut condition: impl AsyncFnMut() -> bool) {
+    let mut database = RawConnection::open(&harness.fixture).await;
     wait_until(async || {
-        first.advance(SECOND / 10);
-        second.advance(SECOND / 10);
-        env::sleep(Duration::from_millis(5)).await;
-        let active_shards = async |host: &TestHost| {
-            let views = host.timeline.inspect().await;
-            views.iter().filter(|(shard, _)| shard.blocked_by.is_none()).count()
-        };
-        [active_shards(first).await, active_shards(second).await] == shard_counts
+        let margin = (harness.now() + LEASE / 2).as_millis();
+        if database.count(&format!("SELECT count(*) FROM host WHERE live_until > {margin}")).await == 2 {
+            hosts.iter().for_each(|host| host.advance(SECOND / 10));
+        }
+        condition().await
     })
     .await;
+}
+
+/// Advances the clocks until the hosts serve the given numbers of shards.
+pub(super) async fn wait_for_placement(harness: &Harness, hosts: [&TestHost; 2], shard_counts: [usize; 2]) {
+    let active_shards = async |host: &TestHost| {
+        let views = host.timeline.inspect().await;
+        views.iter().filter(|(shard, _)| shard.blocked.is_none()).count()
+    };
+    let is_placed = async || [active_shards(hosts[0]).await, active_shards(hosts[1]).await] == shard_counts;
+    advance_until(harness, hosts, is_placed).await;
 }
 
 // TL-7
@@ -42,7 +52,7 @@ async fn shards_are_balanced_and_move_on_shutdown() {
     let first = harness.start().await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    wait_for_placement(&first, &second, [1, 1]).await;
+    wait_for_placement(&harness, [&first, &second], [1, 1]).await;
     assert!(first.timeline.all_shards_owned() && second.timeline.all_shards_owned());
 
     let send = || harness.emit(names.iter().map(|name| harness.message(name, START)).collect());
@@ -68,7 +78,7 @@ async fn dead_hosts_shards_move_after_lease_expiry() {
     let first = harness.start().await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    wait_for_placement(&first, &second, [1, 1]).await;
+    wait_for_placement(&harness, [&first, &second], [1, 1]).await;
     // Freezing the first host's clock stops its heartbeats and lease renewals.
     second.wait_until_active().await;
     assert!(second.clock.now().since(first.clock.now()) >= LEASE / 2, "takeover must wait for lease expiry");
@@ -95,7 +105,10 @@ async fn host_withdraws_from_shard_it_cannot_open() {
     let first = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    wait_for_placement(&first, &second, [0, 2]).await;
+    // The second host may also serve both shards before it learns of the first, so wait for a withdrawal first.
+    let hosts = [&first, &second];
+    advance_until(&harness, hosts, async || !harness.store.withdrawals().await.unwrap().is_empty()).await;
+    wait_for_placement(&harness, hosts, [0, 2]).await;
 
     let withdrawals = harness.store.withdrawals().await.unwrap();
     // After its first withdrawal, the host may be assigned the other shard and withdraw from that too.
@@ -104,19 +117,13 @@ async fn host_withdraws_from_shard_it_cannot_open() {
         withdrawals.iter().all(|withdrawal| withdrawal.host == withdrawals[0].host && withdrawal.until > harness.now())
     );
     assert!(withdrawals.iter().all(|withdrawal| withdrawal.reason.contains("os error")), "{withdrawals:?}");
-    wait_until(async || {
-        first.advance(SECOND / 10);
-        second.advance(SECOND / 10);
-        env::sleep(Duration::from_millis(5)).await;
-        first.timeline.all_shards_owned()
-    })
-    .await;
+    advance_until(&harness, hosts, async || first.timeline.all_shards_owned()).await;
     let mut sent = harness.emit(names.iter().map(|name| harness.message(name, START)).collect()).await;
+    for &id in &sent {
+        advance_until(&harness, hosts, async || harness.entry(id).await.state == MessageState::Published).await;
+    }
     sent.sort_unstable();
     assert_eq!(peer.receiver.next_sorted(2).await, sent);
-    for id in sent {
-        peer.wait_for_state(id, MessageState::Published).await;
-    }
     first.stop().await;
     second.stop().await;
 }
