@@ -66,8 +66,8 @@ declare global {
   type Input<Name = string> = { name: Name } & Options;
   /** The inputs of a list's filter form. */
   type Filters<Path extends PathFor<"GET">> = Input<keyof Params<"GET", Path>>[];
-  /** The inputs of a dialog that fill the body of a PUT request. */
-  type Fields<Path extends PathFor<"PUT">> = Input<Keys<RequestBody<"PUT", Path>>>[];
+  /** The inputs of a dialog that fill the body of a request. */
+  type Fields<Method extends string, Path extends PathFor<Method>> = Input<Keys<RequestBody<Method, Path>>>[];
 
   // The subject of this check is the API. Elements that are found by selector stay untyped, which avoids casts.
   interface ParentNode {

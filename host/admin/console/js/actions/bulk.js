@@ -47,7 +47,7 @@ export const CANCEL = {
 
 /**
  * Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state.
- * @param {typeof REPLAY} action
+ * @param {typeof REDRIVE} action
  */
 export function applyToAll(action, filter) {
   if (!action.states.includes(filter.state)) return null;
@@ -68,7 +68,7 @@ export function applyToAll(action, filter) {
 
 /**
  * Returns the button that applies `action` to the rows in a suitable state, or null if there are none.
- * @param {typeof REPLAY} action
+ * @param {typeof REDRIVE} action
  * @param {(Schema<"EventSummary"> | Schema<"MessageSummary">)[]} rows
  */
 export function applyToRows(action, rows) {
@@ -81,7 +81,7 @@ export function applyToRows(action, rows) {
 /** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
 const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
 
-/** @param {string} text @param {typeof REPLAY} action */
+/** @param {string} text @param {typeof REDRIVE} action */
 function bulkButton(text, { operation, kind, description, submit, noun, verb }, { title, command = null, find }) {
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.

@@ -16,7 +16,7 @@ const TYPES = [
   ["oauth2", "OAuth2"],
 ];
 
-/** @type {Record<string, Fields<"/api/v1/credentials/{name}">>} */
+/** @type {Record<string, Fields<"PUT", "/api/v1/credentials/{name}">>} */
 const FIELDS_BY_TYPE = {
   bearer: [{ name: "token", label: "Token", type: "password", required: true }],
   basic: [

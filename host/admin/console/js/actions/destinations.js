@@ -15,11 +15,11 @@ const RATE_LIMIT = { name: "rate_limit", label: "Rate limit per tenant", placeho
 
 /**
  * Returns the fields other than the URL. `isOwned(values)` tells whether the destination belongs to a tenant.
- * @returns {Fields<"/api/v1/destinations/{name}">}
+ * @returns {Fields<"PUT", "/api/v1/destinations/{name}">}
  */
 function settingFields(isOwned) {
   const when = (values) => !isOwned(values);
-  /** @type {Fields<"/api/v1/destinations/{name}">} */
+  /** @type {Fields<"PUT", "/api/v1/destinations/{name}">} */
   const advanced = [
     RATE_LIMIT,
     { name: "deadline_ms", label: "Timeout (ms)", type: "number" },

@@ -7,7 +7,7 @@ import { NAME_FIELD, changes } from "../fields.js";
 import { can } from "../session.js";
 import { actionButton, stateMessage } from "./common.js";
 
-/** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"/api/v1/tenants/{tenant}">} */
+/** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"PATCH", "/api/v1/tenants/{tenant}">} */
 const settingFields = ({ weight, packs }) => [
   {
     name: "weight",

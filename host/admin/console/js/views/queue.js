@@ -40,7 +40,7 @@ export async function queue({ id, get }) {
   ];
 }
 
-/** @returns {Columns<"QueuedItem">} */
+/** @returns {Columns<"QueuedRun">} */
 function columns(pack) {
   return [
     ["Since / until", (item) => time(item.at), "fit"],
