@@ -172,7 +172,14 @@ impl Stream<'_> {
         });
         delivered.await.flatten().with_context(|| format!("waiting for {last}"))?;
         let erased = within(RECOVERY_TIMEOUT, async {
-            while self.client.call(tenant(Method::DELETE, "")?, &[200, 404]).await?.response.status.is_success() {
+            while self
+                .client
+                .call(api(Method::DELETE, &format!("tenants/{name}"), &json!({}))?, &[200, 404])
+                .await?
+                .response
+                .status
+                .is_success()
+            {
                 self.pause().await;
             }
             Ok(())

@@ -59,6 +59,7 @@ impl ReadResults {
     }
 
     /// Returns the number of rows that a write matched.
+    #[cfg(test)]
     pub(crate) fn affected(&self, handle: ReadHandle) -> u64 {
         self.0[handle.0].iter().map(|output| output.affected).sum()
     }

@@ -33,7 +33,7 @@ pub(super) async fn advance_until(harness: &Harness, hosts: [&TestHost; 2], mut 
 pub(super) async fn wait_for_placement(harness: &Harness, hosts: [&TestHost; 2], shard_counts: [usize; 2]) {
     let active_shards = async |host: &TestHost| {
         let views = host.timeline.inspect().await;
-        views.iter().filter(|(shard, _)| shard.blocked.is_none()).count()
+        views.iter().filter(|(shard, _)| shard.blocked_by.is_none()).count()
     };
     let is_placed = async || [active_shards(hosts[0]).await, active_shards(hosts[1]).await] == shard_counts;
     advance_until(harness, hosts, is_placed).await;
