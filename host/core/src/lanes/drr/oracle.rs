@@ -1,4 +1,4 @@
-//! Helpers that check schedulers against the bounds in `lanes/bounds.rs` over random configurations.
+//! Helpers that check schedulers against the bounds in `lanes/testing.rs` over random configurations.
 //!
 //! Each run prints its seed; set `FOREBAY_TEST_SEED` to reproduce it. `FOREBAY_DRR_CONFIGURATIONS` sets the number of
 //! configurations.
