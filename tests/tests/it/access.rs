@@ -145,7 +145,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
         (400, "POST tokens?tenant=", json!({"name": "wider", "roles": ["read"]})),
         (400, "GET events?tenant=demo&tenant=other", Value::Null),
-        (403, "GET events?n%61mespace=other", Value::Null),
+        (403, "GET events?t%65nant=other", Value::Null),
         (403, "HEAD stats", Value::Null),
         (200, "PUT credentials/crm", bearer.clone()),
         (403, "PUT credentials/crm?shared=true", bearer),

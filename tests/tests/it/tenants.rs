@@ -144,10 +144,10 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     run(&host, "secret delete github --tenant acme")?;
     assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [401, 202]);
 
-    assert_ne!(run(&host, "rejections --tenant acme")?["items"], json!([]));
+    assert_ne!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
     run(&host, "tenant delete acme --yes")?;
     run(&host, "tenant set acme")?;
-    assert_eq!(run(&host, "rejections --tenant acme")?["items"], json!([]));
+    assert_eq!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
     Ok(())
 }
 
