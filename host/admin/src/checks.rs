@@ -101,7 +101,7 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
     }
     if timeline.is_stalled() {
         let detail = "the timeline is not publishing: a shard has no owner, or is catching up";
-        findings.push(Finding::critical(NAME, detail).with_remedy("see `forebay shard list`"));
+        findings.push(Finding::critical(NAME, detail).with_remedy("see `forebay status shards`"));
     } else if !timeline.all_shards_owned() {
         // All survivors take over shards at once, so a failover must not make them unready.
         findings.push(Finding::warning(NAME, "some shards are moving or recovering"));

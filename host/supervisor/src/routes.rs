@@ -88,7 +88,7 @@ impl Routes {
 
     /// Reports each active generation whose routes could not be opened.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let remedy = "replace the pack, or run `forebay pack deactivate`";
+        let remedy = "replace the pack, or run `forebay pack activate PACK@none`";
         self.state
             .lock()
             .route_errors
