@@ -67,7 +67,7 @@ CREATE TABLE mark (
 
 INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
 
--- Request metadata shared by all Events of one delivery.
+-- Request metadata shared by all Events of one webhook.
 CREATE TABLE receipt (
     ordinal       INTEGER PRIMARY KEY,
     id            BLOB NOT NULL,
@@ -105,7 +105,7 @@ CREATE INDEX event_by_tenant ON event (tenant);
 -- Used to delete a receipt together with its last Event.
 CREATE INDEX event_by_receipt ON event (receipt);
 
--- Redeliveries of the Event `ordinal`, grouped by content. Exact duplicates have a fingerprint of zeros.
+-- Duplicates of the Event `ordinal`, grouped by content. Exact duplicates have a fingerprint of zeros.
 CREATE TABLE event_duplicate (
     ordinal     INTEGER NOT NULL,
     fingerprint BLOB NOT NULL,

@@ -14,7 +14,7 @@ use crate::harness::Harness;
 use crate::provider::AckedWebhook;
 use crate::received;
 
-/// Asserts all invariants for the `acknowledged` deliveries.
+/// Asserts all invariants for the `acknowledged` webhooks.
 ///
 /// `cancelled` maps message IDs to the time their cancellation was acknowledged.
 pub async fn assert_invariants(

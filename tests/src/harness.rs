@@ -139,7 +139,7 @@ impl Harness {
     }
 }
 
-/// Builds a delivery signed with the test host's GitHub secret.
+/// Builds a webhook signed with the test host's GitHub secret.
 pub fn signed(id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Webhook {
     Webhook::signed(GITHUB_SECRET.as_bytes(), id, event, body)
 }

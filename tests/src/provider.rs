@@ -22,9 +22,9 @@ use crate::harness::{event_ids, signed};
 
 /// Source keys per provider.
 const SOURCES: usize = 3;
-/// Delay between deliveries, in milliseconds.
+/// Delay between webhooks, in milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 0..25;
-/// One in this many deliveries emits delayed messages.
+/// One in this many webhooks emits delayed messages.
 const DELAYED_ONE_IN: u32 = 4;
 /// Delay of those messages, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 200..3_000;
@@ -39,7 +39,7 @@ pub struct AckedWebhook {
     pub event: String,
     /// Lane index and sequence number.
     pub source: (usize, usize),
-    /// Earliest due time of the delayed messages, if the delivery emits any.
+    /// Earliest due time of the delayed messages, if the webhook emits any.
     pub delayed_until: Option<Timestamp>,
 }
 
@@ -61,7 +61,7 @@ impl Providers {
         Self { tasks: (0..count).map(task).collect(), stop }
     }
 
-    /// Stops each provider after its current delivery. Returns all acknowledged deliveries.
+    /// Stops each provider after its current webhook. Returns all acknowledged webhooks.
     pub async fn stop(self) -> anyhow::Result<Vec<AckedWebhook>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = Vec::new();
@@ -72,7 +72,7 @@ impl Providers {
     }
 }
 
-/// Sends deliveries one at a time, for sources that no other provider uses.
+/// Sends webhooks one at a time, for sources that no other provider uses.
 struct Provider {
     client: usize,
     /// Each new connection picks one of these at random.
@@ -82,7 +82,7 @@ struct Provider {
 }
 
 impl Provider {
-    /// Delivers until stopped. Returns the acknowledged deliveries.
+    /// Delivers until stopped. Returns the acknowledged webhooks.
     async fn deliver(mut self) -> anyhow::Result<Vec<AckedWebhook>> {
         let mut acknowledged = Vec::new();
         let mut connection = None;

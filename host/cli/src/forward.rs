@@ -53,7 +53,7 @@ pub(super) struct Arguments {
     /// Forward only this event type; can be repeated. A trailing `*` matches any suffix
     #[arg(long = "type", value_name = "TYPE", value_delimiter = ',')]
     types: Vec<String>,
-    /// Private network that a URL's host name may resolve to; not needed for localhost or IP addresses
+    /// Private network that a URL's hostname may resolve to; not needed for localhost or IP addresses
     #[arg(long, value_name = "CIDR")]
     allow_network: Vec<String>,
     /// Public base URL of this host, for providers that sign it; sets `intake.public_url`

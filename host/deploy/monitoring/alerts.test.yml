@@ -109,7 +109,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
-              summary: Work items have failed for good
+              summary: Runs have failed for good
               description: Run `forebay event show --state dead`, fix the cause and replay them.
 
   - interval: 1m

@@ -1,7 +1,7 @@
 # Prometheus alerting rules. See docs/how-to/monitor.md.
 #
 # The hosts that share a database must share a `job`, whose name contains "forebay". They all report
-# the same counts of work items and messages, so those are aggregated with `max`.
+# the same counts of runs and messages, so those are aggregated with `max`.
 groups:
   - name: forebay
     rules:
@@ -66,7 +66,7 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: Work items have failed for good
+          summary: Runs have failed for good
           description: Run `forebay event show --state dead`, fix the cause and replay them.
 
       - alert: ForebayDeadMessages

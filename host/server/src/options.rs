@@ -249,7 +249,7 @@ pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
         "server started"
     );
     if workers_per_pack == 0 {
-        tracing::warn!("inbound.workers_per_pack is 0; this host will not process work items");
+        tracing::warn!("inbound.workers_per_pack is 0; this host will not process runs");
     }
     if workers_per_pack > SLOTS_SAFE_MAX {
         tracing::warn!(

@@ -15,7 +15,7 @@ pub(super) struct Sweeper {
 impl Sweeper {
     /// Creates a sweeper whose counter is bound to the currently installed metrics recorder.
     pub(super) fn new() -> Self {
-        describe_counter!(REPAIRS, "Stuck work item lanes that were repaired; a nonzero value indicates a bug");
+        describe_counter!(REPAIRS, "Stuck lanes of runs that were repaired; a nonzero value indicates a bug");
         Self { cursor: Mutex::default(), repairs: counter!(REPAIRS) }
     }
 

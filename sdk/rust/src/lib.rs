@@ -34,8 +34,8 @@
 //!   runs the flow again from the start, answering finished steps from the record. Use [`join`] and its relatives to
 //!   send requests concurrently.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
-//! - Each run has a fresh instance. Statics are reset, and a panic affects no other flow.
-//! - [`clock`], [`random`] and [`config`] return the same values on every run.
+//! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
+//! - [`clock`], [`random`] and [`config`] return the same values on every call.
 //! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
 //! - A panic fails the event with its message. Prefer returning a [`Failure`], which controls whether it is retried.
 

@@ -3,7 +3,7 @@
  *
  * Awaiting a request is a *step*. The host stops the flow, sends the request and records the response. It then runs the
  * flow again from the start, answering finished steps from the record. `Date`, `Math.random` and `config` return the
- * same values on every run.
+ * same values on every call.
  *
  * @module
  */

@@ -43,7 +43,7 @@ pub(super) struct Arguments {
     /// Number of ordered lanes; 0 disables ordering
     #[arg(long, value_name = "N", default_value_t = 0)]
     lanes: u64,
-    /// Number of workers
+    /// Number of executors
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     workers: u32,
 }
@@ -158,7 +158,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
 
 fn print(report: &Report) {
     let order = if report.lanes == 0 { "unordered".to_owned() } else { format!("{} lanes", report.lanes) };
-    println!("drain: {} work items, {order}, {} workers, no-op flow", report.items, report.workers);
+    println!("drain: {} runs, {order}, {} executors, no-op flow", report.items, report.workers);
     println!("  on       {}", report.machine.describe());
     println!("  with     {}", report.durability);
     let rows_per_claim = report.items as f64 / report.claims.max(1) as f64;

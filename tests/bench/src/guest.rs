@@ -296,7 +296,7 @@ async fn run_attack(
     })
 }
 
-/// Runs flows sequentially, each on its own task as a worker would. Returns the sorted latencies in microseconds.
+/// Runs flows sequentially, each on its own task as an executor would. Returns the sorted latencies in microseconds.
 async fn latencies(
     runtime: &Handle,
     generation: &Arc<LoadedGeneration>,

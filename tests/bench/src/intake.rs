@@ -65,7 +65,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Disables workers, so that only intake is measured. Admitted events stay queued.
+/// Disables executors, so that only intake is measured. Admitted events stay queued.
 const NO_WORKERS_CONFIG: &str = "[inbound]\nworkers_per_pack = 0\n";
 
 async fn measure_host(

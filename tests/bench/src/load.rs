@@ -71,7 +71,7 @@ impl Outcome {
     }
 }
 
-/// Sends each delivery once on a single connection. Returns the number accepted.
+/// Sends each webhook once on a single connection. Returns the number accepted.
 pub(super) async fn send_each(load: &Load) -> anyhow::Result<u64> {
     let host = load.address.to_string();
     let mut connection = Connection::open(load.address).await?;

@@ -28,7 +28,7 @@ use tempfile::TempDir;
 
 /// Events per enqueued delivery.
 const DELIVERY_EVENTS: u64 = 1_000;
-/// Concurrent enqueues, so that the next deliveries are prepared during a commit.
+/// Concurrent enqueues, so that the next webhooks are prepared during a commit.
 const ENQUEUE_CONCURRENCY: usize = 4;
 /// Rows between progress reports.
 const PROGRESS_ROWS: u64 = 100_000;

@@ -1,4 +1,4 @@
-//! `forebay-bench slow-clients`: latency of signed deliveries while thousands of connections stall (ADM-8).
+//! `forebay-bench slow-clients`: latency of signed webhooks while thousands of connections stall (ADM-8).
 //!
 //! All clients share one address, as they do behind a proxy. Hostile ones reconnect as soon as they are disconnected.
 
@@ -58,7 +58,7 @@ struct Phase {
     #[serde(skip)]
     keep_alive_p99_ms: f64,
     new_connection_p99_ms: f64,
-    /// Signed deliveries of either kind that did not get a `202`.
+    /// Signed webhooks of either kind that did not get a `202`.
     failed: u64,
     peak_memory_mib: u64,
 }
@@ -169,7 +169,7 @@ async fn measure(load: &Load, host: &HostProcess, env: &Env) -> anyhow::Result<P
     })
 }
 
-/// Opens a connection per delivery, as many providers do. Returns the p99 latency and the number of failures.
+/// Opens a connection per webhook, as many providers do. Returns the p99 latency and the number of failures.
 async fn send_on_new_connections(load: &Load, env: &Env) -> (Duration, u64) {
     let deadline = env.clock.monotonic() + load.duration;
     let (mut latencies, mut failed) = (Vec::new(), 0);

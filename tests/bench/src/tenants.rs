@@ -33,7 +33,7 @@ use super::report::Machine;
 
 /// Events that the quiet tenant sends, one at a time, for each backlog size.
 const SAMPLES: usize = 21;
-/// Time for the backlog to occupy all workers.
+/// Time for the backlog to occupy all executors.
 const WARM_UP: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

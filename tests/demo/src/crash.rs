@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::{Demo, event_id, print};
 
 const DELIVERY_COUNT: usize = 400;
-/// The host is killed once this many deliveries have been acknowledged.
+/// The host is killed once this many webhooks have been acknowledged.
 const KILL_AFTER: usize = 150;
 const CONNECTIONS: usize = 8;
 /// Each repository has its own lane.
@@ -41,7 +41,7 @@ pub(super) async fn run(demo: &Demo, host: HostProcess) -> anyhow::Result<HostPr
     let (accepted, in_flight) = deliver_until_killed(demo, host, &deliveries).await?;
     let unsent = DELIVERY_COUNT - accepted.len() - in_flight;
     print::line(format_args!(
-        "killed process {pid} with SIGKILL during {DELIVERY_COUNT} deliveries for {REPOSITORIES} repositories:"
+        "killed process {pid} with SIGKILL during {DELIVERY_COUNT} webhooks for {REPOSITORIES} repositories:"
     ));
     print::line(format_args!("  {} acknowledged, {in_flight} in flight, {unsent} not sent", accepted.len()));
     print::line(format_args!("  {} messages received so far", demo.sink.received().len() - received_before));
@@ -51,7 +51,7 @@ pub(super) async fn run(demo: &Demo, host: HostProcess) -> anyhow::Result<HostPr
         demo.event(event).await.with_context(|| format!("acknowledged event {event} was lost"))?;
     }
     print::line(format_args!("all {} acknowledged events survived", accepted.len()));
-    redeliver(demo, &deliveries, &accepted).await?;
+    resend(demo, &deliveries, &accepted).await?;
 
     let emitted = wait_for_recovery(demo, &before).await?;
     show_totals(demo, emitted, received_before)?;
@@ -63,7 +63,7 @@ fn delivery(number: usize) -> Webhook {
     Webhook::signed(GITHUB_SECRET.as_bytes(), format!("c0ffee00-cc78-11e3-81ab-{number:012x}"), "push", body)
 }
 
-/// Sends deliveries concurrently and kills the host partway through.
+/// Sends webhooks concurrently and kills the host partway through.
 ///
 /// Returns the IDs of the acknowledged Events and the number of requests that got no response.
 async fn deliver_until_killed(
@@ -96,7 +96,7 @@ struct Load {
     accepted_count: watch::Sender<usize>,
 }
 
-/// Sends deliveries until none are left or the host dies. Returns the number of requests without a response (0 or 1).
+/// Sends webhooks until none are left or the host dies. Returns the number of requests without a response (0 or 1).
 async fn deliver(load: Arc<Load>, intake: std::net::SocketAddr) -> usize {
     let Ok(mut connection) = Connection::open(intake).await else { return 0 };
     let path = format!("/in/{TENANT}/github");
@@ -115,12 +115,12 @@ async fn deliver(load: Arc<Load>, intake: std::net::SocketAddr) -> usize {
 }
 
 /// Resends every delivery, as a retrying provider would, and checks deduplication.
-async fn redeliver(demo: &Demo, deliveries: &[Webhook], accepted: &BTreeSet<String>) -> anyhow::Result<()> {
+async fn resend(demo: &Demo, deliveries: &[Webhook], accepted: &BTreeSet<String>) -> anyhow::Result<()> {
     let mut duplicates = 0;
     let mut unacknowledged = 0;
     for delivery in deliveries {
         let response = demo.deliver(delivery).await?;
-        ensure!(response.status == StatusCode::ACCEPTED, "redelivery failed: {response:?}");
+        ensure!(response.status == StatusCode::ACCEPTED, "a resent webhook was refused: {response:?}");
         let event = event_id(&response)?;
         match (response.json()?["duplicate"] == true, accepted.contains(&event)) {
             (true, true) => duplicates += 1,
@@ -177,7 +177,7 @@ fn show_totals(demo: &Demo, emitted: usize, received_before: usize) -> anyhow::R
     ensure!(emitted == DELIVERY_COUNT, "{emitted} messages were published for {DELIVERY_COUNT} events");
     ensure!(distinct.len() == emitted, "{} of {emitted} messages arrived", distinct.len());
     print::line(format_args!(
-        "{emitted} messages published, {} received, {} redelivered with the same webhook-id",
+        "{emitted} messages published, {} received, {} repeated with the same webhook-id",
         distinct.len(),
         new_messages.len() - distinct.len()
     ));

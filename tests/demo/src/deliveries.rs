@@ -1,4 +1,4 @@
-//! The ten scripted deliveries: typical activity in two repositories, one forgery and one duplicate.
+//! The ten scripted webhooks: typical activity in two repositories, one forgery and one duplicate.
 
 use forebay_testkit::deployment::GITHUB_SECRET;
 use forebay_testkit::github::Webhook;
@@ -14,7 +14,7 @@ pub(super) struct ScriptedWebhook {
     pub(super) expected: Expected,
 }
 
-/// The expected result of a delivery.
+/// The expected result of a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expected {
     /// Creates a new Event.
@@ -25,7 +25,7 @@ pub(super) enum Expected {
     Forged,
 }
 
-/// Returns the deliveries in the order in which they are sent.
+/// Returns the webhooks in the order in which they are sent.
 pub(super) fn script() -> Vec<ScriptedWebhook> {
     let api = repository(1, "acme/api");
     let web = repository(2, "acme/web");
@@ -52,7 +52,7 @@ pub(super) fn script() -> Vec<ScriptedWebhook> {
         scripted.delivery.id = delivery_id(index);
     }
     let duplicate = ScriptedWebhook {
-        description: "duplicate of delivery 2",
+        description: "duplicate of webhook 2",
         delivery: scripted[1].delivery.clone(),
         expected: Expected::Duplicate,
     };

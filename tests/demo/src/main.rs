@@ -73,7 +73,7 @@ async fn main() -> anyhow::Result<()> {
     print::step(1, "Start a host");
     let host = demo.start().await?;
     print::line(format_args!("directory      {}", demo.deployment.path().display()));
-    print::line(format_args!("deliveries to  http://{}/in/{TENANT}/github", demo.deployment.host.intake));
+    print::line(format_args!("webhooks to    http://{}/in/{TENANT}/github", demo.deployment.host.intake));
     print::line(format_args!("messages to    http://{}/notifications", demo.sink.address()));
 
     print::step(2, "Send ten GitHub webhooks");

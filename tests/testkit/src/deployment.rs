@@ -11,9 +11,9 @@ use tempfile::TempDir;
 
 use super::process::{HostCommand, free_address};
 
-/// Tenant of test deliveries.
+/// Tenant of test webhooks.
 pub const TENANT: &str = "demo";
-/// Signing secret for inbound GitHub deliveries.
+/// Signing secret for inbound GitHub webhooks.
 pub const GITHUB_SECRET: &str = "It's a Secret to Everybody";
 /// Signing secret for outbound messages.
 pub const DESTINATION_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";

@@ -22,7 +22,7 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// Creates a delivery signed with `secret`.
+    /// Creates a webhook signed with `secret`.
     pub fn signed(secret: &[u8], id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         Self { id: id.into(), event: event.into(), signature: sign(secret, &body), body }

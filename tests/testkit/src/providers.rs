@@ -22,7 +22,7 @@ pub enum Provider {
 impl Provider {
     /// Returns the signature headers for `body`.
     ///
-    /// `id` is the delivery ID and `seconds` is a Unix timestamp. Schemes that do not sign them ignore them.
+    /// `id` is the webhook ID and `seconds` is a Unix timestamp. Schemes that do not sign them ignore them.
     pub fn signature(self, secret: &str, id: &str, seconds: i64, body: &[u8]) -> Vec<(&'static str, String)> {
         match self {
             Self::GitHub => {

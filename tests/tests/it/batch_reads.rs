@@ -113,7 +113,7 @@ async fn contact_reads_are_batched() -> anyhow::Result<()> {
     }
     assert!(env.metric("success").await? >= 1.0);
 
-    // A redelivered batch is deduplicated, and a signature for another URL is rejected.
+    // A resent batch is deduplicated, and a signature for another URL is rejected.
     assert_eq!(env.deliver(&changes).await?, events);
     let intake = env.harness.deployment.host.intake;
     let wrong_url = hubspot::deliver_to(intake, "https://other.example.com", &changes).await?;

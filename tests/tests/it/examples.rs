@@ -21,7 +21,7 @@ struct Example {
     pack: &'static str,
     provider: Provider,
     secret: &'static str,
-    /// Header name or JSON pointer that locates the delivery ID.
+    /// Header name or JSON pointer that locates the dedup key.
     id: &'static str,
     destinations: &'static [&'static str],
 }

@@ -17,7 +17,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
 /// Makes writes over the limit return an error instead of killing the process.
 const IGNORE_SIGXFSZ: &str = "trap '' XFSZ";
-/// Deliveries sent while the disk is full.
+/// Webhooks sent while the disk is full.
 const REJECTED_DELIVERIES: usize = 3;
 /// Long enough that the in-flight attempt completes after the disk has filled up.
 const RESPONSE_DELAY: Duration = Duration::from_secs(1);

@@ -74,8 +74,8 @@ async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<
     assert_eq!((&exact["exact"]["counters_agree"], &exact["exact"]["uncovered_events"]), (&true.into(), &0.into()));
 
     assert_eq!(deliver(&harness, "live", "pull_request").await?, (live, true), "a retained event still deduplicates");
-    let (redelivered, is_duplicate) = deliver(&harness, "gone", "star").await?;
-    assert!(redelivered != expired && !is_duplicate, "a deleted event no longer deduplicates");
+    let (resent, is_duplicate) = deliver(&harness, "gone", "star").await?;
+    assert!(resent != expired && !is_duplicate, "a deleted event no longer deduplicates");
     harness.settle().await?;
     Ok(())
 }

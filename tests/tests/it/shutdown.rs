@@ -14,10 +14,10 @@ use forebay_tests::{received, wait};
 use http::StatusCode;
 use rustix::process::Signal;
 
-/// Deliveries sent before the signal.
+/// Webhooks sent before the signal.
 const DELIVERIES: usize = 60;
 
-/// Sends [`DELIVERIES`] deliveries on one connection and returns their event IDs.
+/// Sends [`DELIVERIES`] webhooks on one connection and returns their event IDs.
 async fn deliver(harness: &Harness) -> anyhow::Result<Vec<String>> {
     let intake = harness.deployment.host.intake;
     let mut connection = Connection::open(intake).await?;

@@ -10,3 +10,4 @@ mod planted_bugs;
 mod providers;
 mod source;
 mod statements;
+mod vocabulary;

@@ -29,7 +29,7 @@ const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
 pub(crate) fn describe() {
-    describe_gauge!(WORK_ITEMS, "Current number of work items, by state");
+    describe_gauge!(WORK_ITEMS, "Current number of runs, by state");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
     describe_gauge!(
         OLDEST_UNCERTAIN,

@@ -18,7 +18,7 @@ use super::{NOW, TestServer, format_response};
 use crate::Stage;
 
 impl TestServer {
-    /// Stores a delivery with one event. All events share the same source key.
+    /// Stores a webhook with one event. All events share the same source key.
     async fn deliver(&self, key: &str, body: &[u8]) -> EventId {
         let mut delivery = self.fixture.webhook(vec![self.fixture.event(key, Some("repository-1"), body)]);
         let credential = Header { name: "authorization".to_owned(), value: Bytes::from_static(b"Bearer hunter2") };

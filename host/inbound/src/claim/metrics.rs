@@ -11,12 +11,12 @@ use super::limiter::Admission;
 /// Registers the descriptions of the claim metrics.
 pub(super) fn describe() {
     describe_counter!("forebay_claims_total", "Claim requests sent to the store");
-    describe_counter!("forebay_claimed_rows_total", "Work items claimed");
-    describe_counter!("forebay_reclaimed_rows_total", "Work items reclaimed after their lease expired");
+    describe_counter!("forebay_claimed_rows_total", "Runs claimed");
+    describe_counter!("forebay_reclaimed_rows_total", "Runs reclaimed after their lease expired");
     describe_counter!("forebay_claim_failures_total", "Claim requests that failed or timed out");
     describe_counter!("forebay_claim_decisions_total", "Claim limiter decisions, by shape, decision and reason");
     describe_histogram!("forebay_claim_seconds", Unit::Seconds, "Claim request duration");
-    describe_gauge!("forebay_processing_rows", "Work items in flight on this host, by pack");
+    describe_gauge!("forebay_processing_rows", "Runs in flight on this host, by pack");
 }
 
 /// Cached metric handles for one pack.

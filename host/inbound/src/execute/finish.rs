@@ -118,7 +118,7 @@ impl Recorder {
                 break;
             }
         }
-        tracing::warn!(work_item = %item.id, "gave up recording outcome; the work item will be reclaimed");
+        tracing::warn!(work_item = %item.id, "gave up recording outcome; the run will be reclaimed");
         RecordResult::Abandoned
     }
 

@@ -13,13 +13,10 @@ use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_hist
 
 /// Registers the descriptions of the execution metrics.
 pub(super) fn describe() {
-    describe_counter!("forebay_executions_total", "Work item executions, by outcome");
+    describe_counter!("forebay_executions_total", "Executions of runs, by outcome");
     describe_counter!("forebay_leases_lost_total", "Leases lost during execution, by reason");
     describe_counter!("forebay_finish_retries_total", "Retries of writing an execution's outcome to the store");
-    describe_counter!(
-        "forebay_finishes_abandoned_total",
-        "Outcomes that could not be recorded; the work item is rerun"
-    );
+    describe_counter!("forebay_finishes_abandoned_total", "Outcomes that could not be recorded; the run is repeated");
     describe_counter!("forebay_executor_restarts_total", "Executors restarted after a panic");
     describe_counter!("forebay_body_budget_waits_total", "Executions that waited for the body memory budget");
     describe_counter!("forebay_journal_cache_hits_total", "Flows resumed without reloading their event and journal");

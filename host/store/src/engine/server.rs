@@ -219,7 +219,7 @@ pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
         }
         sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => "; check the file paths in the URL",
         _ if message.contains("certificate") => {
-            "; set sslrootcert to the server's CA, and use a host name that its certificate lists"
+            "; set sslrootcert to the server's CA, and use a hostname that its certificate lists"
         }
         _ => "",
     };

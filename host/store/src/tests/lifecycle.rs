@@ -69,8 +69,8 @@ async fn acknowledged_writes_survive_crash() {
     assert_eq!(store.work_item(second).await.unwrap().unwrap().state, WorkState::Ready);
     assert_eq!(store.payloads(&[message.id]).await.unwrap()[0].body, message.body);
     store.assert_counters_match().await;
-    let redelivery = store.enqueue(fixture.webhook(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
-    assert!(matches!(redelivery, EnqueueOutcome::Duplicate { .. }));
+    let resent = store.enqueue(fixture.webhook(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
+    assert!(matches!(resent, EnqueueOutcome::Duplicate { .. }));
 }
 
 #[tokio::test]

@@ -276,7 +276,7 @@ async fn revoked_privilege_is_a_capability_gap() {
 // RDY-3, MAT-6
 #[apply(server_dialects)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repair_racing_redelivery_creates_one_item_each() {
+async fn repair_racing_resent_webhooks_creates_one_item_each() {
     let host = Arc::new(start_host(LeaseClock::Host).await);
     let event =
         |host: &Fixture, n: u32| host.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
@@ -285,14 +285,14 @@ async fn repair_racing_redelivery_creates_one_item_each() {
     for table in ["work_item", "lane", "work_item_counter"] {
         raw.execute(&format!("DELETE FROM {table}")).await;
     }
-    let redeliveries = join_all((0..200).rev().map(|n| {
+    let resent = join_all((0..200).rev().map(|n| {
         let webhook = host.webhook(vec![event(&host, n)]);
         host.store.enqueue(webhook)
     }));
     let env = Env::system();
     let data = host.directory.path();
     let repair = repair(data, host.options.database_url.as_ref(), &env, &no_rules);
-    let (results, repair) = tokio::join!(redeliveries, repair);
+    let (results, repair) = tokio::join!(resent, repair);
     assert!(results.iter().all(|result| matches!(result, Ok(EnqueueOutcome::Duplicate { .. }))), "{results:?}");
     assert_eq!(repair.unwrap().coverage.skipped, 0);
     host.assert_counters_match().await;

@@ -133,7 +133,7 @@ async fn busy_lane_does_not_starve_new_lane() {
     for n in 10..20 {
         fixture.deliver(&format!("busy-{n}"), Some("busy")).await;
     }
-    // With a single worker, the new lane is served right after the ten items that arrived earlier.
+    // With a single executor, the new lane is served right after the ten items that arrived earlier.
     for round in 0..11 {
         let item = fixture.claim(1).await.pop().unwrap();
         assert_eq!(item.id == new, round == 10, "{round}");

@@ -365,7 +365,7 @@ async fn backfill_keeps_arrival_order_under_traffic() {
     let events: Vec<_> = (0..300).map(|key| fixture.event(&key.to_string(), Some("repo"), "{}")).collect();
     fixture.enqueue(events.clone()).await;
     fixture.store.enqueue(fixture.webhook(events[299..].to_vec())).await.unwrap();
-    assert_eq!(test.sql.count("SELECT count(*) FROM work_item").await, 0, "not even for a redelivery");
+    assert_eq!(test.sql.count("SELECT count(*) FROM work_item").await, 0, "not even for a duplicate");
     assert_eq!(test.status().await.uncovered, 300);
     assert_eq!(fixture.store.scan_coverage(&CoverageScan::default()).await.unwrap().gap(&pack()), None);
     let traffic = async {

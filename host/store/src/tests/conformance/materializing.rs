@@ -67,9 +67,9 @@ async fn duplicate_webhook_stores_one_event() {
     let (receipt_id, events) = (webhook.receipt_id, vec![webhook.events[0].id]);
     fixture.store.enqueue(webhook).await.unwrap();
     for _ in 0..2 {
-        let redelivery = enqueue(&fixture, vec![fixture.event("d-1", None, "body")]).await;
+        let resent = enqueue(&fixture, vec![fixture.event("d-1", None, "body")]).await;
         let counts = EnqueueCounts { duplicates: 1, ..EnqueueCounts::default() };
-        assert_eq!(redelivery, EnqueueOutcome::Duplicate { receipt_id, events: events.clone(), counts });
+        assert_eq!(resent, EnqueueOutcome::Duplicate { receipt_id, events: events.clone(), counts });
     }
     let detail = fixture.store.event(events[0]).await.unwrap().unwrap();
     assert_eq!((detail.duplicates, detail.variants.len()), (2, 0));
@@ -137,13 +137,13 @@ async fn variants_are_kept_on_first_event() {
 // ADM-5
 #[apply(all_engines)]
 #[tokio::test]
-async fn redelivery_after_upgrade_is_duplicate() {
+async fn resent_webhook_after_upgrade_is_duplicate() {
     let fixture = start().await;
     let (event_id, _) = fixture.deliver("d-1", Some("repo")).await;
     let upgraded = fixture.install(2).await;
-    let mut redelivery = fixture.webhook(vec![fixture.event("d-1", Some("repo-by-new-rules"), "d-1")]);
-    redelivery.generation = upgraded.number;
-    let result = fixture.store.enqueue(redelivery).await.unwrap();
+    let mut resent = fixture.webhook(vec![fixture.event("d-1", Some("repo-by-new-rules"), "d-1")]);
+    resent.generation = upgraded.number;
+    let result = fixture.store.enqueue(resent).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Duplicate { events, .. } if events == [event_id]));
 }
 
@@ -216,7 +216,7 @@ async fn partially_duplicate_webhook_stores_new_events() {
 // MAT-6
 #[apply(all_engines)]
 #[tokio::test]
-async fn redelivery_repairs_missing_work_item() {
+async fn resent_webhook_repairs_missing_work_item() {
     let fixture = start().await;
     let (event_id, lost) = fixture.deliver("d-1", Some("repo")).await;
     let mut raw = RawConnection::open(&fixture).await;
@@ -225,10 +225,10 @@ async fn redelivery_repairs_missing_work_item() {
     raw.execute("DELETE FROM work_item_counter").await;
     assert!(fixture.claim(1).await.is_empty());
 
-    let redelivery = fixture.event("d-1", Some("repo"), "d-1");
-    let repaired = redelivery.work_item_id;
+    let resent = fixture.event("d-1", Some("repo"), "d-1");
+    let repaired = resent.work_item_id;
     assert!(
-        matches!(enqueue(&fixture, vec![redelivery]).await, EnqueueOutcome::Duplicate { events, .. } if events == [event_id])
+        matches!(enqueue(&fixture, vec![resent]).await, EnqueueOutcome::Duplicate { events, .. } if events == [event_id])
     );
     let claimed = fixture.claim(1).await;
     assert_eq!(ids(&claimed), [repaired]);

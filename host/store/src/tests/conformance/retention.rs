@@ -95,18 +95,18 @@ async fn deduplication_ends_when_event_is_deleted() {
     let (event, _) = fixture.deliver("once", None).await;
     fixture.drain().await;
     add_newer_rows(&fixture).await;
-    let redeliver = async || {
+    let resend = async || {
         let webhook = fixture.webhook(vec![fixture.event("once", None, "once")]);
         fixture.store.enqueue(webhook).await.unwrap()
     };
     fixture.advance(30 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
-    assert!(matches!(redeliver().await, EnqueueOutcome::Duplicate { events, .. } if events == [event]));
+    assert!(matches!(resend().await, EnqueueOutcome::Duplicate { events, .. } if events == [event]));
     fixture.advance(Duration::from_millis(1));
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(1, 1, 0));
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM event_duplicate").await, 0);
     assert!(
-        matches!(redeliver().await, EnqueueOutcome::Stored { events, .. } if events != [event]),
+        matches!(resend().await, EnqueueOutcome::Stored { events, .. } if events != [event]),
         "should be a new event"
     );
     assert_eq!(fixture.drain().await.len(), 1);
