@@ -18,7 +18,7 @@ use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
 };
 use super::search::{self, MessageFilter};
-use super::time::{parse_delay_ms, parse_time};
+use super::time::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -164,7 +164,7 @@ pub(super) struct RescheduleArguments {
 #[group(required = true, multiple = false)]
 struct DueTime {
     /// New due time (RFC 3339)
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME")]
     at: Option<Timestamp>,
     /// Delay from now, measured by the host's clock
     #[arg(long = "in", value_name = "DURATION", value_parser = parse_delay_ms)]

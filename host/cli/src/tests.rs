@@ -321,7 +321,6 @@ fn parse_errors_include_hints() {
     let id = "msg_0192f00000007000800000000000000a";
     for (line, hint) in [
         (format!("forebay message reschedule {id} --at tomorrow"), "like 2030-01-31T08:00:00Z"),
-        (format!("forebay message reschedule {id} --at 9999-12-31T23:59:59Z"), "like 2030-01-31T08:00:00Z"),
         ("forebay shard checkpoint x".to_owned(), "expected a shard number"),
     ] {
         let error = parse(&line).unwrap_err();

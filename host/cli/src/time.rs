@@ -13,11 +13,6 @@ pub(super) fn parse_delay_ms(text: &str) -> Result<u64, String> {
     u64::try_from(duration.as_millis()).map_err(|_| "duration must not be negative".to_owned())
 }
 
-/// Parses an RFC 3339 time.
-pub(super) fn parse_time(text: &str) -> Result<Timestamp, String> {
-    text.parse().map_err(|_| "use an RFC 3339 time like 2030-01-31T08:00:00Z, less than ten years away".to_owned())
-}
-
 /// Parses an RFC 3339 time, or a duration that counts back from now.
 pub(super) fn parse_time_or_age(text: &str) -> Result<Timestamp, String> {
     let from_age = || {

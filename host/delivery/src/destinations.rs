@@ -390,7 +390,7 @@ fn duplicate_warning(name: &DestinationName) -> Finding {
         "destination `{name}` is defined both in the configuration and through the API; this host uses the configuration"
     );
     Finding::warning(CHECK, detail)
-        .with_remedy(format_args!("run `forebay destination remove {name}`, or remove it from the file"))
+        .with_remedy(format_args!("run `forebay destination delete {name}`, or remove it from the file"))
 }
 
 #[cfg(test)]

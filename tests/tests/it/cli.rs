@@ -49,7 +49,7 @@ fn errors_and_help_never_echo_credentials() -> anyhow::Result<()> {
         ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 status --help", "FOREBAY_ADMIN_URL"),
         ("FOREBAY_ADMIN_URL=http://u:hunter@127.0.0.1:1 status", "FOREBAY_ADMIN_TOKEN"),
         ("FOREBAY_ADMIN_URL=http://u:hunter^@127.0.0.1:1 status", "--admin"),
-        ("FOREBAY_ADMIN_TOKEN=hunter\n stats", "header"),
+        ("FOREBAY_ADMIN_TOKEN=hunter\n status", "header"),
         ("FOREBAY_ADMIN_TOKEN_FILE=hunter serve", "cannot be read"),
         ("FOREBAY_ADMIN_TOKNE=hunter doctor", "did you mean `FOREBAY_ADMIN_TOKEN`"),
         ("migrate --database-url=oracle://u:hunter@db/a", "unsupported URL scheme"),

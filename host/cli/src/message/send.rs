@@ -11,7 +11,7 @@ use forebay_core::model::time::Timestamp;
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table};
-use crate::time::{parse_delay_ms, parse_time};
+use crate::time::parse_delay_ms;
 
 const HELP: &str = r#"Examples:
   forebay message send --to crm --body '{"order":7}' --in 2h --idempotency-key order-7
@@ -58,13 +58,13 @@ struct MessageArguments {
     #[arg(long = "header", value_name = "NAME:VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
     /// Due time (RFC 3339); defaults to now
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME")]
     at: Option<Timestamp>,
     /// Delay from now, measured by the host's clock
     #[arg(long = "in", value_name = "DURATION", value_parser = parse_delay_ms, conflicts_with = "at")]
     delay_ms: Option<u64>,
     /// Time from which the message is no longer sent (RFC 3339)
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME")]
     expire_at: Option<Timestamp>,
     /// On an ordered destination, messages with the same key are delivered in order
     #[arg(long, value_name = "KEY")]

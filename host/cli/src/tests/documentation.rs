@@ -113,7 +113,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 ///
 /// Between backticks, a command with subcommands may omit `forebay`, and the line may be wrapped.
 fn mentions(forebay: &Command, text: &str) -> Vec<Vec<String>> {
-    let text = text.replace("\\\n", "");
+    let text: String = text.split("\\\n").map(str::trim_start).collect();
     let groups: Vec<String> =
         forebay.get_subcommands().filter(|group| group.has_subcommands()).map(|group| format!("`{group}")).collect();
     let mut starts: Vec<(usize, bool)> = Vec::new();
