@@ -134,7 +134,7 @@ async fn open_connections_are_counted() {
     let harness = Harness::new().await;
     let host = harness.start().await;
     let load = host.publisher.load();
-    assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 8), "limit should include idle connections");
+    assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 64), "limit should include idle connections");
     harness.emit((0..3).map(|_| harness.message("hold", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(3).await;
     assert_eq!(host.publisher.load().channels, 3);
