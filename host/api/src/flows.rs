@@ -155,7 +155,7 @@ impl From<journal::Step> for JournalStep {
             body: Body::complete(&request.body),
             response,
             error: outcome.and_then(Result::err),
-            finished_at: finished_at,
+            finished_at,
         }
     }
 }

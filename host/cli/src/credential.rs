@@ -209,7 +209,7 @@ fn credential_table(credentials: &[Credential]) -> String {
     let mut table = Table::new(["TENANT", "CREDENTIAL", "TYPE", "STATE", "KEY", "ERROR"]);
     for Credential { tenant, name, kind, state, key_id, error, .. } in credentials {
         let [kind, key_id, error] = [kind, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
-        table.row([&display_or(&tenant, "(shared)"), &name, &kind, &state, &key_id, &error]);
+        table.row([&display_or(tenant, "(shared)"), &name, &kind, &state, &key_id, &error]);
     }
     table.render()
 }

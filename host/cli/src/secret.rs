@@ -71,7 +71,7 @@ fn secret_table(secrets: &[StoredSecret]) -> String {
     let mut table = Table::new(["SECRET", "VALUES", "KEY", "CHANGED"]);
     for StoredSecret { name, values, key_id, changed_at } in secrets {
         let values = if *values == 0 { "unreadable".to_owned() } else { values.to_string() };
-        table.row([&name, &values, &display_or(&key_id, NONE), &changed_at]);
+        table.row([&name, &values, &display_or(key_id, NONE), &changed_at]);
     }
     table.render()
 }
