@@ -481,6 +481,7 @@ CREATE TABLE destination_gate (
     tenant      VARCHAR(63) NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
+    gone        BIGINT NOT NULL DEFAULT 0,
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -490,6 +490,7 @@ CREATE TABLE destination_gate (
     tenant      TEXT COLLATE "C" NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
+    gone        BIGINT NOT NULL DEFAULT 0,
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, tenant)
 );

@@ -618,6 +618,8 @@ CREATE TABLE destination_gate (
     tenant      TEXT NOT NULL,
     gate        INTEGER NOT NULL CHECK (gate BETWEEN 1 AND 2),
     reason      TEXT,
+    -- 1 if the destination paused its lanes by returning 410, and 0 if an operator set the gate.
+    gone        INTEGER NOT NULL DEFAULT 0,
     changed_at  INTEGER NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;

@@ -18,7 +18,6 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::publish::GONE_REASON;
 use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
@@ -89,7 +88,7 @@ impl OperationalEvents {
 
     /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
     async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
-        let gone = self.store.gates().await?.into_iter().filter(|gate| gate.reason.as_deref() == Some(GONE_REASON));
+        let gone = self.store.gates().await?.into_iter().filter(|gate| gate.gone);
         let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {

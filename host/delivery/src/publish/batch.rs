@@ -42,9 +42,6 @@ use super::routes::Routes;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
-/// The reason on a gate that a destination, and not an operator, has paused.
-pub const GONE_REASON: &str = "destination returned HTTP 410 Gone";
-
 /// Publisher state shared by all batches.
 pub(super) struct Engine {
     pub(super) store: Store,
@@ -318,7 +315,7 @@ impl Engine {
             destination: destination.clone(),
             tenant: Some(tenant.clone()),
             gate: Gate::Paused,
-            reason: Some(GONE_REASON.to_owned()),
+            reason: Some("destination returned HTTP 410 Gone".to_owned()),
             origin: GateOrigin::Destination,
             now: self.env.now(),
         };

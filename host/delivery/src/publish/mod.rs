@@ -40,7 +40,6 @@ pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX};
 use batch::Engine;
-pub use batch::GONE_REASON;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
 use forebay_core::lanes::InFlightLimits;

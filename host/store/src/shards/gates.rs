@@ -66,7 +66,7 @@ const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
 const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
 
 const GATES: &str = "
-    SELECT destination, tenant, gate, reason, changed_at FROM destination_gate
+    SELECT destination, tenant, gate, reason, gone, changed_at FROM destination_gate
     ORDER BY destination, tenant LIMIT :limit";
 
 const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
@@ -74,10 +74,17 @@ const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destinatio
 const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = :destination";
 
 const INSERT: &str = "
-    INSERT INTO destination_gate (destination, tenant, gate, reason, changed_at) VALUES {batch}
+    INSERT INTO destination_gate (destination, tenant, gate, reason, gone, changed_at) VALUES {batch}
     ON CONFLICT (destination, tenant) DO NOTHING";
 
-from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
+from_row!(|row| GateStatus {
+    destination,
+    tenant: row.get::<OptionalTenant>("tenant")?.0,
+    gate,
+    reason,
+    gone,
+    changed_at
+});
 
 const PAUSED: i64 = 1;
 const CLOSED: i64 = 2;
@@ -125,7 +132,8 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::E
         (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),
     }
     if gate != Gate::Open {
-        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, changed_at = now));
+        let gone = origin == GateOrigin::Destination;
+        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, gone, changed_at = now));
     }
     Ok(())
 }

@@ -161,6 +161,7 @@ fn gates_apply_incrementally_and_to_new_lanes() {
     };
     harness.apply(&[row_to("a", 1), row_to("b", 2)]);
     let paused = |name: &str| GateStatus {
+        gone: false,
         destination: name.parse().unwrap(),
         tenant: None,
         gate: Gate::Paused,
