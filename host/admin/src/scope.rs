@@ -30,8 +30,8 @@ pub(crate) enum Scope {
     Destination,
     /// The Event `{id}` must belong to the tenant.
     Event,
-    /// The WorkItem `{id}` must belong to the tenant.
-    WorkItem,
+    /// The run `{id}` must belong to the tenant.
+    Run,
     /// The message `{id}` must belong to the tenant.
     Message,
     /// The handler takes the [`Caller`] into account, for example because the body names the tenant.
@@ -130,7 +130,7 @@ pub(crate) async fn confine(
             return Ok(owner);
         }
         Scope::Event => RowId::Event(parse_first(&path)?),
-        Scope::WorkItem => RowId::WorkItem(parse_first(&path)?),
+        Scope::Run => RowId::WorkItem(parse_first(&path)?),
         Scope::Message => RowId::Message(parse_first(&path)?),
     };
     let owner = deps.store.owners(&[row]).await?.pop().flatten();

@@ -98,9 +98,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_work_items{job="forebay", instance="a", state="dead"}
+      - series: forebay_runs{job="forebay", instance="a", state="dead"}
         values: 7+0x30 8+0x40
-      - series: forebay_work_items{job="forebay", instance="b", state="dead"}
+      - series: forebay_runs{job="forebay", instance="b", state="dead"}
         values: 7+0x30 8+0x40
     alert_rule_test:
       - {alertname: ForebayDeadWorkItems, eval_time: 30m}
@@ -144,9 +144,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_work_items{job="forebay", instance="a", state="ready"}
+      - series: forebay_runs{job="forebay", instance="a", state="ready"}
         values: 600+0x30 5000+0x40
-      - series: forebay_work_items{job="forebay", instance="b", state="ready"}
+      - series: forebay_runs{job="forebay", instance="b", state="ready"}
         values: 600+0x30 5000+0x40
     alert_rule_test:
       - {alertname: ForebayBacklog, eval_time: 30m}

@@ -62,7 +62,7 @@ groups:
       - alert: ForebayDeadWorkItems
         expr: |
           max by (job) (
-            forebay_work_items{state="dead"} - min_over_time(forebay_work_items{state="dead"}[30m])
+            forebay_runs{state="dead"} - min_over_time(forebay_runs{state="dead"}[30m])
           ) > 0
         labels: {severity: warning}
         annotations:
@@ -87,7 +87,7 @@ groups:
           description: Run `forebay message show --state uncertain` and resolve it.
 
       - alert: ForebayBacklog
-        expr: max by (job) (forebay_work_items{state="ready"}) > 1000
+        expr: max by (job) (forebay_runs{state="ready"}) > 1000
         for: 15m
         labels: {severity: warning}
         annotations:

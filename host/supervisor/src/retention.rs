@@ -227,7 +227,7 @@ impl RetentionTask {
     /// Records the result of a page and advances the cursor. Returns `true` if the pass is complete.
     fn record_page(&self, category: usize, page: &PurgePage) -> bool {
         let DeletedRows { events, runs, messages } = page.deleted;
-        for (kind, rows) in [("events", events), ("work_items", runs), ("messages", messages)] {
+        for (kind, rows) in [("events", events), ("runs", runs), ("messages", messages)] {
             counter!(REMOVED, "kind" => kind).increment(rows);
         }
         let mut state = self.shared.state.lock();

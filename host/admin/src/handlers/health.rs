@@ -22,14 +22,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Content type of the Prometheus text exposition format.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WORK_ITEMS: &str = "forebay_work_items";
+const RUNS: &str = "forebay_runs";
 const MESSAGES: &str = "forebay_messages";
 const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
 const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
 pub(crate) fn describe() {
-    describe_gauge!(WORK_ITEMS, "Current number of runs, by state");
+    describe_gauge!(RUNS, "Current number of runs, by state");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
     describe_gauge!(
         OLDEST_UNCERTAIN,
@@ -92,7 +92,7 @@ async fn metrics(State(deps): Deps) -> Response {
 
 fn record_stats(stats: &Stats) {
     for (state, count) in &stats.work_items {
-        gauge!(WORK_ITEMS, "state" => state.as_str()).set(*count as f64);
+        gauge!(RUNS, "state" => state.as_str()).set(*count as f64);
     }
     for (state, count) in &stats.messages {
         gauge!(MESSAGES, "state" => state.as_str()).set(*count as f64);

@@ -19,9 +19,9 @@ use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::WorkItem).summary("Returns a run"),
+        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::Run).summary("Returns a run"),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
-            .requires(Role::Operate, Scope::WorkItem)
+            .requires(Role::Operate, Scope::Run)
             .summary("Skips a dead run to unblock its lane")
             .errors(&[codes::NOT_SKIPPABLE]),
         post("/api/v1/runs/replay", "replay_runs", replay)

@@ -235,7 +235,7 @@ async fn stats_list_every_state_in_order() {
     let metrics = server.get("/metrics").await;
     assert_eq!(metrics.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     let text = String::from_utf8_lossy(&metrics.body).into_owned();
-    assert!(text.contains("forebay_work_items{state=\"done\"}"), "{text}");
+    assert!(text.contains("forebay_runs{state=\"done\"}"), "{text}");
 }
 
 #[tokio::test]

@@ -106,7 +106,7 @@ impl Recorder {
                 Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
-                    tracing::error!(work_item = %item.id, %reason, "failed to record outcome");
+                    tracing::error!(run = %item.id, %reason, "failed to record outcome");
                     return RecordResult::Abandoned;
                 }
                 Err(StoreError::Unknown(_)) => maybe_committed = true,
@@ -118,7 +118,7 @@ impl Recorder {
                 break;
             }
         }
-        tracing::warn!(work_item = %item.id, "gave up recording outcome; the run will be reclaimed");
+        tracing::warn!(run = %item.id, "gave up recording outcome; the run will be reclaimed");
         RecordResult::Abandoned
     }
 

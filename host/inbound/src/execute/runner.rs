@@ -134,7 +134,7 @@ impl FlowRunner {
         };
         outcome.unwrap_or_else(|_| {
             // The panic message may contain payload data, so it is left to the panic hook and not stored.
-            tracing::error!(pack = %self.deps.pack, work_item = %item.id, "host panicked during execution");
+            tracing::error!(pack = %self.deps.pack, run = %item.id, "host panicked during execution");
             self.metrics.slot_restarts.increment(1);
             ExecutionOutcome::Failed(Failure::new(FailureClass::Host, "host panicked while executing this event"))
         })

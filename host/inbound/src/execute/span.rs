@@ -13,7 +13,7 @@ pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: &StageTimes) -
     span.set("forebay.tenant", &event.tenant);
     span.set("forebay.pack", &event.pack);
     span.set("forebay.event.id", event.id);
-    span.set("forebay.work_item.id", item.id);
+    span.set("forebay.run.id", item.id);
     span.set_number("forebay.generation", item.generation.0);
     span.set_number("forebay.attempt", item.attempt);
     span
