@@ -103,8 +103,8 @@ tests:
       - series: forebay_runs{job="forebay", instance="b", state="dead"}
         values: 7+0x30 8+0x40
     alert_rule_test:
-      - {alertname: ForebayDeadWorkItems, eval_time: 30m}
-      - alertname: ForebayDeadWorkItems
+      - {alertname: ForebayDeadRuns, eval_time: 30m}
+      - alertname: ForebayDeadRuns
         eval_time: 59m
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}

@@ -59,7 +59,7 @@ groups:
           summary: More than 5% of the requests to the send API fail
           description: The `result` label of the metric has the error code.
 
-      - alert: ForebayDeadWorkItems
+      - alert: ForebayDeadRuns
         expr: |
           max by (job) (
             forebay_runs{state="dead"} - min_over_time(forebay_runs{state="dead"}[30m])
