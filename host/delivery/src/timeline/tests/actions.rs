@@ -36,6 +36,7 @@ async fn action_is_handed_off_when_due_unless_paused() {
     harness.wait_for_handoff(&host, immediate_id).await;
     assert_eq!((harness.work_items(immediate_id).await, harness.work_items(delayed_id).await), (1, 0));
     harness.set_gate("timer:github", None, Gate::Paused).await;
+    host.wait_for_lanes("timer:github", |lane| lane.gate == Gate::Paused).await;
     host.advance(61 * SECOND);
     host.wait_until_active().await;
     harness.barrier().await;

@@ -58,7 +58,7 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
     harness.set_gate("fail", None, Gate::Paused).await;
     wait_for_view(&host, |view| view.pending == 1).await;
     for _ in 0..24 {
-        host.advance(LEASE / 4);
+        harness.advance_within_lease(&host).await;
         host.wait_until_active().await;
     }
     assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "lease should be renewed");

@@ -259,6 +259,12 @@ impl Harness {
         assert_eq!(arrived, barrier, "unexpected message arrived before the barrier");
     }
 
+    /// Advances the clock by a quarter of the lease, after waiting for a renewal that is due.
+    async fn advance_within_lease(&self, host: &TestHost) {
+        wait_until(async || self.store.shards().await.unwrap()[0].lease_until >= self.now() + LEASE * 3 / 5).await;
+        host.advance(LEASE / 4);
+    }
+
     async fn entry(&self, id: MessageId) -> MessageEntry {
         self.store.message_entries(&[id]).await.unwrap().pop().unwrap()
     }

@@ -49,7 +49,7 @@ async fn control_work_progresses_during_flood() {
         } else if let Some(id) = cancelled.next() {
             assert_eq!(harness.store.cancel(*id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
         } else if arrived.len().is_multiple_of(400) {
-            host.advance(LEASE / 4);
+            harness.advance_within_lease(&host).await;
         }
     }
     for id in &rescheduled_ids {
