@@ -67,6 +67,11 @@ impl RawCheckpoints {
 
     fn into_storage(self, report: &mut Report) -> CheckpointStorageConfig {
         let Some(path) = self.location.as_deref().and_then(|location| location.strip_prefix("s3://")) else {
+            // A mistyped URL would otherwise become a relative directory.
+            let first_segment = self.location.as_deref().and_then(|location| location.split('/').next());
+            if first_segment.is_some_and(|segment| segment.contains(':')) {
+                report.reject("checkpoints.location", "must be a directory or an `s3://` URL");
+            }
             let bucket_keys = [
                 ("checkpoints.endpoint", self.endpoint.is_some()),
                 ("checkpoints.access_key_id", self.access_key_id.is_some()),
@@ -79,7 +84,7 @@ impl RawCheckpoints {
             return CheckpointStorageConfig::Directory(self.location.map(PathBuf::from));
         };
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-        if bucket.is_empty() {
+        if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
             report.reject("checkpoints.location", "must name a bucket, as in `s3://BUCKET`");
         }
         if let Some(Err(error)) = self.endpoint.as_deref().map(url::parse) {

@@ -366,6 +366,22 @@ fn checkpoint_bucket_must_be_complete() {
     assert_eq!(config.checkpoints.interval, None);
 }
 
+#[test]
+fn mistyped_checkpoint_url_is_not_a_directory() {
+    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
+    let error = |location: &str, variables: &[(&str, &str)]| {
+        load(&format!("[checkpoints]\nlocation = '{location}'\n"), variables).expect_err(location).to_string()
+    };
+    for location in ["gs://backups", "S3://backups", "s3:/backups", "s3:backups", "file:///mnt/backups"] {
+        assert!(error(location, &[]).contains("must be a directory or an `s3://` URL"), "{location}");
+    }
+    for location in ["s3://key-id:letters@backups/a", "s3://backups?region=eu", "s3://my backups"] {
+        let error = error(location, &keys);
+        assert!(error.contains("must name a bucket") && !error.contains("letters"), "{error}");
+    }
+    load("[checkpoints]\nlocation = './backups:daily'\n", &[]).unwrap();
+}
+
 // OBS-3
 #[test]
 fn debug_output_redacts_secrets() {
