@@ -78,6 +78,28 @@ async fn readiness_reasons_require_token() {
 }
 
 #[tokio::test]
+async fn burst_of_complete_requests_is_answered() {
+    let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    // All requests wait in the backlog, so the server accepts more than its limit before it reads any.
+    let mut clients = Vec::new();
+    for _ in 0..4 * listener::descriptors(4) {
+        clients.push(connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await);
+    }
+    let stop = CancellationToken::new();
+    let handler = Arc::new(RouterHandler(Router::new().fallback(async || "")));
+    let server = listener::serve(socket.into(), handler, 4, ConnectionMetrics::noop(), stop.clone());
+    let server_task = env::spawn("admin", server);
+    for mut client in clients {
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
+    stop.cancel();
+    server_task.await.unwrap();
+}
+
+#[tokio::test]
 async fn anonymous_client_that_stops_reading_is_evicted() {
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();

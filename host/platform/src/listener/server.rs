@@ -26,7 +26,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics::{Counter, Gauge};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
-use tokio::time::timeout_at;
+use tokio::time::{sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -46,6 +46,10 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum evicted connections that have yet to close. Beyond it, new connections wait in the listen backlog.
 const EVICTING_MAX: usize = 48;
+
+/// Time for which a new connection outlasts its eviction, so that a request that has already arrived is read. A burst
+/// of connections would otherwise evict its own first ones unread.
+const EVICTION_GRACE: Duration = Duration::from_millis(20);
 
 /// Time allowed for a closing connection to write its final response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -182,13 +186,18 @@ impl<H: Handler> Server<H> {
             .half_close(H::HALF_CLOSE)
             .serve_connection(TokioIo::new(stream), service);
         let mut http = pin!(http);
+        let grace_ends_at = env::deadline(EVICTION_GRACE);
+        let evicted = async {
+            connection.evicted().await;
+            sleep_until(grace_ends_at).await;
+        };
         tokio::select! {
             biased;
-            () = connection.evicted() => if !connection.is_handling() {
-                return None;
-            },
             () = env::sleep(CONNECTION_AGE_MAX) => {}
             result = http.as_mut() => return Some(result),
+            () = evicted => if !connection.is_handling() {
+                return None;
+            },
             () = self.stop.cancelled() => {}
         }
         http.as_mut().graceful_shutdown();
