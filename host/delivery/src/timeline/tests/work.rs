@@ -61,11 +61,11 @@ async fn control_work_progresses_during_flood() {
     flood.sort();
     assert_eq!(arrived, flood, "expected exactly-once delivery");
     let paused = harness.emit_one("paused", harness.now()).await;
-    host.advance(LEASE / 4);
+    harness.advance_within_lease(&host).await;
     harness.barrier().await;
     assert_eq!(harness.entry(paused).await.attempt, 0, "pause should be in effect");
     for _ in 0..24 {
-        host.advance(LEASE / 4);
+        harness.advance_within_lease(&host).await;
         host.wait_until_active().await;
     }
     harness.barrier().await;
