@@ -83,7 +83,7 @@ pub(super) struct ShowArguments {
     #[arg(conflicts_with = "tenant")]
     name: Option<DestinationName>,
     /// List the destination's bindings
-    #[arg(long, requires = "name")]
+    #[arg(long, requires = "name", conflicts_with = "tenant")]
     bindings: bool,
     /// List this tenant's own destinations instead of the shared ones
     #[arg(long, value_name = "NAME")]

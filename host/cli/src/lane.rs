@@ -18,6 +18,9 @@ Examples:
   forebay lane show --degraded
   forebay lane set acme/sink paused --reason 'maintenance until 18:00'";
 
+/// The arguments of `lane show` that select lanes, and so do not apply to gaps.
+const FILTERS: [&str; 4] = ["lane", "tenant", "destination", "degraded"];
+
 /// Subcommands of `forebay lane`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -82,10 +85,10 @@ pub(super) struct ShowArguments {
     #[arg(long)]
     degraded: bool,
     /// List the longest waits of ready lanes for service instead, per shard and minute, from all hosts
-    #[arg(long, conflicts_with_all = ["lane", "tenant", "destination", "degraded"])]
+    #[arg(long, conflicts_with_all = FILTERS)]
     gaps: bool,
     /// How far to look back for gaps; they are kept for seven days
-    #[arg(long, value_name = "N", default_value_t = 24, requires = "gaps")]
+    #[arg(long, value_name = "N", default_value_t = 24, requires = "gaps", conflicts_with_all = FILTERS)]
     hours: u16,
     #[command(flatten)]
     host: HostArguments,

@@ -9,13 +9,13 @@ use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 
-use crate::client::{ApiResponse, Client, HostArguments, Query};
+use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table, format_fields, join, optional, print, print_json};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay tenant set acme --packs github,dunning --weight 4
+  forebay tenant create acme --packs github,dunning --weight 4
   forebay tenant set acme --state suspended
   forebay tenant show --state suspended
   forebay tenant show acme
@@ -36,8 +36,16 @@ pub(super) enum Command {
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Create, change, suspend or resume a tenant on all hosts
-    Set(SetArguments),
+    /// Create a tenant on all hosts
+    Create(SetArguments),
+    /// Change, suspend or resume a tenant
+    Set {
+        #[command(flatten)]
+        args: SetArguments,
+        /// Suspension holds the tenant's deliveries, timers and schedules, but not its webhooks
+        #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended"]).try_map(|name| name.parse::<TenantState>()))]
+        state: Option<TenantState>,
+    },
     /// Delete a tenant and erase all of its data, including undelivered messages
     Delete {
         #[command(flatten)]
@@ -72,12 +80,6 @@ pub(super) struct SetArguments {
     /// Serve all packs, including future ones (the default). A tenant created at runtime gets no forwards this way
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
-    /// Suspend or resume an existing tenant; suspension holds its deliveries, timers and schedules, but not its webhooks
-    #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended"]).try_map(|name| name.parse::<TenantState>()))]
-    state: Option<TenantState>,
-    /// Fail if the tenant already exists
-    #[arg(long, conflicts_with = "state")]
-    new: bool,
 }
 
 impl Target {
@@ -98,13 +100,13 @@ impl Target {
 }
 
 impl SetArguments {
-    fn settings(&self) -> Result<TenantSettings, ParseNameError> {
+    fn settings(&self, state: Option<TenantState>) -> Result<TenantSettings, ParseNameError> {
         let packs: Option<Vec<_>> =
             self.packs.as_ref().map(|names| names.split_terminator(',').map(str::parse).collect()).transpose()?;
         Ok(TenantSettings {
             weight: self.weight.map(Some),
             packs: packs.map(Some).or(self.all_packs.then_some(None)),
-            state: self.state,
+            state,
         })
     }
 }
@@ -119,7 +121,17 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let target = Target { name, host };
             target.client()?.get(&target.path()).await?.print(&target.host, |tenant| format_tenant(&tenant))
         }
-        Command::Set(args) => set(&args).await?.print(&args.target.host, |tenant| format_tenant(&tenant)),
+        Command::Create(args) => match args.target.find().await? {
+            Some(Tenant { name, state, .. }) => {
+                Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")))
+            }
+            None => set(&args, None).await,
+        },
+        Command::Set { args, state } => {
+            // The API would create a tenant with a mistyped name.
+            args.target.client()?.get(&args.target.path()).await?;
+            set(&args, state).await
+        }
         Command::Delete { target, no_wait, .. } => {
             let response = target.client()?.delete(&target.path()).await?;
             if no_wait {
@@ -131,14 +143,10 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-async fn set(args: &SetArguments) -> Result<ApiResponse, CliError> {
-    let settings = args.settings().map_err(|error| CliError::Usage(format!("--packs: {error}")))?;
-    if args.new
-        && let Some(Tenant { name, state, .. }) = args.target.find().await?
-    {
-        return Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")));
-    }
-    args.target.client()?.patch(&args.target.path(), &settings).await
+async fn set(args: &SetArguments, state: Option<TenantState>) -> Result<(), CliError> {
+    let settings = args.settings(state).map_err(|error| CliError::Usage(format!("--packs: {error}")))?;
+    let response = args.target.client()?.patch(&args.target.path(), &settings).await?;
+    response.print(&args.target.host, |tenant| format_tenant(&tenant))
 }
 
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {

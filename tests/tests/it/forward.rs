@@ -235,7 +235,7 @@ async fn only_a_host_that_had_the_forward_closes_it() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[forward.shop]\nverify = 'plain'\nto = ['sink']").await?;
-    for (command, status) in [("tenant set acme", 404), ("tenant set acme --packs forward-shop", 202)] {
+    for (command, status) in [("tenant create acme", 404), ("tenant set acme --packs forward-shop", 202)] {
         assert!(forebay(&harness, &command.split(' ').collect::<Vec<_>>()).status.success());
         assert_eq!(post(harness.deployment.host.intake, "/in/acme/shop", &[], "{}".into()).await?, status);
     }

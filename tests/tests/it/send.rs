@@ -159,7 +159,7 @@ async fn full_backlog_refuses_only_new_messages() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tenant_cannot_fill_the_backlog() -> anyhow::Result<()> {
     let harness = Harness::start_with(&[], "[send]\nbacklog_max = 16").await?;
-    assert!(cli::forebay(&harness, &["tenant", "set", "other"]).status.success());
+    assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
     let batch = |count| json!({"messages": vec![message(json!({"delay_ms": 3_600_000})); count]});
     for (tenant, share) in [("demo", 12), ("other", 3)] {
         let (admin, path) = (harness.admin(), format!("/api/v1/messages?tenant={tenant}"));
@@ -257,7 +257,7 @@ async fn type_reaches_only_the_tenants_subscribers() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
     allow_local_subscribers(&harness)?;
     harness.restart().await?;
-    assert!(cli::forebay(&harness, &["tenant", "set", "other"]).status.success());
+    assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
     let paid = json!({"type": "invoice.paid", "body": 1, "idempotency_key": "key"});
     assert_eq!(send(&harness, paid.clone()).await?, json!([{"duplicate": false, "messages": []}]));
     for (name, pattern) in [("demo.a", "invoice.*"), ("demo.b", "*"), ("demo.c", "order.*"), ("other.a", "*")] {

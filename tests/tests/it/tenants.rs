@@ -76,8 +76,8 @@ async fn received(host: &Harness, count: usize) -> Result<Vec<String>> {
 async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     let mut host = start(Harness::prepare(&["scripted"], "").await?).await?;
     assert_eq!(script(&host, "acme", json!([])).await?, 404);
-    assert_eq!(run(&host, "tenant set acme --weight 3")?["weight"], 3);
-    run(&host, "tenant set globex")?;
+    assert_eq!(run(&host, "tenant create acme --weight 3")?["weight"], 3);
+    run(&host, "tenant create globex")?;
     run_with_input(&host, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&host, "acme.billing", "invoice.* secret=signing")?;
     subscribe(&host, "acme.all", "* secret=signing")?;
@@ -114,7 +114,7 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
     )
     .await?;
     assert_eq!((host.admin().events().await?.len(), host.admin().messages().await?.len()), (1, 1));
-    assert_eq!(run(&host, "tenant set acme")?["weight"], 1);
+    assert_eq!(run(&host, "tenant create acme")?["weight"], 1);
     for kind in ["secret", "destination"] {
         assert_eq!(run(&host, &format!("{kind} show --tenant acme"))?["items"], json!([]));
     }
@@ -129,12 +129,13 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
         let request = Webhook::signed(secret.as_bytes(), "1", "ping", "{}").request("host", "/in/acme/github")?;
         Ok(Connection::open(host.deployment.host.intake).await?.send(request).await?.status.as_u16())
     };
-    assert_fails(&host, "tenant set acme --packs gitbub", "not installed");
-    assert_fails(&host, "tenant set acme --weight 0", "from 1 to 1000");
+    assert_fails(&host, "tenant create acme --packs gitbub", "not installed");
+    assert_fails(&host, "tenant create acme --weight 0", "from 1 to 1000");
     assert_fails(&host, "tenant set acme --state suspended", "not found");
+    assert_fails(&host, "tenant set acme --weight 2", "not found");
     assert_fails(&host, "tenant delete demo --yes", "is in the configuration");
-    run(&host, "tenant set acme --packs=")?;
-    assert_fails(&host, "tenant set acme --new", "already exists");
+    run(&host, "tenant create acme --packs=")?;
+    assert_fails(&host, "tenant create acme", "already exists");
     assert_eq!(status(GITHUB_SECRET).await?, 404);
 
     run(&host, "tenant set acme --packs github")?;
@@ -146,7 +147,7 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
 
     assert_ne!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
     run(&host, "tenant delete acme --yes")?;
-    run(&host, "tenant set acme")?;
+    run(&host, "tenant create acme")?;
     assert_eq!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
     Ok(())
 }
@@ -157,7 +158,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     let host = Harness::start(&["scripted"]).await?;
     let (address, port) = (host.sink.address(), host.sink.address().port());
     assert_fails(&host, "destination set acme.x url=https://acme.example", "not found");
-    run(&host, "tenant set acme")?;
+    run(&host, "tenant create acme")?;
     assert_fails(&host, &format!("destination set acme.x url=http://{address}"), "not a public network");
     for (setting, reason) in [
         ("secret=notifications", "missing secret"),
@@ -196,7 +197,7 @@ async fn other_hosts_follow_a_tenant() -> Result<()> {
     let settings = format!("[database]\nurl = '{url}'\n[store]\nshards = 2\n");
     let mut first = start(Harness::prepare(&["scripted"], &settings).await?).await?;
     let second = start(Harness::prepare_with_sink(first.sink.clone(), &[], &settings)?).await?;
-    run(&first, "tenant set acme --packs=")?;
+    run(&first, "tenant create acme --packs=")?;
     run_with_input(&first, "secret set signing --tenant acme", SIGNING_SECRET)?;
     subscribe(&first, "acme.hooks", "* secret=signing")?;
     run(&first, "tenant set acme --all-packs")?;
