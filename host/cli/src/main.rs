@@ -97,7 +97,7 @@ enum Command {
     /// Inspect, pause and resume delivery to destinations
     #[command(subcommand, after_help = lane::HELP)]
     Lane(lane::Command),
-    /// Checkpoint Delay Shards, or change their number
+    /// Checkpoint shards, or change their number
     #[command(subcommand, after_help = shard::HELP)]
     Shard(shard::Command),
     /// Move from a worker that polls an inbox table to a pack

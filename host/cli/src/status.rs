@@ -46,7 +46,7 @@ enum Report {
     LastDay,
     /// The same over the last week
     LastWeek,
-    /// Owners and checkpoints of the Delay Shards, and the progress of this host's
+    /// Shard owners and checkpoints, and this host's progress
     Shards,
     /// Retention periods and cleanup progress
     Retention,

@@ -58,7 +58,7 @@ section! {
 }
 
 section! {
-    /// WorkItem processing.
+    /// Execution of runs.
     pub struct InboundConfig {
         /// Maximum concurrent flows per pack. Values above the default are allowed but logged as unsafe. With `0`, the
         /// host only accepts webhooks: they are processed by other hosts that share the database, or after a restart

@@ -113,7 +113,8 @@ pub fn check_secret<'t>(
     };
     let detail = format!("{consumer}: {reason}");
     if found.is_empty() {
-        let remedy = "provide the secret; work that needs it is rejected or delayed";
+        let remedy =
+            "store it with `forebay secret set`, or create its file; work that needs it is rejected or delayed";
         return Finding::failure(SECRETS_CHECK, detail).with_remedy(remedy);
     }
     let tenants = abbreviate(missing.iter().map(|(tenant, _)| tenant), TENANTS_LISTED_MAX);

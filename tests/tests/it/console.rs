@@ -353,7 +353,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
 
     let Some(browser) = Browser::start().await? else { return Ok(()) };
     browser.open(&console_url(&harness)).await?;
-    browser.wait_for_text("2 failed runs").await?;
+    browser.wait_for_text("2 failed attempts").await?;
     assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
     browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
     browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;

@@ -99,7 +99,7 @@ async fn export_fixture(
 ) -> Result<Response, ApiError> {
     let services = deps.services()?;
     let detail = find(&deps, id).await?;
-    let no_run = || ApiError::NotFound { resource: format!("such a run of event {id}") };
+    let no_run = || ApiError::NotFound { resource: format!("run of event {id}") };
     let is_wanted =
         |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;

@@ -158,7 +158,7 @@ fn queued_run(item: PeekedItem, loaded: &[GenerationNumber]) -> api::QueuedRun {
 fn explain(item: &PeekedItem, is_loaded: bool) -> String {
     let claimable = match item.status {
         ClaimStatus::Leased { .. } => return "claimed and leased by a host".to_owned(),
-        ClaimStatus::Delayed { .. } => return "last run failed; waiting to retry".to_owned(),
+        ClaimStatus::Delayed { .. } => return "last attempt failed; waiting to retry".to_owned(),
         ClaimStatus::Stale { .. } => "lease expired",
         ClaimStatus::Due { .. } => "retry delay elapsed",
         ClaimStatus::Ready => "ready",

@@ -197,7 +197,7 @@ fn format_activation(activation: &api::Activation) -> String {
         (Some(active), Some(previous)) if active == previous => format!("{pack}@{active} is already active"),
         (Some(active), Some(previous)) => format!("{pack}@{active} is active (previous: {pack}@{previous})"),
         (Some(active), None) => format!("{pack}@{active} is active (previous: none)"),
-        (None, Some(previous)) => format!("{pack} deactivated (previous: {pack}@{previous})"),
+        (None, Some(previous)) => format!("{pack} deactivated (was {pack}@{previous})"),
         (None, None) => format!("{pack} is already inactive"),
     }
 }

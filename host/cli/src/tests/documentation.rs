@@ -90,7 +90,7 @@ fn wrong_mentions_are_detected() {
         ("Run `forebay statistics` first.", "statistics"),
         ("See `event\nlist`.", "list"),
         ("$ forebay event show --state dead \\\n  --latest", "--latest"),
-        ("forebay cutover orders start", "orders"),
+        ("forebay cutover start orders", "orders"),
         ("`forebay lane set ${name} paused${flag ? \"\" : \" \"}` or \"forebay lane set {lane} resume\"", "resume"),
     ] {
         let errors: Vec<_> = mentions(&forebay, text).iter().filter_map(|words| check(&forebay, words).err()).collect();

@@ -23,7 +23,7 @@ pub struct Failure {
 
 /// Classification of a [`Failure`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, EnumString, VariantNames, strum::Display)]
-#[strum(serialize_all = "snake_case")]
+#[strum(serialize_all = "snake_case", parse_err_ty = UnknownClass, parse_err_fn = unknown_class)]
 pub enum FailureClass {
     /// The guest requested a retry.
     Retry {
@@ -62,6 +62,15 @@ pub enum FailureClass {
     /// The execution never started because no capacity became available in time. Not stored, and not counted against
     /// the failure budget.
     NotRun,
+}
+
+/// The error for a name that is not a [`FailureClass`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be one of {}", Vec::from_iter(FailureClass::stored().into_iter().map(FailureClass::as_str)).join(", "))]
+pub struct UnknownClass;
+
+fn unknown_class(_name: &str) -> UnknownClass {
+    UnknownClass
 }
 
 impl FailureClass {

@@ -4,7 +4,7 @@
 use macro_rules_attribute::apply;
 
 use crate::named_enum;
-/// Priority class of a WorkItem.
+/// Priority of a run.
 #[apply(named_enum!)]
 #[derive(schemars::JsonSchema)]
 pub enum QueueClass {

@@ -54,7 +54,7 @@ export function traffic({ items, total, step_seconds }, range) {
         series: series(
           (value) => value,
           ["Rejected", "rejected", "warn"],
-          ["Flows", "failed_runs", "busy"],
+          ["Runs", "failed_runs", "busy"],
           ["Deliveries", "failed_attempts", "bad"],
         ),
       }),
@@ -103,7 +103,7 @@ function tiles(total) {
     "section",
     { class: "tiles", "aria-label": "Totals", "data-key": "totals" },
     tile("Webhooks accepted", count(total.accepted), `${count(total.rejected)} rejected`),
-    tile("Runs processed", count(total.processed), plural(total.failed_runs, "failed run", "failed runs")),
+    tile("Runs processed", count(total.processed), plural(total.failed_runs, "failed attempt", "failed attempts")),
     tile(
       "Messages delivered",
       count(total.delivered),
