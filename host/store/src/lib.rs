@@ -79,9 +79,9 @@ pub use packs::{
 };
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use query::inspect::{EventDetail, MessageDetail, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
-pub use query::live::{CheapStats, ExactStats};
+pub use query::live::ExactStats;
 pub use query::owners::RowId;
-pub use query::peek::{ClaimStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem, QueuePreview};
+pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
 pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::Stats;
@@ -231,9 +231,9 @@ impl Store {
         Ok(store)
     }
 
-    /// Returns `true` if this is the embedded SQLite store, which no other host can share.
-    pub fn is_embedded(&self) -> bool {
-        !self.read_pool.engine().is_server()
+    /// Returns `true` if other hosts may write to this database. Their commits do not trigger notifications here.
+    pub fn is_shared(&self) -> bool {
+        self.read_pool.engine().is_server()
     }
 
     /// Subscribes to commits that make work claimable. A notification is only a hint: a claim may still find nothing.
@@ -300,6 +300,11 @@ impl Store {
     /// Like [`Store::query`], but decodes the first row as `T`, if there is one.
     async fn query_optional<T: FromRow>(&self, query: Query) -> Result<Option<T>, StoreError> {
         Ok(self.query(query).await?.optional(T::from_row)?)
+    }
+
+    /// Like [`Store::query_optional`], but fails if there is no row.
+    async fn query_one<T: FromRow>(&self, query: Query) -> Result<T, StoreError> {
+        Ok(self.query(query).await?.one(T::from_row)?)
     }
 
     /// Runs a latency-sensitive read on a reserved connection, which is closed if it times out. An unresponsive server

@@ -8,26 +8,10 @@ pub use forebay_core::model::ids::ShardId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 
-use crate::engine::Value;
-use crate::engine::row::Column;
 use crate::error::StoreError;
 
 pub(crate) fn shard_not_found(shard: ShardId) -> StoreError {
     StoreError::Rejected(format!("shard {} not found", shard.0))
-}
-
-impl Column for ShardId {
-    type Stored<'r> = i64;
-
-    fn from_stored(stored: i64) -> Result<Self, sqlx::Error> {
-        u16::from_stored(stored).map(Self)
-    }
-}
-
-impl From<ShardId> for Value {
-    fn from(shard: ShardId) -> Self {
-        shard.0.into()
-    }
 }
 
 /// Computes the 64-bit FNV-1a hash of the tenant, a zero byte and the destination name, modulo the shard count.

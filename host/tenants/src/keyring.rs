@@ -53,7 +53,7 @@ pub(crate) struct Keyring {
 
 impl Keyring {
     pub(crate) fn new(secrets: Secrets, store: &Store, env: Env) -> Self {
-        Self { secrets, may_generate: store.is_embedded(), env, cache: Mutex::new(None) }
+        Self { secrets, may_generate: !store.is_shared(), env, cache: Mutex::new(None) }
     }
 
     /// Generates the key file if it is missing, no other host can need it, and nothing is encrypted with a lost one.

@@ -7,7 +7,6 @@ use axum::Json;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_api as api;
-use forebay_store::Stats;
 use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
@@ -77,7 +76,7 @@ async fn readyz(
 /// Renders the Prometheus metrics, first refreshing the per-state gauges if the store is available.
 async fn metrics(State(deps): Deps) -> Response {
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.cheap_stats(None, deps.env.now())).await {
-        Ok(Ok(stats)) => record_stats(&stats.counters),
+        Ok(Ok(stats)) => record_stats(&stats),
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.oldest_uncertain()).await {
@@ -90,8 +89,8 @@ async fn metrics(State(deps): Deps) -> Response {
     ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], deps.metrics.render()).into_response()
 }
 
-fn record_stats(stats: &Stats) {
-    for (state, count) in &stats.work_items {
+fn record_stats(stats: &api::Stats) {
+    for (state, count) in &stats.runs {
         gauge!(RUNS, "state" => state.as_str()).set(*count as f64);
     }
     for (state, count) in &stats.messages {

@@ -6,9 +6,8 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
-use forebay_store::{ClaimStatus, DrainTarget, GenerationStatus, PEEK_ROWS_MAX, PeekRequest, PeekedItem};
+use forebay_store::{DrainTarget, GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
 use forebay_wasm::parse_manifest;
 use serde::Deserialize;
@@ -132,42 +131,8 @@ async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Que
     deps.check_installed(&pack).await?;
     let loaded = deps.services().map(|services| services.supervisor.loaded_generations(&pack)).unwrap_or_default();
     let work_types = SERVED_WORK_TYPES.to_vec();
-    let request = PeekRequest { pack, work_types, rows_max: options.limit.0, now: deps.env.now() };
-    let queue = deps.store.peek(&request).await?;
-    let items = queue.next.into_iter().map(|item| queued_run(item, &loaded)).collect();
-    Ok(Json(api::Queue { items, blocked: queue.blocked }))
-}
-
-/// Describes a queued item. `loaded` lists the generations that this host can execute.
-fn queued_run(item: PeekedItem, loaded: &[GenerationNumber]) -> api::QueuedRun {
-    api::QueuedRun {
-        explanation: explain(&item, loaded.contains(&item.generation)),
-        id: item.id,
-        event_id: item.event_id,
-        tenant: item.tenant,
-        generation: item.generation,
-        work_type: item.work_type,
-        queue_class: item.queue_class,
-        attempt: item.attempt,
-        failures: item.failures,
-        status: item.status.as_str().to_owned(),
-        at: item.status.timestamp(),
-    }
-}
-
-fn explain(item: &PeekedItem, is_loaded: bool) -> String {
-    let claimable = match item.status {
-        ClaimStatus::Leased { .. } => return "claimed and leased by a host".to_owned(),
-        ClaimStatus::Delayed { .. } => return "last attempt failed; waiting to retry".to_owned(),
-        ClaimStatus::Stale { .. } => "lease expired",
-        ClaimStatus::Due { .. } => "retry delay elapsed",
-        ClaimStatus::Ready => "ready",
-    };
-    if is_loaded {
-        format!("{claimable}; waiting for a free executor")
-    } else {
-        format!("{claimable}, but this host has not loaded generation {}: another host must claim it", item.generation)
-    }
+    let request = PeekRequest { pack, work_types, loaded, rows_max: options.limit.0, now: deps.env.now() };
+    Ok(Json(deps.store.peek(&request).await?))
 }
 
 fn describe(status: GenerationStatus) -> api::Generation {

@@ -59,7 +59,7 @@ async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<
     }
     let stats = match options.exact {
         true => deps.store.exact_stats(pack, now).await?.into(),
-        false => deps.store.cheap_stats(pack, now).await?.into(),
+        false => deps.store.cheap_stats(pack, now).await?,
     };
     let range = options.history.map(|range| match range {
         Range::Hour => HistoryRange::Hour,

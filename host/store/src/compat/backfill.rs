@@ -52,7 +52,7 @@ impl Store {
     pub async fn record_legacy_completions(&self, pack: &PackName, env: &Env) -> Result<(), StoreError> {
         for _ in 0..BATCHES_MAX {
             let completed = query!(COMPLETED, pack, limit = BATCH_EVENTS);
-            let ordinals: Vec<i64> = self.read_connection().await?.connection().query_all(completed).await?;
+            let ordinals: Vec<i64> = self.query_all(completed).await?;
             let count = ordinals.len();
             if count > 0 {
                 let pack = pack.clone();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
+use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -86,6 +86,7 @@ impl_into_value! {
     u64 as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
     usize as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
     GenerationNumber as Integer: |number| number.0.into();
+    ShardId as Integer: |shard| shard.0.into();
     Blockers as Integer: |blockers| blockers.0.into();
     Timestamp as Integer: |time| time.as_millis();
     &str as Text: |text| text.to_owned();

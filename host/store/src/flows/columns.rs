@@ -1,8 +1,8 @@
 //! Column encodings of steps.
 
-use forebay_core::model::step::{StepErrorKind, StepTag};
+use forebay_core::model::step::StepTag;
 
-use crate::engine::row::{Column, corrupt};
+use crate::engine::row::Column;
 
 /// Returns the value of `message.step`. A single column keeps the cost low for messages that are not steps.
 pub(crate) fn encode_tag(tag: StepTag) -> i64 {
@@ -15,21 +15,5 @@ impl Column for StepTag {
     fn from_stored(stored: i64) -> Result<Self, sqlx::Error> {
         let number = u32::from_stored(stored >> 2)?;
         Ok(Self { number, throttles_lane: stored & 2 != 0, report_uncertain: stored & 1 != 0 })
-    }
-}
-
-impl Column for StepErrorKind {
-    type Stored<'r> = &'r str;
-
-    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
-        stored.parse().map_err(|_| corrupt("step error", stored))
-    }
-}
-
-impl Column for http::Method {
-    type Stored<'r> = &'r str;
-
-    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
-        stored.parse().map_err(|_| corrupt("HTTP method", stored))
     }
 }

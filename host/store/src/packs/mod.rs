@@ -12,7 +12,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use sha2::{Digest, Sha256};
 
-use crate::engine::{Sum, columns, from_row, query};
+use crate::engine::{Sum, columns, from_row, query, row_struct};
 use crate::{Store, StoreError};
 
 /// Maximum number of generations in a listing.
@@ -31,27 +31,29 @@ pub struct ServingGeneration {
     pub active: bool,
 }
 
-/// Metadata of an installed generation.
-#[derive(Debug, Clone)]
-pub struct Generation {
-    /// Pack name.
-    pub pack: PackName,
-    /// Generation number.
-    pub number: GenerationNumber,
-    /// Whether new events use this generation.
-    pub active: bool,
-    /// SHA-256 of the pack file.
-    pub digest: [u8; 32],
-    /// SHA-256 of the component.
-    pub component_digest: [u8; 32],
-    /// Size of the component in bytes.
-    pub component_bytes: u64,
-    /// Installation time.
-    pub installed_at: Timestamp,
-    /// Time of the most recent activation.
-    pub activated_at: Option<Timestamp>,
-    /// Manifest source.
-    pub manifest: String,
+row_struct! {
+    /// Metadata of an installed generation.
+    #[derive(Debug, Clone)]
+    pub struct Generation {
+        /// Pack name.
+        pub pack: PackName,
+        /// Generation number.
+        pub number: GenerationNumber,
+        /// Whether new events use this generation.
+        pub active: bool,
+        /// SHA-256 of the pack file.
+        pub digest: [u8; 32],
+        /// SHA-256 of the component.
+        pub component_digest: [u8; 32],
+        /// Size of the component in bytes.
+        pub component_bytes: u64,
+        /// Installation time.
+        pub installed_at: Timestamp,
+        /// Time of the most recent activation.
+        pub activated_at: Option<Timestamp>,
+        /// Manifest source.
+        pub manifest: String,
+    }
 }
 
 /// A generation and its outstanding work.
@@ -244,14 +246,3 @@ const CHUNKS: &str = "
     ORDER BY position";
 
 from_row!(ServingGeneration { pack, number, active });
-from_row!(Generation {
-    pack,
-    number,
-    active,
-    digest,
-    component_digest,
-    component_bytes,
-    installed_at,
-    activated_at,
-    manifest
-});

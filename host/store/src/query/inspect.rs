@@ -12,10 +12,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use crate::engine::{Row, columns, from_row, query};
-use crate::flows::summary::{self};
+use crate::flows::summary;
 use crate::messages::{attempts, bodies};
-use crate::work::duplicates::{self};
-use crate::work::events;
+use crate::work::{duplicates, events};
 use crate::{Store, StoreError};
 
 /// Maximum page size.
@@ -130,8 +129,7 @@ impl Store {
 
     /// Returns the reads that a WorkItem recorded when it finished.
     pub async fn recorded_reads(&self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        Ok(pooled.connection().query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
+        Ok(self.query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.

@@ -19,15 +19,6 @@ pub(crate) enum Precision {
     Exact,
 }
 
-/// Counter values and claimable work from a single snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheapStats {
-    /// Counts by state.
-    pub counters: Stats,
-    /// WorkItems that are claimable now. `due` and `stale` stop at 10,000.
-    pub claimable: ClaimableCounts,
-}
-
 /// Row counts and counter values from a single snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExactStats {
@@ -124,10 +115,10 @@ impl Store {
         self.live_stats(pack, Precision::Exact, now).await
     }
 
-    /// Like [`Store::exact_stats`], but without scanning the tables.
-    pub async fn cheap_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<CheapStats, StoreError> {
+    /// Like [`Store::exact_stats`], but from the counters. The counts of due and stale WorkItems stop at 10,000.
+    pub async fn cheap_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
         let ExactStats { counters, claimable, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
-        Ok(CheapStats { counters, claimable })
+        Ok(api::Stats { runs: counters.work_items, messages: counters.messages, claimable, exact: None })
     }
 
     async fn live_stats(
@@ -193,12 +184,6 @@ impl ExactStats {
             kind => return Err(corrupt("kind of count", kind)),
         }
         Ok(())
-    }
-}
-
-impl From<CheapStats> for api::Stats {
-    fn from(CheapStats { counters, claimable }: CheapStats) -> Self {
-        Self { runs: counters.work_items, messages: counters.messages, claimable, exact: None }
     }
 }
 

@@ -1,8 +1,6 @@
 //! Previews the next WorkItems in claim order, without claiming or locking them.
 
-use strum::IntoStaticStr;
-
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_api::{Queue, QueuedRun};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
@@ -23,71 +21,12 @@ pub struct PeekRequest {
     pub pack: PackName,
     /// Work types to include. Others do not count towards `rows_max`.
     pub work_types: Vec<WorkType>,
+    /// Generations that this host can execute. Only affects the explanations.
+    pub loaded: Vec<GenerationNumber>,
     /// Maximum number of rows, capped at [`PEEK_ROWS_MAX`].
     pub rows_max: u32,
     /// Current time.
     pub now: Timestamp,
-}
-
-/// Result of [`Store::peek`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueuePreview {
-    /// Heads in claim order, ignoring class preference. Claimable items come before delayed and leased ones.
-    /// Ready items are grouped by tenant, because each host decides for itself which tenant is next.
-    pub next: Vec<PeekedItem>,
-    /// Number of items blocked behind a lane head, including dead heads.
-    pub blocked: u64,
-}
-
-/// A WorkItem that is not blocked in any lane.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeekedItem {
-    /// WorkItem id.
-    pub id: WorkItemId,
-    /// Id of the Event being processed.
-    pub event_id: EventId,
-    /// Owning tenant.
-    pub tenant: TenantName,
-    /// Generation that runs the item.
-    pub generation: GenerationNumber,
-    /// Type of work.
-    pub work_type: WorkType,
-    /// The queue class.
-    pub queue_class: QueueClass,
-    /// Number of times the item has been claimed.
-    pub attempt: u32,
-    /// Number of failed executions.
-    pub failures: u32,
-    /// Whether and when the item can be claimed.
-    pub status: ClaimStatus,
-}
-
-/// Whether and when a WorkItem can be claimed. On a shared database, times are on the database's clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum ClaimStatus {
-    /// Processing with an expired lease. Claimed before any other item.
-    Stale {
-        /// Time at which the lease expired.
-        since: Timestamp,
-    },
-    /// Claimable now.
-    Ready,
-    /// Claimable now that its delay has elapsed.
-    Due {
-        /// Time at which the delay elapsed.
-        since: Timestamp,
-    },
-    /// Claimable once its delay elapses.
-    Delayed {
-        /// Time at which the delay elapses.
-        until: Timestamp,
-    },
-    /// Processing under a valid lease.
-    Leased {
-        /// Lease expiry, unless renewed.
-        until: Timestamp,
-    },
 }
 
 /// Selects the work types and generations that have ready, delayed or processing rows.
@@ -113,7 +52,11 @@ const BLOCKED: &str = "
 impl Store {
     /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
     /// regardless of the backlog.
-    pub async fn peek(&self, request: &PeekRequest) -> Result<QueuePreview, StoreError> {
+    ///
+    /// Class preference is ignored, and claimable items come before delayed and leased ones. Ready items are grouped by
+    /// tenant, because each host decides for itself which tenant is next. On a shared database, times are on the
+    /// database's clock.
+    pub async fn peek(&self, request: &PeekRequest) -> Result<Queue, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(request.now);
@@ -127,80 +70,60 @@ impl Store {
             for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
                 let ranges = QueueClass::ALL
                     .map(|queue_class| query!(RANGE, pack, work_type, generation, state, queue_class, limit));
-                items.extend(connection.query(ranges).await?.all(|row| decode(row, now))?);
+                items.extend(connection.query(ranges).await?.all(|row| decode(row, &request.loaded, now))?);
             }
         }
         let counts = request.work_types.iter().map(|&work_type| query!(BLOCKED, pack, work_type));
         let blocked = connection.query_all(counts).await?.into_iter().map(|Sum(count)| count).sum();
         items.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
-        let next = items.into_iter().map(|(_, item)| item).take(limit as usize);
-        Ok(QueuePreview { next: next.collect(), blocked })
+        let items = items.into_iter().map(|(_, item)| item).take(limit as usize);
+        Ok(Queue { items: items.collect(), blocked })
     }
 }
 
 /// Decodes an item, and a key that sorts it into claim order.
-fn decode(row: &Row, now: Timestamp) -> Result<(impl Ord + use<>, PeekedItem), sqlx::Error> {
-    let item = PeekedItem {
+fn decode(
+    row: &Row,
+    loaded: &[GenerationNumber],
+    now: Timestamp,
+) -> Result<(impl Ord + use<>, QueuedRun), sqlx::Error> {
+    let generation = row.get("generation")?;
+    let claimable = |reason: &str| {
+        if loaded.contains(&generation) {
+            format!("{reason}; waiting for a free executor")
+        } else {
+            format!("{reason}, but this host has not loaded generation {generation}: another host must claim it")
+        }
+    };
+    // Only delayed and processing rows have a timestamp in `sort_key`.
+    let at: Timestamp = row.get("sort_key")?;
+    let by_time = |tier: u8| (tier, None, at.as_millis());
+    // A due row sorts by lane ordinal, as if it had never been delayed.
+    let by_lane = (1, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
+    let (status, position, at, explanation) = match row.get("state")? {
+        WorkState::Processing if lease_expired(at.as_millis(), now.as_millis()) => {
+            ("stale", by_time(0), Some(at), claimable("lease expired"))
+        }
+        WorkState::Processing => ("leased", by_time(3), Some(at), "claimed and leased by a host".to_owned()),
+        WorkState::Delayed if at <= now => ("due", by_lane, Some(at), claimable("retry delay elapsed")),
+        WorkState::Delayed => ("delayed", by_time(2), Some(at), "last attempt failed; waiting to retry".to_owned()),
+        WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
+            ("ready", by_lane, None, claimable("ready"))
+        }
+    };
+    let item = QueuedRun {
         id: row.get("id")?,
         event_id: row.get("event_id")?,
         tenant: row.get("tenant")?,
-        generation: row.get("generation")?,
+        generation,
         work_type: row.get("work_type")?,
         queue_class: row.get("queue_class")?,
         attempt: row.get("attempt")?,
         failures: row.get("failures")?,
-        status: claim_status(row.get("state")?, row.get("sort_key")?, now),
+        status: status.to_owned(),
+        at,
+        explanation,
     };
-    let position = item.status.position(&item.tenant, row.get("lane_ordinal")?);
     let times: [Timestamp; 2] = [row.get("run_after")?, row.get("created_at")?];
     Ok(((position, times, item.id), item))
-}
-
-/// `sort_key` is only used for delayed and processing rows, where it holds a timestamp.
-fn claim_status(state: WorkState, sort_key: Timestamp, now: Timestamp) -> ClaimStatus {
-    match state {
-        WorkState::Processing if lease_expired(sort_key.as_millis(), now.as_millis()) => {
-            ClaimStatus::Stale { since: sort_key }
-        }
-        WorkState::Processing => ClaimStatus::Leased { until: sort_key },
-        WorkState::Delayed if sort_key <= now => ClaimStatus::Due { since: sort_key },
-        WorkState::Delayed => ClaimStatus::Delayed { until: sort_key },
-        WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
-            ClaimStatus::Ready
-        }
-    }
-}
-
-#[cfg(test)]
-impl PeekedItem {
-    /// Returns `true` if the item can be claimed now.
-    pub const fn is_claimable(&self) -> bool {
-        matches!(self.status, ClaimStatus::Stale { .. } | ClaimStatus::Ready | ClaimStatus::Due { .. })
-    }
-}
-
-impl ClaimStatus {
-    /// Returns the tier and the position within it. A due row sorts by lane ordinal, as if it had never been delayed.
-    fn position(self, tenant: &TenantName, lane_ordinal: i64) -> (u8, Option<TenantName>, i64) {
-        match self {
-            ClaimStatus::Stale { since } => (0, None, since.as_millis()),
-            ClaimStatus::Ready | ClaimStatus::Due { .. } => (1, Some(tenant.clone()), lane_ordinal),
-            ClaimStatus::Delayed { until } => (2, None, until.as_millis()),
-            ClaimStatus::Leased { until } => (3, None, until.as_millis()),
-        }
-    }
-
-    /// Returns the name used in the API.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-
-    /// Returns the time at which the delay or lease expires, if there is one.
-    pub const fn timestamp(self) -> Option<Timestamp> {
-        match self {
-            ClaimStatus::Ready => None,
-            ClaimStatus::Stale { since } | ClaimStatus::Due { since } => Some(since),
-            ClaimStatus::Delayed { until } | ClaimStatus::Leased { until } => Some(until),
-        }
-    }
 }

@@ -2,7 +2,7 @@
 
 use forebay_core::model::names::PackName;
 
-use crate::engine::{Engine, Sum, columns, query};
+use crate::engine::{Sum, columns, query};
 use crate::{Store, StoreError};
 
 /// Fingerprint of a pack's queue. The total row count changes on enqueue and retention, and the ready count changes
@@ -18,16 +18,9 @@ const MARK: &str = "
     FROM work_item_counter WHERE pack = :pack";
 
 impl Store {
-    /// Returns `true` if other hosts may write to this database. Their commits do not trigger notifications here.
-    pub fn is_shared(&self) -> bool {
-        self.read_pool.engine() != Engine::Sqlite
-    }
-
     /// Returns the fingerprint of a pack's queue. A change means that there may be new work.
     pub async fn queue_mark(&self, pack: &PackName) -> Result<QueueMark, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        let (Sum(total), Sum(ready)) =
-            pooled.connection().query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
+        let (Sum(total), Sum(ready)) = self.query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
         Ok(QueueMark { total, ready })
     }
 }

@@ -74,17 +74,14 @@ impl Store {
 
     /// Returns the admission time of the oldest uncertain attempt.
     pub async fn oldest_uncertain(&self) -> Result<Option<Timestamp>, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        let mut connection = pooled.connection();
-        let query = connection.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
-        Ok(connection.query_one(query).await?)
+        let query = self.read_pool.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
+        self.query_one(query).await
     }
 
     /// Reads both tables in one statement. Separate reads could show a finished item without its messages.
     async fn read_stats(&self, query: Query) -> Result<Stats, StoreError> {
-        let mut pooled = self.read_connection().await?;
         let mut stats = Stats::zero();
-        pooled.connection().query(query).await?.all(|row| stats.add(row))?;
+        self.query(query).await?.all(|row| stats.add(row))?;
         Ok(stats)
     }
 }

@@ -51,7 +51,7 @@ pub(crate) enum Change {
 impl Store {
     /// Returns the unique id of this store.
     pub async fn identity(&self) -> Result<[u8; 16], StoreError> {
-        Ok(self.read_connection().await?.connection().query_one(query!("SELECT id FROM store_identity")).await?)
+        self.query_one(query!("SELECT id FROM store_identity")).await
     }
 
     /// Returns a shard's checkpoints, newest first.

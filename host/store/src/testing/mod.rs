@@ -300,7 +300,13 @@ impl Fixture {
 
     /// Returns a request to peek at the next ten WorkItems.
     pub fn peek_request(&self) -> PeekRequest {
-        PeekRequest { pack: pack(), work_types: vec![WorkType::ConnectorEvent], rows_max: 10, now: self.now() }
+        PeekRequest {
+            pack: pack(),
+            work_types: vec![WorkType::ConnectorEvent],
+            loaded: Vec::new(),
+            rows_max: 10,
+            now: self.now(),
+        }
     }
 
     pub async fn claim(&self, rows_max: u32) -> Vec<ClaimedWorkItem> {

@@ -86,11 +86,10 @@ impl Store {
     /// Returns the id and epoch of the rows leased with the request's token. Used to recover from a claim with an
     /// unknown outcome.
     pub async fn find_claimed(&self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
-        let mut pooled = self.read_connection().await?;
         let queries = scopes(request).into_iter().map(|Scope { pack, work_type, generation }| {
             query!(BY_LEASE_TOKEN, pack = &pack, work_type, generation, lease = request.lease)
         });
-        Ok(pooled.connection().query(queries).await?.all(columns!(id, epoch))?)
+        Ok(self.query(queries).await?.all(columns!(id, epoch))?)
     }
 
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is

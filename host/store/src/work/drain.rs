@@ -71,7 +71,9 @@ impl Store {
             progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
-        progress.remaining = self.count_unfinished(pack, from).await? + self.count_actions(pack, from).await?;
+        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
+        let actions: u64 = self.query_one(query!(ACTIONS, pack, generation = from)).await?;
+        progress.remaining = unfinished + actions;
         Ok(progress)
     }
 
@@ -85,7 +87,8 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut after = i64::MIN;
         while progress.rows < DRAIN_ROWS_MAX {
-            let actions = self.actions_after(pack, from, after).await?;
+            let page = query!(PENDING_ACTIONS, pack, generation = from, after, limit = BATCH_ROWS);
+            let actions: Vec<(i64, MessageId)> = self.query(page).await?.all(columns!(ordinal, id))?;
             let Some((last, _)) = actions.last() else { break };
             after = *last;
             let ids: Vec<_> = actions.into_iter().map(|(_, id)| id).collect();
@@ -96,46 +99,19 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the next batch of a generation's pending actions, ordered by ordinal.
-    async fn actions_after(
-        &self,
-        pack: &PackName,
-        from: GenerationNumber,
-        after: i64,
-    ) -> Result<Vec<(i64, MessageId)>, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        let page = query!(PENDING_ACTIONS, pack, generation = from, after, limit = BATCH_ROWS);
-        Ok(pooled.connection().query(page).await?.all(columns!(ordinal, id))?)
-    }
-
-    async fn count_actions(&self, pack: &PackName, from: GenerationNumber) -> Result<u64, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        Ok(pooled.connection().query_one(query!(ACTIONS, pack, generation = from)).await?)
-    }
-
-    /// Counts a generation's non-terminal WorkItems.
-    async fn count_unfinished(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        Ok(pooled.connection().query_one::<Sum>(query!(UNFINISHED, pack, generation)).await?.0)
-    }
-
-    /// Returns `true` if a generation has ready, delayed or processing WorkItems.
-    async fn has_claimable(&self, pack: &PackName, generation: GenerationNumber) -> Result<bool, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        Ok(pooled.connection().query_one(query!(HAS_CLAIMABLE, pack, generation)).await?)
-    }
-
     /// Returns the next batch of a generation's non-terminal rows. Paging by ordinal makes the drain a single table
     /// scan.
     async fn pending_after(&self, pack: &PackName, from: GenerationNumber, after: i64) -> Result<Vec<i64>, StoreError> {
+        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
         // Check the claim index too, in case the counters are wrong.
-        if self.count_unfinished(pack, from).await? == 0 && !self.has_claimable(pack, from).await? {
+        if unfinished == 0 && !self.query_one::<bool>(query!(HAS_CLAIMABLE, pack, generation = from)).await? {
             return Ok(Vec::new());
         }
         self.query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await
     }
 }
 
+/// Counts a generation's non-terminal WorkItems.
 const UNFINISHED: &str = "
     SELECT coalesce(sum(count), 0) FROM work_item_counter
     WHERE pack = :pack AND generation = :generation AND state < {done}";

@@ -36,8 +36,7 @@ impl Store {
 
     /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
     pub async fn event_sizes(&self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
-        let mut pooled = self.read_connection().await?;
-        let sizes = pooled.connection().query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+        let sizes = self.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(sizes.all(columns!(id, body_bytes))?.into_iter().collect())
     }
 }

@@ -73,9 +73,8 @@ impl Store {
                 None => source.extend(backlog.lanes.source.map(|lane_id| query!(IN_SOURCE_LANE, lane_id, limit))),
             }
         }
-        let mut pooled = self.read_connection().await?;
         let mut queues: HashMap<i64, Vec<WaitingItem>> = HashMap::new();
-        for item in pooled.connection().query_all::<WaitingItem>(route.into_iter().chain(source)).await? {
+        for item in self.query_all::<WaitingItem>(route.into_iter().chain(source)).await? {
             queues.entry(item.lane_id).or_default().push(item);
         }
         Ok(heads.iter().map(|head| select(head, &mut queues).unwrap_or_default()).collect())

@@ -47,7 +47,7 @@ async fn action_is_handed_off_once_as_its_own_work_type() {
     assert_eq!(fixture.store.redrive(vec![id], NOW).await.unwrap(), [RedriveOutcome::NotDead(MessageState::HandedOff)]);
 
     assert!(fixture.claim(8).await.is_empty(), "event claims must not return actions");
-    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().next, []);
+    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().items, []);
     let claimed = claim_actions(&fixture).await;
     let [item] = &claimed[..] else { panic!("{claimed:?}") };
     assert_eq!((item.work_type, item.generation), (WorkType::WorkflowActionApply, crate::testing::GENERATION));

@@ -306,7 +306,7 @@ async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
         raw.execute(&format!("UPDATE work_item SET {set} WHERE sort_key = {sort_key}")).await;
     }
     let expected = [queue[2], queue[3], queue[1], queue[0]];
-    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap().next;
+    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap().items;
     assert!(peeked.iter().map(|item| item.id).eq(expected));
     assert_eq!(fixture.drain().await, expected);
 }
@@ -323,7 +323,7 @@ async fn promotion_and_peek_ignore_foreign_work_types() {
     let columns = "pack, work_type, generation, state, stripe, count";
     raw.execute(&format!("INSERT INTO work_item_counter ({columns}) VALUES ('github', 9, 1, 1, 0, 1)")).await;
     let (_, last) = fixture.deliver("d-2", Some("repo")).await;
-    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().next.len(), 1);
+    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().items.len(), 1);
     assert_eq!(fixture.drain().await, [head, last]);
     assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
     assert_eq!(raw.count("SELECT state FROM work_item WHERE work_type = 9").await, 0);

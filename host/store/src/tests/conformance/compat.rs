@@ -85,7 +85,8 @@ impl Cutover {
     async fn stats(&self) -> String {
         let exact = self.fixture.store.exact_stats(Some(&pack()), self.fixture.now()).await.unwrap();
         let cheap = self.fixture.store.cheap_stats(None, self.fixture.now()).await.unwrap();
-        assert_eq!((&exact.rows, &exact.counters, exact.uncovered), (&cheap.counters, &cheap.counters, 0));
+        assert_eq!((&exact.rows, exact.uncovered), (&exact.counters, 0));
+        assert_eq!((&cheap.runs, &cheap.messages), (&exact.rows.work_items, &exact.rows.messages));
         let counts: BTreeMap<_, _> = exact.rows.work_items.into_iter().filter(|(_, count)| *count > 0).collect();
         format!("{counts:?}, exact {}, cheap {}", exact.claimable.total(), cheap.claimable.total())
     }

@@ -2,6 +2,10 @@
 
 use super::*;
 
+pub(super) fn is_claimable(item: &forebay_api::QueuedRun) -> bool {
+    matches!(item.status.as_str(), "stale" | "ready" | "due")
+}
+
 // CLM-3, CLM-4, STA-1
 #[apply(all_engines)]
 #[tokio::test]
@@ -20,8 +24,8 @@ async fn peek_shows_claim_order_and_status() {
     fixture.advance(Duration::from_secs(2));
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
     let claimable: Vec<WorkItemId> =
-        peeked.next.iter().filter(|item| item.is_claimable()).map(|item| item.id).collect();
-    let statuses: Vec<&str> = peeked.next.iter().map(|item| item.status.as_str()).collect();
+        peeked.items.iter().filter(|item| is_claimable(item)).map(|item| item.id).collect();
+    let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
     assert_eq!((statuses, peeked.blocked), (vec!["stale", "due", "ready", "delayed"], 1));
     let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!(exact.claimable.total(), claimable.len() as u64);
@@ -29,10 +33,10 @@ async fn peek_shows_claim_order_and_status() {
     let claimed = fixture.claim(10).await;
     assert_eq!(ids(&claimed), claimable, "the claim should match the peek");
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
-    let statuses: Vec<&str> = peeked.next.iter().map(|item| item.status.as_str()).collect();
+    let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
     assert_eq!(statuses, ["delayed", "leased", "leased", "leased"]);
     let limited = fixture.store.peek(&PeekRequest { rows_max: 1, ..fixture.peek_request() }).await.unwrap();
-    assert_eq!(limited.next, peeked.next[..1]);
+    assert_eq!(limited.items, peeked.items[..1]);
 }
 
 // CLM-4
@@ -46,7 +50,7 @@ async fn peek_filters_by_work_type() {
     raw.execute(sql).await;
     raw.close().await;
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
-    assert_eq!(peeked, QueuePreview { next: Vec::new(), blocked: 0 });
+    assert_eq!(peeked, forebay_api::Queue { items: Vec::new(), blocked: 0 });
 }
 
 #[apply(all_engines)]

@@ -27,7 +27,8 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
     fixture.assert_counters_match().await;
     let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.uncovered, &exact.rows), (0, &exact.counters));
-    assert_eq!(fixture.store.cheap_stats(None, fixture.now()).await.unwrap().counters, exact.rows);
+    let cheap = fixture.store.cheap_stats(None, fixture.now()).await.unwrap();
+    assert_eq!((&cheap.runs, &cheap.messages), (&exact.rows.work_items, &exact.rows.messages));
     removed
 }
 

@@ -223,12 +223,13 @@ impl Workload {
         let exact = store.exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, &exact.counters), (&stats, &stats), "step {step}");
         let cheap = store.cheap_stats(Some(&pack()), self.fixture.now()).await.unwrap();
-        assert_eq!((&cheap.counters, cheap.claimable), (&stats, exact.claimable), "step {step}");
+        assert_eq!((&cheap.runs, &cheap.messages), (&stats.work_items, &stats.messages), "step {step}");
+        assert_eq!(cheap.claimable, exact.claimable, "step {step}");
         assert_eq!(exact.uncovered, 0, "step {step}");
         let request =
             PeekRequest { rows_max: PEEK_ROWS_MAX, work_types: WORK_TYPES.to_vec(), ..self.fixture.peek_request() };
         let peeked = store.peek(&request).await.unwrap();
-        let claimable = peeked.next.iter().filter(|item| item.is_claimable()).count();
+        let claimable = peeked.items.iter().filter(|item| peeking::is_claimable(item)).count();
         assert_eq!(claimable as u64, exact.claimable.total(), "step {step}");
         assert_eq!(peeked.blocked, stats.work_items[&WorkState::Blocked], "step {step}");
         self.seen.0.extend(stats.work_items.iter().filter(|(_, count)| **count > 0).map(|(state, _)| *state));
@@ -509,6 +510,6 @@ async fn stats_apply_pack_due_time_and_lease_expiry() {
             (exact.claimable, exact.rows.work_items.values().sum()),
             (ClaimableCounts { ready, due, stale }, total)
         );
-        assert_eq!(cheap, CheapStats { counters: exact.rows, claimable: exact.claimable });
+        assert_eq!(cheap, forebay_api::Stats { exact: None, ..exact.into() });
     }
 }
