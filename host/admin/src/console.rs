@@ -12,7 +12,6 @@
 //! - All URLs are relative, so the console works under any path prefix of a reverse proxy.
 //! - The page loads only its own scripts and styles, connects only to this listener, and cannot be framed ([`CSP`]).
 
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -179,7 +178,7 @@ async fn page(State(console): State<Arc<Console>>, headers: HeaderMap) -> Respon
 async fn file(State(console): State<Arc<Console>>, Path((hash, name)): Path<(String, String)>) -> Response {
     let asset = FILES.iter().find(|file| file.name == name).filter(|_| hash == console.assets_hash);
     let Some(file) = asset else {
-        return ApiError::NotFound { resource: "console asset".to_owned() }.into_response();
+        return ApiError::NotFound("console asset".to_owned()).into_response();
     };
     let mut response = Bytes::from_static(file.bytes).into_response();
     let headers = response.headers_mut();
@@ -205,12 +204,7 @@ fn content_hash<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> String {
         digest.update(part.len().to_be_bytes());
         digest.update(part);
     }
-    let mut hash = digest.finalize().iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    });
-    hash.truncate(HASH_DIGITS);
-    hash
+    forebay_api::hex(digest.finalize().into())[..HASH_DIGITS].to_owned()
 }
 
 /// Returns the names of the embedded assets, so that a test can compare them with the source directory.

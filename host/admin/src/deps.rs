@@ -81,7 +81,7 @@ impl AdminDeps {
     /// Fails for a pack that was never installed, since an empty result could be mistaken for success.
     pub(crate) async fn check_installed(&self, pack: &PackName) -> Result<(), ApiError> {
         match self.store.list_generations(Some(pack)).await?.is_empty() {
-            true => Err(ApiError::NotFound { resource: format!("pack `{pack}`") }),
+            true => Err(ApiError::NotFound(format!("pack `{pack}`"))),
             false => Ok(()),
         }
     }
@@ -108,7 +108,7 @@ impl Services {
     }
 
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), ApiError> {
-        let not_found = || ApiError::NotFound { resource: format!("tenant `{tenant}`") };
+        let not_found = || ApiError::NotFound(format!("tenant `{tenant}`"));
         self.supervisor.serves(tenant).then_some(()).ok_or_else(not_found)
     }
 }

@@ -10,11 +10,11 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::intake::SendRejection;
 use forebay_store::StoreError;
+use forebay_supervisor::RolloutError;
 use forebay_tenants::TenantError;
 use http::{HeaderValue, StatusCode, header};
 
 use crate::error_codes::{self, Code};
-use forebay_supervisor::RolloutError;
 
 /// Error returned by an admin API handler.
 #[derive(Debug, thiserror::Error)]
@@ -39,12 +39,9 @@ pub(crate) enum ApiError {
     /// The token lacks the role or the tenant.
     #[error("{0}")]
     Forbidden(String),
-    /// The resource does not exist.
-    #[error("{resource} not found")]
-    NotFound {
-        /// Description of the requested resource.
-        resource: String,
-    },
+    /// The described resource does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
     /// The resource does not exist, and may have been deleted by retention.
     #[error("{resource} not found: it never existed or was deleted after the retention period of {days} days ({key})")]
     NotFoundOrDeleted {
@@ -58,32 +55,29 @@ pub(crate) enum ApiError {
     /// The path does not support the request method.
     #[error("method not allowed for this path")]
     MethodNotAllowed,
-    /// The request body exceeds the size limit.
-    #[error("request body exceeds the limit of {bytes_max} bytes")]
-    TooLarge {
-        /// Size limit in bytes.
-        bytes_max: usize,
-    },
+    /// The request body exceeds this size limit, in bytes.
+    #[error("request body exceeds the limit of {0} bytes")]
+    TooLarge(usize),
     /// The message is being published, is terminal, or may have been delivered by an earlier attempt.
     #[error("too late to cancel or reschedule: {}", describe_too_late(.0))]
     TooLate(TooLate),
     /// Only a dead message can be redriven.
-    #[error("the message is {}: only a dead message can be redriven", .0.as_str())]
+    #[error("the message is {0}: only a dead message can be redriven")]
     NotDead(MessageState),
     /// The message has expired.
     #[error("the message expired at {0} and cannot be redriven")]
     Expired(Timestamp),
     /// Only an uncertain message can be resolved.
-    #[error("the message is {} and has no uncertain attempt to resolve", .0.as_str())]
+    #[error("the message is {0} and has no uncertain attempt to resolve")]
     NotUncertain(MessageState),
     /// Only a dead WorkItem at the head of a lane can be skipped.
-    #[error("the run is {}: only a dead run that blocks its lane can be skipped", .0.as_str())]
+    #[error("the run is {0}: only a dead run that blocks its lane can be skipped")]
     NotSkippable(WorkState),
     /// Only a finished WorkItem can be replayed.
-    #[error("the run is {}: only a run that is done or dead can be replayed", .0.as_str())]
+    #[error("the run is {0}: only a run that is done or dead can be replayed")]
     NotFinished(WorkState),
     /// The WorkItem cannot currently be claimed.
-    #[error("the run is {} and cannot be claimed now: {reason}", .state.as_str())]
+    #[error("the run is {state} and cannot be claimed now: {reason}")]
     NotClaimable {
         /// Current state of the WorkItem.
         state: WorkState,
@@ -140,7 +134,7 @@ pub(crate) enum ApiError {
     Send(#[from] SendRejection),
     /// A rollout, preview or verification failed.
     #[error(transparent)]
-    Rollout(RolloutError),
+    Rollout(#[from] RolloutError),
     /// An operation on a credential, binding or setting failed.
     #[error(transparent)]
     Tenant(#[from] TenantError),
@@ -161,9 +155,9 @@ impl ApiError {
             ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
             ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
             ApiError::Forbidden(_) => error_codes::FORBIDDEN,
-            ApiError::NotFound { .. } | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
+            ApiError::NotFound(_) | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
             ApiError::MethodNotAllowed => error_codes::METHOD_NOT_ALLOWED,
-            ApiError::TooLarge { .. } => error_codes::TOO_LARGE,
+            ApiError::TooLarge(_) => error_codes::TOO_LARGE,
             ApiError::TooLate(_) => error_codes::TOO_LATE,
             ApiError::NotDead(_) => error_codes::NOT_DEAD,
             ApiError::Expired(_) => error_codes::EXPIRED,
@@ -228,10 +222,9 @@ fn describe_too_late(too_late: &TooLate) -> String {
             "the outcome of its last attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`"
                 .to_owned()
         }
-        TooLate::NotPending(state) => format!("the message is {}", state.as_str()),
+        TooLate::NotPending(state) => format!("the message is {state}"),
         TooLate::MayHaveArrived(state) => format!(
-            "the message is {}, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`",
-            state.as_str()
+            "the message is {state}, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`"
         ),
     }
 }
@@ -244,12 +237,6 @@ fn store_code(error: &StoreError) -> Code {
         StoreError::Rejected(_) => error_codes::REJECTED,
         StoreError::Unstorable(_) => error_codes::UNSTORABLE,
         StoreError::InvalidState(_) => error_codes::STORE_UNUSABLE,
-    }
-}
-
-impl From<RolloutError> for ApiError {
-    fn from(error: RolloutError) -> Self {
-        ApiError::Rollout(error)
     }
 }
 
@@ -270,7 +257,7 @@ impl IntoResponse for ApiError {
 }
 
 pub(crate) async fn path_not_found() -> ApiError {
-    ApiError::NotFound { resource: "path".to_owned() }
+    ApiError::NotFound("path".to_owned())
 }
 
 pub(crate) async fn method_not_allowed() -> ApiError {

@@ -258,7 +258,7 @@ impl<T: JsonContent> Describe for JsonBody<T> {
 /// Buffers a JSON request body.
 pub(crate) async fn read_json(body: Body) -> Result<Bytes, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
-    let too_large = |_| ApiError::TooLarge { bytes_max: REQUEST_BYTES_MAX };
+    let too_large = |_| ApiError::TooLarge(REQUEST_BYTES_MAX);
     let json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
     // Serde would also read a struct from an array of its fields, which the audit log could not record.
     if json.trim_ascii_start().starts_with(b"[") {
@@ -276,7 +276,7 @@ impl PackUpload {
         let (mut parts, body) = self.0.into_parts();
         let file = to_bytes(body, PACK_BYTES_MAX).await.map_err(|error| {
             if std::error::Error::source(&error).is_some_and(|cause| cause.is::<http_body_util::LengthLimitError>()) {
-                ApiError::TooLarge { bytes_max: PACK_BYTES_MAX }
+                ApiError::TooLarge(PACK_BYTES_MAX)
             } else {
                 ApiError::invalid("the pack file upload was incomplete")
             }

@@ -24,10 +24,6 @@ pub struct IntakeRoutes {
 }
 
 impl IntakeRoutes {
-    fn problem(&self, secret: &RouteSecret) -> Option<String> {
-        secret.check(&self.secrets, self.public_url.as_deref()).err()
-    }
-
     pub(crate) fn describe(&self, entry: &RouteEntry) -> api::Route {
         let base = self.public_url.clone().unwrap_or_else(|| console::origin(self.scheme, self.address));
         let verification = match entry.route.verification {
@@ -43,7 +39,8 @@ impl IntakeRoutes {
             generation: entry.generation,
             verification: verification.to_owned(),
             secret: entry.route.verification.secret().cloned(),
-            problem: RouteSecret::for_route(entry).find_map(|secret| self.problem(&secret)),
+            problem: RouteSecret::for_route(entry)
+                .find_map(|secret| secret.check(&self.secrets, self.public_url.as_deref()).err()),
         }
     }
 }

@@ -47,7 +47,7 @@ fn table(entries: &[AuditEntry]) -> String {
             &entry.at,
             &entry.actor,
             &entry.operation,
-            &entry.status.map_or(NONE.to_owned(), |status| status.to_string()),
+            &display_or(&entry.status, NONE),
             &display_or(&entry.tenant, NONE),
             &entry.path.trim_start_matches("/api/v1/"),
             &details.join(" "),

@@ -9,7 +9,7 @@ use forebay_store::CopyProgress;
 use serde_json::json;
 
 use super::exit::CliError;
-use super::output::{print, print_json};
+use super::output::print_as;
 use super::store::StoreArguments;
 
 pub(super) const BACKUP_HELP: &str = "\
@@ -42,23 +42,18 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
     }
     let bytes = forebay_store::backup(embedded(&store)?, &file, report).await?;
     let file = file.to_string_lossy();
-    if store.json {
-        return Ok(print_json(&json!({ "file": file, "bytes": bytes }))?);
-    }
-    Ok(print(&format!("wrote {file} ({bytes} bytes); back up the secrets directory separately\n"))?)
+    let text = format!("wrote {file} ({bytes} bytes); back up the secrets directory separately\n");
+    Ok(print_as(store.json, &json!({ "file": file, "bytes": bytes }), &text)?)
 }
 
 pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), CliError> {
     let replaced = forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, report).await?;
     let replaced = replaced.as_deref().map(Path::to_string_lossy);
-    if store.json {
-        return Ok(print_json(&json!({ "replaced": replaced }))?);
-    }
     let mut text = format!("restored {}; start the host with the original secrets directory\n", file.display());
-    if let Some(replaced) = replaced {
+    if let Some(replaced) = &replaced {
         let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
     }
-    Ok(print(&text)?)
+    Ok(print_as(store.json, &json!({ "replaced": replaced }), &text)?)
 }
 
 /// Returns the data directory, unless the host keeps its store elsewhere.

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::{ApiResponse, Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{print, print_json, sanitize};
+use super::output::{print_as, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
@@ -48,9 +48,9 @@ pub(super) async fn apply_one(client: &Client, path: &str, id: impl ToString) ->
 }
 
 /// A bulk operation against one host.
-pub(super) struct Bulk<'a> {
+pub(super) struct Bulk {
     client: Client,
-    host: &'a HostArguments,
+    json: bool,
     dry_run: bool,
 }
 
@@ -71,9 +71,9 @@ struct Report {
     skipped: BTreeMap<String, usize>,
 }
 
-impl<'a> Bulk<'a> {
-    pub(super) fn new(host: &'a HostArguments, dry_run: bool) -> Result<Self, CliError> {
-        Ok(Self { client: Client::new(host)?, host, dry_run })
+impl Bulk {
+    pub(super) fn new(host: &HostArguments, dry_run: bool) -> Result<Self, CliError> {
+        Ok(Self { client: Client::new(host)?, json: host.json, dry_run })
     }
 
     /// Replays the matching events.
@@ -107,7 +107,7 @@ impl<'a> Bulk<'a> {
     /// Redrives the matching dead messages.
     pub(super) async fn redrive(&self, mut filter: MessageFilter) -> Result<(), CliError> {
         check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead"])?;
-        let targets = self.select(filter.into_query(), message_target).await?;
+        let targets = self.select(filter.into_query(), |message| [message_target(&message)]).await?;
         self.apply("/api/v1/messages/redrive", &targets, "messages", "redriven").await
     }
 
@@ -117,9 +117,8 @@ impl<'a> Bulk<'a> {
             check_state(state, &["scheduled", "retry_wait"])?;
         }
         // One search per state would miss a message that changes state in between.
-        let unfinished = |message: api::MessageSummary| {
-            (!message.state.is_terminal()).then(|| Target { position: message.position, id: message.id.to_string() })
-        };
+        let unfinished =
+            |message: api::MessageSummary| (!message.state.is_terminal()).then(|| message_target(&message));
         let targets = self.select(filter.into_query(), unfinished).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
@@ -152,7 +151,7 @@ impl<'a> Bulk<'a> {
         let matched = targets.len();
         let mut report = Report { dry_run: self.dry_run, matched, ..Report::default() };
         if self.dry_run {
-            return self.print(&report, &format!("{matched} {noun} would be {verb}\n"));
+            return Ok(print_as(self.json, &report, &format!("{matched} {noun} would be {verb}\n"))?);
         }
         for batch in targets.chunks(api::BATCH_IDS_MAX) {
             progress(&format!("{} of {matched} {verb}", report.applied));
@@ -171,21 +170,17 @@ impl<'a> Bulk<'a> {
                 *count += 1;
             }
         }
-        self.print(&report, &format!("{} of {matched} {noun} {verb}\n", report.applied))?;
+        print_as(self.json, &report, &format!("{} of {matched} {noun} {verb}\n", report.applied))?;
         if report.skipped.is_empty() {
             return Ok(());
         }
         let counts: Vec<_> = report.skipped.iter().map(|(code, count)| format!("{count} {code}")).collect();
         Err(CliError::Conflict(format!("skipped: {}", counts.join(", "))))
     }
-
-    fn print(&self, report: &Report, text: &str) -> Result<(), CliError> {
-        Ok(if self.host.json { print_json(report) } else { print(text) }?)
-    }
 }
 
-fn message_target(message: api::MessageSummary) -> [Target; 1] {
-    [Target { position: message.position, id: message.id.to_string() }]
+fn message_target(message: &api::MessageSummary) -> Target {
+    Target { position: message.position, id: message.id.to_string() }
 }
 
 fn check_state(state: &str, allowed: &[&str]) -> Result<(), CliError> {

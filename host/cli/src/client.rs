@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use forebay_api::{ErrorBody, List};
+use forebay_api::ErrorBody;
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use reqwest::Certificate;
@@ -95,20 +95,6 @@ impl Client {
         self.request(Method::GET, path, Bytes::new()).await
     }
 
-    /// Fetches all pages of a list.
-    pub(super) async fn get_all<T: DeserializeOwned>(&self, query: Query) -> Result<List<T>, CliError> {
-        let mut all = List { items: Vec::new(), next: None };
-        loop {
-            let query = query.clone().param("limit", Some(1_000)).param("after", all.next);
-            let page: List<T> = self.get(query.as_str()).await?.json()?;
-            all.items.extend(page.items);
-            all.next = page.next;
-            if all.next.is_none() {
-                return Ok(all);
-            }
-        }
-    }
-
     /// Sends a GET request and returns the response regardless of its status.
     pub(super) async fn get_any_status(&self, path: &str) -> Result<ApiResponse, CliError> {
         Ok(self.request_any_status(Method::GET, path, Bytes::new()).await?.1)
@@ -121,20 +107,17 @@ impl Client {
 
     /// Sends a POST request with a JSON body.
     pub(super) async fn post_json(&self, path: &str, body: &impl Serialize) -> Result<ApiResponse, CliError> {
-        let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
-        self.request(Method::POST, path, body.into()).await
+        self.request(Method::POST, path, serde_json::to_vec(body).map_err(anyhow::Error::from)?.into()).await
     }
 
     /// Sends a PUT request with a JSON body.
     pub(super) async fn put(&self, path: &str, body: &impl Serialize) -> Result<ApiResponse, CliError> {
-        let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
-        self.request(Method::PUT, path, body.into()).await
+        self.request(Method::PUT, path, serde_json::to_vec(body).map_err(anyhow::Error::from)?.into()).await
     }
 
     /// Sends a PATCH request with a JSON body.
     pub(super) async fn patch(&self, path: &str, body: &impl Serialize) -> Result<ApiResponse, CliError> {
-        let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
-        self.request(Method::PATCH, path, body.into()).await
+        self.request(Method::PATCH, path, serde_json::to_vec(body).map_err(anyhow::Error::from)?.into()).await
     }
 
     /// Sends a DELETE request.
@@ -217,21 +200,19 @@ pub(super) fn is_local(host: &str) -> bool {
 #[derive(Clone)]
 pub(super) struct Query {
     path: String,
-    is_first_param: bool,
 }
 
 impl Query {
     pub(super) fn new(path: impl Into<String>) -> Self {
-        Self { path: path.into(), is_first_param: true }
+        Self { path: path.into() }
     }
 
     /// Appends a parameter if `value` is `Some`.
     pub(super) fn param(mut self, name: &str, value: Option<impl Display>) -> Self {
         if let Some(value) = value {
             let value: String = form_urlencoded::byte_serialize(value.to_string().as_bytes()).collect();
-            let separator = if self.is_first_param { '?' } else { '&' };
+            let separator = if self.path.contains('?') { '&' } else { '?' };
             let _ = write!(self.path, "{separator}{name}={value}");
-            self.is_first_param = false;
         }
         self
     }
@@ -249,7 +230,7 @@ impl ApiResponse {
         host: &HostArguments,
         render: impl FnOnce(T) -> String,
     ) -> Result<(), CliError> {
-        let text = if host.json { self.text() } else { render(self.json()?) };
+        let text = if host.json { format!("{}\n", String::from_utf8_lossy(&self.body)) } else { render(self.json()?) };
         Ok(print(&text)?)
     }
 
@@ -258,13 +239,6 @@ impl ApiResponse {
         let fields: BTreeMap<String, Box<RawValue>> = self.json()?;
         let field = fields.get(name).ok_or_else(|| CliError::Failed(format!("the response has no `{name}`")))?;
         Ok(Self { body: field.get().to_owned().into() })
-    }
-
-    /// Returns the raw body with a trailing newline.
-    pub(super) fn text(&self) -> String {
-        let mut text = String::from_utf8_lossy(&self.body).into_owned();
-        text.push('\n');
-        text
     }
 
     /// Deserializes the body as JSON.

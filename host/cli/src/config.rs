@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forebay_core::health::Severity;
-use forebay_server::{Config, Sources, StartError, checks, reference};
+use forebay_server::{Sources, StartError, checks, reference};
 
 use super::exit::CliError;
 use super::output::print;
@@ -33,8 +33,7 @@ pub(super) fn run(args: Arguments) -> Result<(), CliError> {
     let Some(file) = args.check else {
         return Ok(print(&reference())?);
     };
-    let sources = Sources { file: Some(&file), ..Sources::from_environment() };
-    let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
+    let config = super::serve::load_config(Sources { file: Some(&file), ..Sources::from_environment() })?;
     let (failures, warnings): (Vec<_>, Vec<_>) =
         checks::configuration(&config).into_iter().partition(|finding| finding.severity >= Severity::Failure);
     for warning in warnings {

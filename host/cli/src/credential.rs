@@ -10,7 +10,8 @@ use forebay_core::model::names::{CredentialName, TenantName};
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, format_fields, optional, print, print_json};
+use crate::output::{NONE, Table, display_or, format_fields, optional, print_as};
+use crate::search;
 
 pub(super) const HELP: &str = "\
 A destination sends the credential that its `credential` key names. Each tenant has its own.
@@ -131,8 +132,7 @@ impl Target {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Show { name: None, tenant, host, .. } => {
-            let list = Client::new(&host)?.get_all(Query::new("/api/v1/credentials").param("tenant", tenant)).await?;
-            Ok(if host.json { print_json(&list) } else { print(&credential_table(&list.items)) }?)
+            search::list_all(&host, Query::new("/api/v1/credentials").param("tenant", tenant), credential_table).await
         }
         Command::Show { name: Some(name), tenant, shared, host } => {
             let target = Target { name, tenant, shared, host };
@@ -193,8 +193,10 @@ async fn rekey(host: &HostArguments) -> Result<(), CliError> {
         let Rekeyed { key_id, rekeyed, remaining } = client.post("/api/v1/rekey").await?.json()?;
         total += rekeyed;
         match (rekeyed, remaining) {
-            (0, 0) if host.json => return Ok(print_json(&Rekeyed { key_id, rekeyed: total, remaining })?),
-            (0, 0) => return Ok(print(&format!("all credentials use key {key_id}\n"))?),
+            (0, 0) => {
+                let text = format!("all credentials use key {key_id}\n");
+                return Ok(print_as(host.json, &Rekeyed { key_id, rekeyed: total, remaining }, &text)?);
+            }
             (0, _) => {
                 return Err(CliError::Conflict(format!(
                     "{remaining} credentials are unreadable: see `forebay credential show`"

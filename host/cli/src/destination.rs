@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, display_or, format_fields, join, optional, plural, print, print_json, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join, optional, plural, sanitize};
+use super::search;
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -165,11 +166,19 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { name: None, tenant, host, .. }) => list(tenant, &host).await,
-        Command::Show(ShowArguments { name: Some(name), bindings: false, host, .. }) => show(&name, &host).await,
+        Command::Show(ShowArguments { name: None, tenant, host, .. }) => {
+            let query = Query::new("/api/v1/destinations").param("tenant", tenant);
+            Client::new(&host)?
+                .get(query.as_str())
+                .await?
+                .print(&host, |list: Destinations| destination_table(&list.items))
+        }
+        Command::Show(ShowArguments { name: Some(name), bindings: false, host, .. }) => {
+            let response = Client::new(&host)?.get(&format!("/api/v1/destinations/{name}")).await?;
+            response.print(&host, |destination| format_destination(&destination))
+        }
         Command::Show(ShowArguments { name: Some(name), bindings: true, host, .. }) => {
-            let list = Client::new(&host)?.get_all(Query::new(format!("/api/v1/destinations/{name}/bindings"))).await?;
-            Ok(if host.json { print_json(&list) } else { print(&binding_table(&list.items)) }?)
+            search::list_all(&host, Query::new(format!("/api/v1/destinations/{name}/bindings")), binding_table).await
         }
         Command::Set(args) => set(args).await,
         Command::Delete(args) => delete(args).await,
@@ -195,11 +204,6 @@ fn binding_table(bindings: &[Binding]) -> String {
     table.render()
 }
 
-async fn list(tenant: Option<TenantName>, host: &HostArguments) -> Result<(), CliError> {
-    let response = Client::new(host)?.get(Query::new("/api/v1/destinations").param("tenant", tenant).as_str()).await?;
-    response.print(host, |destinations: Destinations| destination_table(&destinations.items))
-}
-
 fn destination_table(destinations: &[DestinationStatus]) -> String {
     let mut table = Table::new(["DESTINATION", "ORIGIN", "VERSION", "URL", "ORDERING", "IN FLIGHT", "WEIGHT"]);
     for destination in destinations {
@@ -216,11 +220,6 @@ fn destination_table(destinations: &[DestinationStatus]) -> String {
     }
     let problems: String = destinations.iter().map(format_problems).collect();
     table.render() + &problems
-}
-
-async fn show(name: &DestinationName, host: &HostArguments) -> Result<(), CliError> {
-    let response = Client::new(host)?.get(&format!("/api/v1/destinations/{name}")).await?;
-    response.print(host, |destination: DestinationStatus| format_destination(&destination))
 }
 
 async fn set(args: SetArguments) -> Result<(), CliError> {

@@ -11,7 +11,7 @@ use http::Uri;
 
 use super::client::Client;
 use super::exit::CliError;
-use super::output::{format_fields, print};
+use super::output::{format_fields, print_as};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,9 +61,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         from_host.retain(|finding| !findings.contains(finding));
         findings.extend(from_host);
     }
-    let text =
-        if args.json { format!("{}\n", serde_json::json!({ "findings": findings })) } else { format_table(&findings) };
-    print(&text)?;
+    print_as(args.json, &serde_json::json!({ "findings": findings }), &format_table(&findings))?;
     match findings.iter().filter(|finding| finding.severity >= Severity::Failure).count() {
         0 => Ok(()),
         1 => Err(CliError::Failed("1 check failed".to_owned())),

@@ -16,8 +16,7 @@ use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::message::message_table;
 use super::output::{
-    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional, print,
-    print_json,
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional, print_as,
 };
 use super::run::format_run;
 use super::search::{self, EventFilter};
@@ -144,8 +143,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show(ShowArguments { id: None, filter, page, host }) => {
             search::list(&host, filter.into_query(), page, event_table).await
         }
-        Command::Show(ShowArguments { id: Some(id), host, .. }) => show(id, &host).await,
-        Command::Prioritize(args) => prioritize(args).await,
+        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
+            Client::new(&host)?.get(&format!("/api/v1/events/{id}")).await?.print(&host, |event| format_event(&event))
+        }
+        Command::Prioritize(PrioritizeArguments { id, host }) => {
+            let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/prioritize")).await?;
+            response.print(&host, |run| format_run(&run))
+        }
         Command::Replay(ReplayArguments { id: Some(id), options, host, .. }) => replay(id, options, &host).await,
         Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
             Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
@@ -153,11 +157,6 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Fixture(args) => fixture::export(args).await,
         Command::Verify(args) => verify::verify(args).await,
     }
-}
-
-async fn prioritize(PrioritizeArguments { id, host }: PrioritizeArguments) -> Result<(), CliError> {
-    let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/prioritize")).await?;
-    response.print(&host, |item: api::Run| format_run(&item))
 }
 
 async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
@@ -177,11 +176,9 @@ async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArgumen
         return Err(CliError::Failed("the host did not report the replay".to_owned()));
     };
     let run: api::Run = client.get(&format!("/api/v1/runs/{run_id}")).await?.json()?;
-    if host.json {
-        return Ok(print_json(&serde_json::json!({"already_replayed": already_replayed, "run": run}))?);
-    }
+    let result = serde_json::json!({"already_replayed": already_replayed, "run": run});
     let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
-    Ok(print(&format!("{outcome}\n{}", format_run(&run)))?)
+    Ok(print_as(host.json, &result, &format!("{outcome}\n{}", format_run(&run)))?)
 }
 
 fn event_table(events: &[api::EventSummary]) -> String {
@@ -220,11 +217,6 @@ fn event_table(events: &[api::EventSummary]) -> String {
 
 fn format_anomalies(anomalies: &[Anomaly]) -> Option<String> {
     (!anomalies.is_empty()).then(|| join(anomalies, ","))
-}
-
-async fn show(id: EventId, host: &HostArguments) -> Result<(), CliError> {
-    let response = Client::new(host)?.get(&format!("/api/v1/events/{id}")).await?;
-    response.print(host, |event: api::EventDetail| format_event(&event))
 }
 
 fn format_event(event: &api::EventDetail) -> String {

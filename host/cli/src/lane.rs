@@ -6,7 +6,7 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use forebay_api as api;
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 
 use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
@@ -56,17 +56,14 @@ pub(super) struct LaneSelector {
 }
 
 impl FromStr for LaneSelector {
-    type Err = String;
+    type Err = ParseNameError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (tenant, destination) = match text.split_once('/') {
             Some((tenant, destination)) => (Some(tenant), destination),
             None => (None, text),
         };
-        Ok(Self {
-            tenant: tenant.map(str::parse).transpose().map_err(|error| format!("{error}"))?,
-            destination: destination.parse().map_err(|error| format!("{error}"))?,
-        })
+        Ok(Self { tenant: tenant.map(str::parse).transpose()?, destination: destination.parse()? })
     }
 }
 

@@ -8,12 +8,12 @@ use std::fmt::Write;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::QueueClassRule;
 use forebay_platform::env::Env;
-use forebay_store::{self as store, CounterMismatch, CoverageRepair, MigrationReport, RepairReport, RouteRules};
+use forebay_store::{self as store, CounterMismatch, MigrationReport, RepairReport, RouteRules};
 use forebay_wasm::parse_manifest;
 use serde::Serialize;
 
 use super::exit::CliError;
-use super::output::{plural, print};
+use super::output::{plural, print_as};
 use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
@@ -47,8 +47,20 @@ pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
     let url = args.database_url()?;
     let report = store::migrate(&args.data, url.as_ref()).await?;
     let repair = store::repair(&args.data, url.as_ref(), &Env::system(), &route_rules).await?;
-    let text = if args.json { format_json(report, &repair)? } else { format_text(&report, &repair) };
-    print(&text)?;
+    let text = format_text(&report, &repair);
+    let report = Report {
+        from: report.from,
+        to: report.to,
+        applied: report
+            .applied
+            .into_iter()
+            .map(|(version, description)| AppliedMigration { version, description })
+            .collect(),
+        repaired: repair.coverage.repaired,
+        uncovered: repair.coverage.skipped,
+        recounted: repair.corrected_counters.len(),
+    };
+    print_as(args.json, &report, &text)?;
     match repair.coverage.skipped {
         0 => Ok(()),
         remaining => Err(CliError::Failed(format!(
@@ -84,14 +96,4 @@ fn format_text(report: &MigrationReport, repair: &RepairReport) -> String {
         let _ = writeln!(text, "{name}: corrected counter from {value} to {rows}");
     }
     text
-}
-
-fn format_json(report: MigrationReport, repair: &RepairReport) -> Result<String, CliError> {
-    let applied =
-        report.applied.into_iter().map(|(version, description)| AppliedMigration { version, description }).collect();
-    let CoverageRepair { repaired, skipped: remaining } = repair.coverage;
-    let recounted = repair.corrected_counters.len();
-    let report = Report { from: report.from, to: report.to, applied, repaired, uncovered: remaining, recounted };
-    let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok(text + "\n")
 }

@@ -19,9 +19,9 @@ pub(super) fn print(text: &str) -> io::Result<()> {
     stdout.flush()
 }
 
-/// Writes a value to standard output as one line of JSON.
-pub(super) fn print_json(value: &impl serde::Serialize) -> io::Result<()> {
-    print(&format!("{}\n", serde_json::to_string(value)?))
+/// Writes `value` to standard output as one line of JSON if `json` is set, and `text` otherwise.
+pub(super) fn print_as(json: bool, value: &impl serde::Serialize, text: &str) -> io::Result<()> {
+    if json { print(&format!("{}\n", serde_json::to_string(value)?)) } else { print(text) }
 }
 
 /// Formats a count with its noun, as in `1 event` or `2 events`.

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{next_page_hint, print, print_json};
+use super::output::{next_page_hint, print_as};
 use super::time::parse_time_or_age;
 
 /// Maximum number of pages that [`list`] requests before it prints a cursor. Covers two million rows.
@@ -160,8 +160,21 @@ pub(super) async fn list<T: DeserializeOwned + Serialize>(
             break;
         }
     }
-    if host.json {
-        return Ok(print_json(&found)?);
+    Ok(print_as(host.json, &found, &(table(&found.items) + &next_page_hint(found.next.as_deref())))?)
+}
+
+/// Fetches all pages of a list and prints them.
+pub(super) async fn list_all<T: DeserializeOwned + Serialize>(
+    host: &HostArguments,
+    query: Query,
+    table: fn(&[T]) -> String,
+) -> Result<(), CliError> {
+    let client = Client::new(host)?;
+    let mut all = page(&client, &query, None, 1_000).await?;
+    while all.next.is_some() {
+        let page = page(&client, &query, all.next, 1_000).await?;
+        all.items.extend(page.items);
+        all.next = page.next;
     }
-    Ok(print(&(table(&found.items) + &next_page_hint(found.next.as_deref())))?)
+    Ok(print_as(host.json, &all, &table(&all.items))?)
 }

@@ -7,7 +7,8 @@ use forebay_core::model::names::{SecretName, TenantName};
 use crate::client::{Client, HostArguments, Query};
 use crate::credential::read_secret;
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, print, print_json};
+use crate::output::{NONE, Table, display_or};
+use crate::search;
 
 pub(super) const HELP: &str = "\
 Stored secrets are encrypted, cannot be read back, and take precedence over files of the same name.
@@ -50,16 +51,11 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     let Owner { tenant, host } = owner;
     let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{tenant}/secrets"));
     match &command {
-        Command::Show(_) => {
-            let list = client.get_all(Query::new(path)).await?;
-            Ok(if host.json { print_json(&list) } else { print(&secret_table(&list.items)) }?)
-        }
+        Command::Show(_) => search::list_all(host, Query::new(path), secret_table).await,
         Command::Set(Target { name, .. }) => {
             let values = read_secret("secret")?.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-            client
-                .put(&format!("{path}/{name}"), &SecretValues { values })
-                .await?
-                .print(host, |secret| secret_table(&[secret]))
+            let response = client.put(&format!("{path}/{name}"), &SecretValues { values }).await?;
+            response.print(host, |secret| secret_table(&[secret]))
         }
         Command::Delete(Target { name, .. }) => {
             client.delete(&format!("{path}/{name}")).await?.print(host, |_: StoredSecret| format!("deleted {name}\n"))

@@ -6,7 +6,7 @@ use forebay_store::{SHARDS_MAX, resize_shards};
 
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
-use super::output::{print, print_json};
+use super::output::print_as;
 use super::store::StoreArguments;
 
 pub(super) const HELP: &str = "\
@@ -86,8 +86,6 @@ async fn resize(ResizeArguments { shards, store }: ResizeArguments) -> Result<()
         }
     };
     let moved = resize_shards(&store.data, store.database_url()?.as_ref(), shards, &mut progress).await?;
-    if store.json {
-        return Ok(print_json(&serde_json::json!({ "shards": shards, "moved": moved }))?);
-    }
-    Ok(print(&format!("the store has {shards} shards; moved {moved} messages\n"))?)
+    let text = format!("the store has {shards} shards; moved {moved} messages\n");
+    Ok(print_as(store.json, &serde_json::json!({ "shards": shards, "moved": moved }), &text)?)
 }

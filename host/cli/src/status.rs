@@ -9,7 +9,7 @@ use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::Table;
+use super::output::{Table, display_or};
 
 const HELP: &str = "\
 In the retention report, OVERDUE counts records past their retention period, up to 100,000. Cleanup deletes them \
@@ -97,10 +97,7 @@ fn format_history(history: &api::History) -> String {
             &traffic.failed_runs,
             &traffic.delivered,
             &traffic.failed_attempts,
-            &traffic
-                .delivery_latency
-                .as_ref()
-                .map_or_else(|| "-".to_owned(), |latency| format!("{:.1} ms", latency.p95)),
+            &display_or(&traffic.delivery_latency.as_ref().map(|latency| format!("{:.1} ms", latency.p95)), "-"),
         ]);
     }
     table.render()

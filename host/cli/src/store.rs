@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forebay_server::{Config, Sources, shared_database};
+use forebay_server::{Sources, shared_database};
 use forebay_store::DatabaseUrl;
 
 use super::exit::CliError;
@@ -29,8 +29,7 @@ impl StoreArguments {
     /// Returns the URL of the shared database, or `None` if the store is in the data directory.
     pub(super) fn database_url(&self) -> Result<Option<DatabaseUrl>, CliError> {
         let (None, Some(file)) = (&self.database_url, &self.config) else { return Ok(self.database_url.clone()) };
-        let sources = Sources { file: Some(file), ..Sources::from_environment() };
-        let config = Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))?;
+        let config = super::serve::load_config(Sources { file: Some(file), ..Sources::from_environment() })?;
         shared_database(&config).map_err(|error| CliError::Usage(error.to_string()))
     }
 }

@@ -11,7 +11,8 @@ use forebay_platform::env;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, format_fields, join, optional, print, print_json};
+use crate::output::{NONE, Table, format_fields, join, optional, print_as};
+use crate::search;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -114,12 +115,10 @@ impl SetArguments {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Show { name: None, state, host } => {
-            let list = Client::new(&host)?.get_all(Query::new("/api/v1/tenants").param("state", state)).await?;
-            Ok(if host.json { print_json(&list) } else { print(&tenant_table(&list.items)) }?)
+            search::list_all(&host, Query::new("/api/v1/tenants").param("state", state), tenant_table).await
         }
         Command::Show { name: Some(name), host, .. } => {
-            let target = Target { name, host };
-            target.client()?.get(&target.path()).await?.print(&target.host, |tenant| format_tenant(&tenant))
+            Client::new(&host)?.get(&format!("/api/v1/tenants/{name}")).await?.print(&host, format_tenant)
         }
         Command::Create(args) => match args.target.find().await? {
             Some(Tenant { name, state, .. }) => {
@@ -134,11 +133,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         }
         Command::Delete { target, no_wait, .. } => {
             let response = target.client()?.delete(&target.path()).await?;
-            if no_wait {
-                response.print(&target.host, |tenant| format_tenant(&tenant))
-            } else {
-                follow_erasure(&target).await
-            }
+            if no_wait { response.print(&target.host, format_tenant) } else { follow_erasure(&target).await }
         }
     }
 }
@@ -146,7 +141,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 async fn set(args: &SetArguments, state: Option<TenantState>) -> Result<(), CliError> {
     let settings = args.settings(state).map_err(|error| CliError::Usage(format!("--packs: {error}")))?;
     let response = args.target.client()?.patch(&args.target.path(), &settings).await?;
-    response.print(&args.target.host, |tenant| format_tenant(&tenant))
+    response.print(&args.target.host, format_tenant)
 }
 
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {
@@ -158,8 +153,8 @@ async fn follow_erasure(target: &Target) -> Result<(), CliError> {
         }
         env::sleep(POLL_INTERVAL).await;
     }
-    let result = serde_json::json!({"name": name.as_str(), "state": "erased"});
-    Ok(if target.host.json { print_json(&result) } else { print(&format!("erased {name}\n")) }?)
+    let result = serde_json::json!({"name": name, "state": "erased"});
+    Ok(print_as(target.host.json, &result, &format!("erased {name}\n"))?)
 }
 
 fn tenant_table(tenants: &[Tenant]) -> String {
@@ -170,13 +165,13 @@ fn tenant_table(tenants: &[Tenant]) -> String {
     table.render()
 }
 
-fn format_tenant(tenant: &Tenant) -> String {
+fn format_tenant(tenant: Tenant) -> String {
     format_fields(&[
         ("tenant", Some(&tenant.name)),
         ("state", Some(&tenant.state)),
-        ("origin", Some(&origin(tenant))),
+        ("origin", Some(&origin(&tenant))),
         ("weight", Some(&tenant.weight)),
-        ("packs", Some(&format_packs(tenant))),
+        ("packs", Some(&format_packs(&tenant))),
         ("deleted", optional(&tenant.erasure.as_ref().map(|erasure| erasure.started_at))),
         ("erased", optional(&tenant.erasure.as_ref().map(format_erasure))),
     ])

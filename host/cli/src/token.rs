@@ -11,7 +11,8 @@ use forebay_platform::env::Env;
 use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{Table, display_or, format_fields, join, print, print_json, sanitize};
+use super::output::{Table, display_or, format_fields, join, sanitize};
+use super::search;
 use super::time::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
@@ -89,10 +90,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show { current: true, host, .. } => {
             Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity)
         }
-        Command::Show { tenant, host, .. } => {
-            let list = Client::new(&host)?.get_all::<api::Token>(tokens.param("tenant", tenant)).await?;
-            Ok(if host.json { print_json(&list) } else { print(&table(&list.items)) }?)
-        }
+        Command::Show { tenant, host, .. } => search::list_all(&host, tokens.param("tenant", tenant), table).await,
         Command::Delete(Target { name, tenant, host }) => {
             let query = Query::new(format!("/api/v1/tokens/{name}")).param("tenant", tenant);
             Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: api::Token| format!("deleted {name}\n"))

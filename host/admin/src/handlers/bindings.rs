@@ -63,12 +63,12 @@ async fn bind(
     let check_destination = async || {
         let exists = services.destinations.is_configured(&name)
             || deps.store.destinations(None).await?.iter().any(|row| row.name == name);
-        exists.then_some(()).ok_or_else(|| ApiError::NotFound { resource: format!("destination `{name}`") })
+        exists.then_some(()).ok_or_else(|| super::destinations::not_found(&name))
     };
     check_destination().await?;
     services.resources().bind(&tenant, &name, &binding).await?;
     // A concurrent removal of the destination may have missed this binding.
-    if let Err(error @ ApiError::NotFound { .. }) = check_destination().await {
+    if let Err(error @ ApiError::NotFound(_)) = check_destination().await {
         services.resources().unbind(&tenant, &name).await?;
         return Err(error);
     }

@@ -33,8 +33,8 @@ async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::
     let allowed = operations.iter().filter(|operation| caller.check(operation.role, operation.scope).is_ok());
     Json(api::Identity {
         operations: allowed.map(|operation| operation.id.to_owned()).collect(),
-        roles: caller.roles.clone(),
-        tenant: caller.tenant.clone(),
+        roles: caller.roles,
+        tenant: caller.tenant,
         expires_at: caller.expires_at,
         name: caller.name,
     })

@@ -263,9 +263,7 @@ async fn change(
             deps.synced_services().await?;
             Ok(version)
         }
-        ResourceOutcome::NoTenant => {
-            Err(ApiError::NotFound { resource: format!("the tenant of destination `{name}`") })
-        }
+        ResourceOutcome::NoTenant => Err(ApiError::NotFound(format!("the tenant of destination `{name}`"))),
         ResourceOutcome::Stale(0) => Err(ApiError::VersionConflict(format!("destination `{name}` is not set"))),
         ResourceOutcome::Stale(version) => {
             Err(ApiError::VersionConflict(format!("destination `{name}` is now at version {version}")))
@@ -275,8 +273,8 @@ async fn change(
     }
 }
 
-fn not_found(name: &DestinationName) -> ApiError {
-    ApiError::NotFound { resource: format!("destination `{name}`") }
+pub(super) fn not_found(name: &DestinationName) -> ApiError {
+    ApiError::NotFound(format!("destination `{name}`"))
 }
 
 /// Formats a count of pending messages, for example `3 messages are pending`.

@@ -31,7 +31,7 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
     let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.tenant, &entry.destination));
     let mut diagnosis = match entry.state {
         MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, shard, detail).await?,
-        state => diagnose_state(detail, state),
+        _ => diagnose_state(detail),
     };
     if entry.state.is_pending() && is_resolvable(entry.state, detail.uncertain_attempts) {
         diagnosis.explanation +=
@@ -139,10 +139,10 @@ fn resolve_advice(id: MessageId) -> String {
     format!("Check with the receiver, then run: forebay message resolve {id} --as retry|published|dead")
 }
 
-fn diagnose_state(detail: &MessageDetail, state: MessageState) -> Diagnosis {
+fn diagnose_state(detail: &MessageDetail) -> Diagnosis {
     let id = detail.summary.entry.id;
     let last_error = detail.error.as_deref().unwrap_or("no error was recorded");
-    let (explanation, advice) = match state {
+    let (explanation, advice) = match detail.summary.entry.state {
         MessageState::Publishing => ("A delivery attempt is in progress.".to_owned(), None),
         MessageState::Uncertain => (
             format!(

@@ -99,7 +99,7 @@ async fn export_fixture(
 ) -> Result<Response, ApiError> {
     let services = deps.services()?;
     let detail = find(&deps, id).await?;
-    let no_run = || ApiError::NotFound { resource: format!("run of event {id}") };
+    let no_run = || ApiError::NotFound(format!("run of event {id}"));
     let is_wanted =
         |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
@@ -114,7 +114,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
         return Err(not_claimable(&target));
     }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
-    let item = reload_work_item(&deps, &target).await?;
+    let item = super::runs::find(&deps, target.id).await?;
     match result {
         Some(ManualClaimResult::Claimed) => Ok(Json(item)),
         Some(ManualClaimResult::NotClaimable) => Err(not_claimable(&item)),
@@ -133,14 +133,9 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
 /// Returns the Event's latest WorkItem, or an error if it is missing or terminal.
 async fn unfinished_work_item(deps: &AdminDeps, id: EventId) -> Result<api::Run, ApiError> {
     let Some(last) = find(deps, id).await?.work_items.pop() else {
-        return Err(ApiError::NotFound { resource: format!("run of event {id} (see `forebay doctor`)") });
+        return Err(ApiError::NotFound(format!("run of event {id} (see `forebay doctor`)")));
     };
     if last.state.is_terminal() { Err(not_claimable(&last)) } else { Ok(last) }
-}
-
-async fn reload_work_item(deps: &AdminDeps, item: &api::Run) -> Result<api::Run, ApiError> {
-    let current = deps.store.work_item(item.id).await?;
-    current.ok_or_else(|| deps.not_found(RowId::WorkItem(item.id)))
 }
 
 fn not_claimable(item: &api::Run) -> ApiError {

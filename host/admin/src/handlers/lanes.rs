@@ -129,5 +129,5 @@ async fn check_target(
     if gate == Gate::Open && deps.store.gates().await?.iter().any(matches_target) {
         return Ok(());
     }
-    Err(ApiError::NotFound { resource: missing_resource })
+    Err(ApiError::NotFound(missing_resource))
 }

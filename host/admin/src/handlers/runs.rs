@@ -122,6 +122,6 @@ async fn submit_replays(
     Ok(outcomes)
 }
 
-async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
+pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
     deps.store.work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }

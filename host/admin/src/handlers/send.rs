@@ -113,7 +113,7 @@ async fn accept(
     tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
     reauthenticate(deps, caller, headers)?;
     if !resources.tenants().serves(&tenant) {
-        return Err(ApiError::NotFound { resource: format!("tenant `{tenant}`") });
+        return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
     }
     let sender = Sender { tenant, services: Arc::clone(&services), now: deps.env.now(), env: deps.env.clone() };
     let is_small = json.len() <= INLINE_BYTES_MAX;
@@ -195,7 +195,7 @@ impl Sender {
         };
         let exists = self.services.destinations.is_configured(name) || resources.has_destination(name);
         if !exists || !name.is_usable_by(&self.tenant) {
-            return Err(ApiError::NotFound { resource: format!("messages[{index}]: destination `{name}`") });
+            return Err(ApiError::NotFound(format!("messages[{index}]: destination `{name}`")));
         }
         Ok(vec![name.clone()])
     }

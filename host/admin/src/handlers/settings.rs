@@ -56,7 +56,7 @@ async fn modify(
 fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<api::PackSettings, ApiError> {
     services.check_tenant(tenant)?;
     let manifest = services.supervisor.active_manifest(pack);
-    let manifest = manifest.ok_or_else(|| ApiError::NotFound { resource: format!("active pack `{pack}`") })?;
+    let manifest = manifest.ok_or_else(|| ApiError::NotFound(format!("active pack `{pack}`")))?;
     let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
     Ok(api::PackSettings { defaults: manifest.settings, overrides })
 }

@@ -74,7 +74,7 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
 
 async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<api::CheckpointResponse> {
     let shard = u16::try_from(shard).ok().filter(|shard| *shard < deps.store.shard_count());
-    let Some(shard) = shard.map(ShardId) else { return Err(ApiError::NotFound { resource: "shard".to_owned() }) };
+    let Some(shard) = shard.map(ShardId) else { return Err(ApiError::NotFound("shard".to_owned())) };
     let checkpoint = match deps.services()?.timeline.checkpoint(shard).await {
         CheckpointOutcome::Created(row) => Some(row.into()),
         CheckpointOutcome::InProgress => None,

@@ -83,7 +83,7 @@ async fn find(deps: &AdminDeps, source: &SourceId) -> Reply<api::StateDetail> {
         Some(state) => Ok(Json(api::StateDetail::new(source, &state))),
         None => {
             let resource = format!("state of pack `{}` for this key in tenant `{}`", source.pack, source.tenant);
-            Err(ApiError::NotFound { resource })
+            Err(ApiError::NotFound(resource))
         }
     }
 }

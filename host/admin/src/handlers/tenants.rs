@@ -55,7 +55,7 @@ async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>)
 
 async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<api::Tenant> {
     let resource = format!("tenant `{name}`");
-    describe(deps, services, vec![name]).await?.pop().map(Json).ok_or(ApiError::NotFound { resource })
+    describe(deps, services, vec![name]).await?.pop().map(Json).ok_or(ApiError::NotFound(resource))
 }
 
 #[derive(Deserialize, IntoParams)]

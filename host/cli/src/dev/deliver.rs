@@ -65,12 +65,14 @@ impl FixtureSender {
     async fn send_webhook(&self, name: &str, mut fixture: Fixture<'_>) -> anyhow::Result<String> {
         let now = self.env.now();
         sign::refresh_dedup_key(&mut fixture, now)?;
+        let path = format!("/in/{}/{}", self.tenant, fixture.route.path);
         if let Some(secret) = fixture.route.verification.secret() {
-            let path = format!("/in/{}/{}", self.tenant, fixture.route.path);
             let uri = format!("{}{path}", self.public_url.as_deref().unwrap_or_default());
             sign::sign(&mut fixture, &uri, &self.secrets, &self.read_secret(secret.as_str())?, now)?;
         }
-        let response = self.post(fixture).await?;
+        let url = format!("http://{}{path}", self.intake);
+        let response =
+            http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?;
         let status = response.status();
         let body = response.bytes().await?;
         let mut text = format!("> {name}: {status}\n");
@@ -90,11 +92,6 @@ impl FixtureSender {
         let text =
             std::fs::read_to_string(&file).with_context(|| format!("failed to read secret {}", file.display()))?;
         Ok(sign::first_secret(&text)?.to_owned())
-    }
-
-    async fn post(&self, fixture: Fixture<'_>) -> anyhow::Result<reqwest::Response> {
-        let url = format!("http://{}/in/{}/{}", self.intake, self.tenant, fixture.route.path);
-        Ok(http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?)
     }
 
     /// Returns the event IDs in an intake response. Falls back to the newest event if the response has none.

@@ -378,13 +378,12 @@ impl WatchedPack {
 
 fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<Config, CliError> {
     let flag = |flag, key, value: &String| FlagOverride { flag, key, value: value.clone() };
-    let sources = Sources {
+    super::serve::load_config(Sources {
         file: args.config.as_deref(),
         document,
         environment: std::env::vars_os().collect(),
         flags: vec![flag("--intake", "intake.listen", &args.intake), flag("--admin", "admin.listen", &args.admin)],
-    };
-    Config::load(&sources).map_err(|error| CliError::Usage(error.to_string()))
+    })
 }
 
 /// Returns a channel of stdin lines, which closes at EOF. The thread is detached because a blocking read cannot be

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::names::SecretName;
@@ -195,10 +195,7 @@ fn signature_header(scheme: &SignatureScheme, signature: &[u8], time: &str) -> S
 
 /// Returns the first non-empty line of a secret file.
 pub(super) fn first_secret(text: &str) -> anyhow::Result<&str> {
-    match text.lines().map(str::trim).find(|line| !line.is_empty()) {
-        Some(secret) => Ok(secret),
-        None => bail!("secret file is empty"),
-    }
+    text.lines().map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
 }
 
 #[cfg(test)]

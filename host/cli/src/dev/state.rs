@@ -128,7 +128,7 @@ impl DevState {
             "q" | "quit" => return vec![Action::Stop],
             "l" | "list" => return vec![Action::List],
             "?" | "h" | "help" => return vec![Action::Help],
-            "b" | "build" => return (0..self.packs.len()).flat_map(|pack| self.build(pack)).collect(),
+            "b" | "build" => return self.start(),
             "" => self.last_fixture.clone().or_else(|| fixtures.first().cloned()),
             name => fixtures.iter().find(|fixture| fixture.name == name).or_else(|| number(name)).cloned(),
         };

@@ -97,15 +97,14 @@ impl Snapshot {
     fn diff(&self, later: &Self) -> Changes {
         let mut changes = Changes::default();
         let changed = later.0.iter().filter(|(path, stamp)| self.0.get(*path) != Some(stamp)).map(|(path, _)| path);
-        let removed = self.0.keys().filter(|path| !later.0.contains_key(*path));
-        let (changed, removed): (Vec<_>, Vec<_>) = (changed.collect(), removed.collect());
+        let mut removed = self.0.keys().filter(|path| !later.0.contains_key(*path));
         for path in changed {
             match fixture_name(path) {
                 Some(name) => changes.fixtures.push(name.to_owned()),
                 None => changes.source = true,
             }
         }
-        changes.source |= removed.into_iter().any(|path| fixture_name(path).is_none());
+        changes.source |= removed.any(|path| fixture_name(path).is_none());
         changes
     }
 }

@@ -10,7 +10,7 @@ use forebay_core::model::names::PackName;
 
 use crate::client::{Client, HostArguments};
 use crate::exit::CliError;
-use crate::output::{print, sanitize_multiline};
+use crate::output::sanitize_multiline;
 
 pub(super) const HELP: &str = "\
 Repeats each run on its original generation, using the recorded reads. This is a dry run: nothing is stored, \
@@ -43,11 +43,7 @@ pub(super) async fn verify(args: Arguments) -> Result<(), CliError> {
     let request = api::VerifyRequest { event: id, last, pack };
     let response = Client::for_packs(&host)?.post_json("/api/v1/events/verify", &request).await?;
     let verification: api::Verification = response.json()?;
-    if host.json {
-        print(&response.text())?;
-    } else {
-        print(&sanitize_multiline(&format_verification(&verification)))?;
-    }
+    response.print(&host, |verification| sanitize_multiline(&format_verification(&verification)))?;
     match (verification.differing, id.is_some(), verification.same) {
         (1.., _, _) => Err(CliError::Differs(format!("output differs in {} runs", verification.differing))),
         (0, true, 0) => Err(CliError::Conflict("nothing to compare".to_owned())),

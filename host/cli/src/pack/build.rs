@@ -7,7 +7,7 @@ use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack,
 use serde::Serialize;
 
 use crate::exit::CliError;
-use crate::output::{format_fields, optional, print, print_json};
+use crate::output::{format_fields, optional, print, print_as};
 
 pub(super) const BUILD_HELP: &str = "\
 Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
@@ -123,12 +123,9 @@ impl Report {
 }
 
 fn print_report(report: Report, json: bool) -> Result<(), CliError> {
-    if json {
-        return Ok(print_json(&report)?);
-    }
     let readers = (!report.readers.is_empty()).then(|| report.readers.join("; "));
     let schedules = (!report.schedules.is_empty()).then(|| report.schedules.join("; "));
-    Ok(print(&format_fields(&[
+    let text = format_fields(&[
         ("pack", Some(&format!("{} {}", report.name, report.version))),
         ("file", Some(&format!("{} ({} bytes)", report.file, report.file_bytes))),
         ("component", Some(&format!("{} bytes", report.component_bytes))),
@@ -139,5 +136,6 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("schedules", optional(&schedules)),
         ("imports", Some(&report.imports.join(", "))),
         ("exports", Some(&report.exports.join(", "))),
-    ]))?)
+    ]);
+    Ok(print_as(json, &report, &text)?)
 }

@@ -8,11 +8,11 @@ mod rollout;
 mod settings;
 mod test;
 
-use std::fmt;
 use std::str::FromStr;
 
 use clap::Subcommand;
 use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_wasm::read_pack_file;
 
 use super::exit::CliError;
@@ -81,7 +81,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 #[derive(Debug, Clone)]
 pub(super) struct GenerationName {
     pack: PackName,
-    number: u32,
+    number: GenerationNumber,
 }
 
 impl FromStr for GenerationName {
@@ -93,15 +93,9 @@ impl FromStr for GenerationName {
             .ok_or_else(|| format!("expected PACK@N, such as {text}@1; see `forebay pack show`"))?;
         let pack = pack.parse().map_err(|error| format!("{error}"))?;
         match number.parse() {
-            Ok(number @ 1..) => Ok(Self { pack, number }),
+            Ok(number @ 1..) => Ok(Self { pack, number: GenerationNumber(number) }),
             Ok(0) | Err(_) => Err(format!("invalid generation `{number}`: expected a positive integer")),
         }
-    }
-}
-
-impl fmt::Display for GenerationName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.pack, self.number)
     }
 }
 

@@ -13,7 +13,7 @@ use forebay_wasm::TYPESCRIPT_SDK;
 use serde::Serialize;
 
 use crate::exit::CliError;
-use crate::output::print;
+use crate::output::print_as;
 
 pub(super) const HELP: &str = "\
 The project contains a connector, its manifest, fixtures, and vendored copies of the SDK and the WIT contract. \
@@ -158,14 +158,11 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
         }
         _ => CliError::Failed(format!("failed to write {}: {error}", dir.display())),
     })?;
-    if *json {
-        let files = files.into_iter().map(|(path, _)| path).collect();
-        let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
-        let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
-        return Ok(print(&format!("{text}\n"))?);
-    }
+    let files = files.into_iter().map(|(path, _)| path).collect();
+    let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
     let (dir, source) = (dir.display(), lang.source());
-    Ok(print(&format!("created {dir}; start editing at {dir}/{source}\nnext: forebay pack test {dir}\n"))?)
+    let text = format!("created {dir}; start editing at {dir}/{source}\nnext: forebay pack test {dir}\n");
+    Ok(print_as(*json, &report, &text)?)
 }
 
 /// Returns the relative path and contents of each file in a TypeScript project.

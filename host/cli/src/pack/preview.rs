@@ -5,13 +5,12 @@ use std::fmt::Write;
 use clap::Args;
 use forebay_api as api;
 use forebay_api::PREVIEW_EVENTS_MAX;
-use forebay_core::model::pack::GenerationNumber;
 
 use super::diff::diff;
 use super::{GenerationName, read_file};
 use crate::client::{Client, HostArguments};
 use crate::exit::CliError;
-use crate::output::{print, sanitize_multiline};
+use crate::output::sanitize_multiline;
 
 pub(super) const HELP: &str = "\
 Runs the candidate and the baseline on the same stored events, using the recorded state, reads and responses, and \
@@ -44,15 +43,14 @@ pub(crate) struct Arguments {
 
 pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     let Arguments { candidate, last, against, fail_on_change, host } = args;
-    let is_alphanumeric = against.chars().all(|character| character.is_ascii_alphanumeric());
-    if !is_alphanumeric {
+    if !against.chars().all(|character| character.is_ascii_alphanumeric()) {
         return Err(CliError::Usage("--against must be `active`, `recorded` or a generation number".to_owned()));
     }
     let client = Client::for_packs(&host)?;
     // An existing file takes precedence over a generation of the same name.
     let response = match candidate.parse::<GenerationName>() {
         Ok(GenerationName { pack, number }) if !std::path::Path::new(&candidate).exists() => {
-            let request = api::PreviewRequest { generation: GenerationNumber(number), last, against };
+            let request = api::PreviewRequest { generation: number, last, against };
             client.post_json(&format!("/api/v1/packs/{pack}/preview"), &request).await?
         }
         Ok(_) | Err(_) => {
@@ -61,11 +59,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
         }
     };
     let preview: api::Preview = response.json()?;
-    if host.json {
-        print(&response.text())?;
-    } else {
-        print(&sanitize_multiline(&format_preview(&preview)))?;
-    }
+    response.print(&host, |preview| sanitize_multiline(&format_preview(&preview)))?;
     match (fail_on_change, preview.changed, preview.timed_out) {
         (true, 1.., _) => Err(CliError::Differs(format!("results differ for {} events", preview.changed))),
         (true, 0, true) => {

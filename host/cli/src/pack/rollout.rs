@@ -93,7 +93,7 @@ fn parse_target(text: &str) -> Result<Target, String> {
         return Ok(Target { pack, generation: ActivationTarget::Keyword(keyword) });
     }
     let GenerationName { pack, number } = text.parse()?;
-    Ok(Target { pack, generation: ActivationTarget::Number(GenerationNumber(number)) })
+    Ok(Target { pack, generation: ActivationTarget::Number(number) })
 }
 
 #[derive(Debug, Args)]
@@ -160,11 +160,7 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
     let GenerationName { pack, number } = &args.generation;
-    let request = api::Drain {
-        generation: GenerationNumber(*number),
-        to: args.to.map(GenerationNumber),
-        dead_letter: args.dead_letter,
-    };
+    let request = api::Drain { generation: *number, to: args.to.map(GenerationNumber), dead_letter: args.dead_letter };
     let response = Client::for_packs(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
     response.print(&args.host, |outcome: api::DrainOutcome| {
         let items = plural(outcome.rows, "run");

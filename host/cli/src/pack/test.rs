@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::diff::diff;
 use crate::exit::CliError;
 use crate::fixture::{self, EXPECTED_SUFFIX, scenario};
-use crate::output::{print, sanitize_multiline};
+use crate::output::{print_as, sanitize_multiline};
 
 pub(super) const HELP: &str = "\
 A fixture is a pair of files in the pack's fixtures/ directory. NAME.request.json describes a webhook request:
@@ -75,12 +75,7 @@ struct FixtureResult {
 
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
     let report = run_fixtures(&args).await?;
-    if args.json {
-        let text = serde_json::to_string(&report).map_err(|error| CliError::Failed(error.to_string()))?;
-        print(&format!("{text}\n"))?;
-    } else {
-        print(&sanitize_multiline(&format_report(&report)))?;
-    }
+    print_as(args.json, &report, &sanitize_multiline(&format_report(&report)))?;
     if let Some(FixtureResult { name, .. }) = report.fixtures.iter().find(|fixture| fixture.status == "failed") {
         return Err(CliError::Differs(format!("the `responses` of fixture {name} do not match the pack's requests")));
     }

@@ -21,10 +21,7 @@ pub(super) fn shard_table(shards: &[api::Shard]) -> String {
         "BLOCKED",
     ]);
     for shard in shards {
-        let local_stat = |value: fn(&api::ShardView) -> u64| match &shard.local {
-            Some(local) => value(local).to_string(),
-            None => NONE.to_owned(),
-        };
+        let local_stat = |value: fn(&api::ShardView) -> u64| display_or(&shard.local.as_ref().map(value), NONE);
         table.row([
             &shard.shard.0,
             &display_or(&shard.owner, NONE),
