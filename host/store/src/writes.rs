@@ -15,7 +15,7 @@ use crate::engine::Query;
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardRequest;
-use crate::shards::checkpoints::{Change, CheckpointRequest};
+use crate::shards::checkpoints::CheckpointRequest;
 use crate::shards::hosts::Heartbeat;
 use crate::work::contention::until_done;
 use crate::work::enqueue::EncodedWebhook;
@@ -214,13 +214,13 @@ impl Store {
         checkpoint: CheckpointRow,
         retained_max: u32,
     ) -> Result<Option<Vec<CheckpointRow>>, StoreError> {
-        let request = CheckpointRequest { lease, change: Change::Record { checkpoint, retained_max } };
+        let request = CheckpointRequest { lease, checkpoint: Some(checkpoint), retained_max };
         self.writer.submit(Request::Checkpoint, Box::new(request)).await
     }
 
     /// Deletes all checkpoint records of a shard. Returns `false` without making changes if the lease was lost.
     pub async fn clear_checkpoints(&self, lease: ShardLease) -> Result<bool, StoreError> {
-        let request = CheckpointRequest { lease, change: Change::Clear };
+        let request = CheckpointRequest { lease, checkpoint: None, retained_max: 0 };
         let remaining = self.writer.submit(Request::Checkpoint, Box::new(request)).await?;
         Ok(remaining.is_some())
     }

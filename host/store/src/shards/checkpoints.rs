@@ -37,15 +37,10 @@ pub struct CheckpointRow {
 #[derive(Debug, Clone)]
 pub(crate) struct CheckpointRequest {
     pub(crate) lease: ShardLease,
-    pub(crate) change: Change,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) enum Change {
-    /// Adds a checkpoint and retains the newest `retained_max`.
-    Record { checkpoint: CheckpointRow, retained_max: u32 },
-    /// Drops all checkpoints.
-    Clear,
+    /// A checkpoint to add.
+    pub(crate) checkpoint: Option<CheckpointRow>,
+    /// Number of the newest checkpoints that remain.
+    pub(crate) retained_max: u32,
 }
 
 impl Store {
@@ -89,31 +84,22 @@ pub(crate) async fn apply(
     requests: impl Iterator<Item = CheckpointRequest>,
 ) -> Result<Results<Option<Vec<CheckpointRow>>>, sqlx::Error> {
     let mut results = Vec::new();
-    for CheckpointRequest { lease, change } in requests {
-        let is_owner = shards.fence(&lease).is_some();
-        results.push(Ok(if is_owner { Some(apply_one(tx, lease.shard, change).await?) } else { None }));
+    for CheckpointRequest { lease, checkpoint, retained_max } in requests {
+        if shards.fence(&lease).is_none() {
+            results.push(Ok(None));
+            continue;
+        }
+        if let Some(CheckpointRow { shard, epoch, number, applied, bytes, digest, created_at }) = checkpoint {
+            tx.connection.buffer(query!(INSERT, shard, epoch, number, applied, bytes, digest, created_at));
+        }
+        let shard = lease.shard;
+        let mut rows: Vec<CheckpointRow> = tx.connection.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await?;
+        for row in rows.split_off(rows.len().min(retained_max as usize)) {
+            tx.connection.buffer(query!(DELETE, shard, epoch = row.epoch, number = row.number));
+        }
+        results.push(Ok(Some(rows)));
     }
     Ok(results)
-}
-
-async fn apply_one(
-    tx: &mut Transaction<'_>,
-    shard: ShardId,
-    change: Change,
-) -> Result<Vec<CheckpointRow>, sqlx::Error> {
-    let retained_max = match change {
-        Change::Record { checkpoint, retained_max } => {
-            let CheckpointRow { shard, epoch, number, applied, bytes, digest, created_at } = checkpoint;
-            tx.connection.buffer(query!(INSERT, shard, epoch, number, applied, bytes, digest, created_at));
-            retained_max as usize
-        }
-        Change::Clear => 0,
-    };
-    let mut rows: Vec<CheckpointRow> = tx.connection.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await?;
-    for row in rows.split_off(rows.len().min(retained_max)) {
-        tx.connection.buffer(query!(DELETE, shard, epoch = row.epoch, number = row.number));
-    }
-    Ok(rows)
 }
 
 impl From<CheckpointRow> for api::Checkpoint {
