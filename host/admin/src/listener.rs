@@ -4,6 +4,7 @@
 //! make room. `access` transfers a connection to a quota once it is authenticated, so neither kind starves the other.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -17,6 +18,8 @@ pub(super) struct RouterHandler(pub(super) Router);
 impl Handler for RouterHandler {
     /// A client that gives up on a slow request, such as a preview, stops its work.
     const HALF_CLOSE: bool = false;
+
+    const EVICTION_GRACE: Option<Duration> = Some(Duration::from_millis(20));
 
     type Body = Body;
 

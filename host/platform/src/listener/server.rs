@@ -47,10 +47,6 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 /// Maximum evicted connections that have yet to close. Beyond it, new connections wait in the listen backlog.
 const EVICTING_MAX: usize = 48;
 
-/// Time for which a new connection outlasts its eviction, so that a request that has already arrived is read. A burst
-/// of connections would otherwise evict its own first ones unread.
-const EVICTION_GRACE: Duration = Duration::from_millis(20);
-
 /// Time allowed for a closing connection to write its final response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -62,6 +58,10 @@ pub trait Handler: Send + Sync + 'static {
     /// Whether a client may shut down its write side after a request and still read the response. If not, the end of
     /// the stream counts as a disconnect, which cancels [`handle`](Self::handle).
     const HALF_CLOSE: bool;
+
+    /// Time for which a new connection outlasts its eviction, so that a request that has already arrived is read. It
+    /// lets a listener with a low limit answer a burst, but slows the eviction of a flood.
+    const EVICTION_GRACE: Option<Duration> = None;
 
     /// The body of a response.
     type Body: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static;
@@ -186,10 +186,12 @@ impl<H: Handler> Server<H> {
             .half_close(H::HALF_CLOSE)
             .serve_connection(TokioIo::new(stream), service);
         let mut http = pin!(http);
-        let grace_ends_at = env::deadline(EVICTION_GRACE);
+        let grace_ends_at = H::EVICTION_GRACE.map(env::deadline);
         let evicted = async {
             connection.evicted().await;
-            sleep_until(grace_ends_at).await;
+            if let Some(deadline) = grace_ends_at {
+                sleep_until(deadline).await;
+            }
         };
         tokio::select! {
             biased;
