@@ -15,7 +15,7 @@
 //!   Without a token, the listener is bound to loopback and accepts only same-origin requests addressed to a loopback
 //!   name, which prevents cross-site requests and DNS rebinding.
 //! - Every operation declares a role and a scope, which `endpoint` enforces. Changes are recorded by `audit`.
-//! - Stored secrets are never returned. Payloads are truncated to [`BODY_DISPLAY_BYTES_MAX`].
+//! - Stored secrets are never returned. Payloads are truncated to [`forebay_api::BODY_DISPLAY_BYTES_MAX`].
 //! - Connections, concurrent requests, request duration and page sizes are bounded, so admin traffic cannot starve
 //!   intake or delivery.
 //! - The probes respond under any load, even while other clients hold idle connections (see `listener`).
