@@ -191,15 +191,17 @@ impl<H: Handler> Server<H> {
             connection.evicted().await;
             if let Some(deadline) = grace_ends_at {
                 sleep_until(deadline).await;
+                // On a busy machine, the grace period may end before the socket has been read once.
+                tokio::task::yield_now().await;
             }
         };
         tokio::select! {
             biased;
-            () = env::sleep(CONNECTION_AGE_MAX) => {}
-            result = http.as_mut() => return Some(result),
             () = evicted => if !connection.is_handling() {
                 return None;
             },
+            () = env::sleep(CONNECTION_AGE_MAX) => {}
+            result = http.as_mut() => return Some(result),
             () = self.stop.cancelled() => {}
         }
         http.as_mut().graceful_shutdown();
