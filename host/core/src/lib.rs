@@ -4,4 +4,5 @@ pub mod compat;
 pub mod health;
 pub mod lanes;
 pub mod model;
+pub mod share;
 mod text;

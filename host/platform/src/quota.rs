@@ -1,31 +1,27 @@
 //! A limit on a shared resource that no tenant can exhaust (ACC-7, ADM-8).
 //!
+//! A [`Quota`] applies the [share rule](forebay_core::share) across threads, with permits that are released on drop.
 //! The unit is the caller's choice: requests, connections or bytes. Acquiring never waits.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::share::Ledger;
 use metrics::Gauge;
 use parking_lot::Mutex;
 
-/// A tenant may hold this multiple of what remains free. One busy tenant thus gets 3/4 of the capacity, two get 3/7
-/// each, and so on. A fixed share would instead let a few of them take everything.
-const HELD_PER_FREE_MAX: usize = 3;
-
 /// Bounds how much of a resource is held, in total and by each tenant.
+///
+/// The total exceeds the capacity, by a bounded amount, while some tenants hold on to more than their share and others
+/// use their guarantee.
 pub struct Quota {
-    capacity: usize,
-    reserved: usize,
-    usage: Mutex<Usage>,
+    capacity: u64,
+    /// What holders without a tenant can always get. The ledger's capacity excludes it.
+    reserved: u64,
+    ledger: Mutex<Ledger<Option<TenantName>>>,
+    tenants: TenantDirectory,
     gauge: Gauge,
-}
-
-#[derive(Default)]
-struct Usage {
-    total: usize,
-    /// Only tenants that hold something have an entry.
-    by_tenant: HashMap<TenantName, usize>,
 }
 
 /// The reason that a [`Quota`] refused a request.
@@ -38,19 +34,28 @@ pub enum QuotaError {
 }
 
 impl Quota {
-    /// Creates a quota that reports the total amount held to `gauge`.
+    /// Creates a quota that tenants share equally, and that reports the total amount held to `gauge`.
     pub fn new(capacity: usize, gauge: Gauge) -> Arc<Self> {
-        Arc::new(Self { capacity, reserved: 0, usage: Mutex::default(), gauge })
+        Self::weighted(capacity, TenantDirectory::default(), gauge)
     }
 
-    /// Creates a quota of which an eighth is only available to holders without a tenant, such as operators.
+    /// Creates a quota that `tenants` share by their weights.
+    pub fn weighted(capacity: usize, tenants: TenantDirectory, gauge: Gauge) -> Arc<Self> {
+        Self::build(capacity as u64, 0, tenants, gauge)
+    }
+
+    /// Creates a quota of which an eighth is always available to holders without a tenant, such as operators.
     pub fn with_reserve(capacity: usize) -> Arc<Self> {
-        Arc::new(Self { capacity, reserved: capacity / 8, usage: Mutex::default(), gauge: Gauge::noop() })
+        Self::build(capacity as u64, capacity as u64 / 8, TenantDirectory::default(), Gauge::noop())
+    }
+
+    fn build(capacity: u64, reserved: u64, tenants: TenantDirectory, gauge: Gauge) -> Arc<Self> {
+        Arc::new(Self { capacity, reserved, ledger: Mutex::new(Ledger::new(capacity - reserved)), tenants, gauge })
     }
 
     /// Acquires `amount`. A holder without a tenant is bound only by the capacity.
     ///
-    /// A tenant's only permit just needs to fit, so that a request larger than the tenant's share can still be served.
+    /// A tenant's only permit counts as its first request, so it may be larger than the tenant's share.
     pub fn acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: usize) -> Result<Permit, QuotaError> {
         let mut permit = Permit { quota: self.clone(), tenant: tenant.cloned(), amount: 0 };
         permit.grow_to(amount)?;
@@ -68,42 +73,38 @@ pub struct Permit {
 impl Permit {
     /// Raises the permit to `amount`, by the rules of [`Quota::acquire`]. Leaves it unchanged on failure.
     pub fn grow_to(&mut self, amount: usize) -> Result<(), QuotaError> {
-        let Some(added @ 1..) = amount.checked_sub(self.amount) else { return Ok(()) };
-        let mut usage = self.quota.usage.lock();
-        let free = (self.quota.capacity - usage.total).checked_sub(added).ok_or(QuotaError::Full)?;
-        if let Some(tenant) = &self.tenant {
-            let free = free.checked_sub(self.quota.reserved).ok_or(QuotaError::TenantFull)?;
-            let held = usage.by_tenant.entry(tenant.clone()).or_default();
-            if *held > self.amount && *held + added > free.saturating_mul(HELD_PER_FREE_MAX) {
-                return Err(QuotaError::TenantFull);
-            }
-            *held += added;
+        if amount <= self.amount {
+            return Ok(());
         }
-        usage.total += added;
+        let (quota, before, after) = (&*self.quota, self.amount as u64, amount as u64);
+        let weight = self.tenant.as_ref().map_or(1, |tenant| quota.tenants.weight(tenant));
+        let mut ledger = quota.ledger.lock();
+        ledger.release(&self.tenant, before);
+        let fits = ledger.total().saturating_add(after) <= quota.capacity;
+        let is_admitted = match self.tenant {
+            Some(_) => ledger.admits(&self.tenant, weight, after),
+            None => fits || ledger.held(&None).saturating_add(after) <= quota.reserved,
+        };
+        ledger.take(&self.tenant, weight, if is_admitted { after } else { before });
+        if !is_admitted {
+            return Err(if fits { QuotaError::TenantFull } else { QuotaError::Full });
+        }
         self.amount = amount;
-        self.quota.gauge.set(usage.total as f64);
+        quota.gauge.set(ledger.total() as f64);
         Ok(())
     }
 
     /// Returns `true` if less than a quarter of the quota is free, so that an idle holder should release its permit.
     pub fn is_scarce(&self) -> bool {
-        self.quota.capacity - self.quota.usage.lock().total < self.quota.capacity / 4
+        self.quota.capacity.saturating_sub(self.quota.ledger.lock().total()) < self.quota.capacity / 4
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut usage = self.quota.usage.lock();
-        usage.total -= self.amount;
-        if let Some(tenant) = &self.tenant
-            && let Some(held) = usage.by_tenant.get_mut(tenant)
-        {
-            *held -= self.amount;
-            if *held == 0 {
-                usage.by_tenant.remove(tenant);
-            }
-        }
-        self.quota.gauge.set(usage.total as f64);
+        let mut ledger = self.quota.ledger.lock();
+        ledger.release(&self.tenant, self.amount as u64);
+        self.quota.gauge.set(ledger.total() as f64);
     }
 }
 
@@ -121,7 +122,7 @@ mod tests {
     #[test]
     fn busy_tenants_leave_room_for_others() {
         let quota = Quota::new(256, Gauge::noop());
-        for (amount, expected) in [(1, [192, 48, 12, 3]), (4, [48, 12, 3, 1])] {
+        for (amount, expected) in [(1, [192, 64, 42, 32]), (4, [48, 16, 10, 8])] {
             let permits = ["a", "b", "c", "d"].map(|tenant| fill(&quota, Some(tenant), amount));
             assert_eq!(permits.map(|permits| permits.len()), expected);
         }
@@ -133,9 +134,8 @@ mod tests {
         let quota = Quota::with_reserve(32);
         let holders = [Some("a"), Some("b"), Some("c"), Some("d"), Some("e"), None];
         let permits = holders.map(|tenant| fill(&quota, tenant, 1));
-        assert_eq!(permits.map(|permits| permits.len()), [21, 5, 1, 1, 0, 4]);
-        let usage = quota.usage.lock();
-        assert_eq!((usage.total, usage.by_tenant.len()), (0, 0));
+        assert_eq!(permits.map(|permits| permits.len()), [21, 7, 4, 3, 2, 4]);
+        assert_eq!(quota.ledger.lock().total(), 0);
     }
 
     // SND-3
