@@ -263,6 +263,11 @@ impl Store {
         self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await
     }
 
+    /// Retires the connections to a database server. Later requests use new ones.
+    pub fn reconnect(&self) {
+        self.read_pool.reconnect();
+    }
+
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.
     pub async fn close(&self) {
         self.writer.close().await;
