@@ -139,6 +139,7 @@ bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
 	@$(BENCH) tenant-scale
+	@$(BENCH) hostile --pack $(PACKS)/github.fpk
 	@$(BENCH) timeline
 	@$(BENCH) neighbours
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)

@@ -10,6 +10,7 @@ mod drain;
 mod drr;
 mod flow;
 mod guest;
+mod hostile;
 mod intake;
 mod load;
 mod neighbours;
@@ -41,6 +42,7 @@ Examples:
   forebay-bench claim --json
   forebay-bench tenants
   forebay-bench tenant-scale
+  forebay-bench hostile --pack github.fpk
   forebay-bench guest --pack github.fpk
   forebay-bench drr --check
   forebay-bench timeline
@@ -72,6 +74,8 @@ enum Benchmark {
     Tenants(tenants::Arguments),
     /// Measure the memory, idle CPU and metric series of 10,000 tenants, and what remains after their deletion
     TenantScale(tenant_scale::Arguments),
+    /// Compare what a quiet tenant gets beside five busy tenants, and beside five that apply every attack
+    Hostile(hostile::Arguments),
     /// Measure guest calls, cached startup time and isolation from spinning guests
     Guest(guest::Arguments),
     /// Measure the cost of DRR scheduling decisions, or fuzz the fairness bounds
@@ -124,6 +128,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,
         Benchmark::TenantScale(args) => tenant_scale::run(args, env).await,
+        Benchmark::Hostile(args) => hostile::run(args, env).await,
         Benchmark::Guest(args) => guest::run(args, env).await,
         Benchmark::Drr(args) => drr::run(&args, env),
         Benchmark::Timeline(args) => timeline::run(args, env).await,

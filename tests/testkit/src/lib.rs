@@ -7,6 +7,7 @@ pub mod database;
 pub mod deployment;
 pub mod disk;
 pub mod github;
+pub mod hostile;
 pub mod http;
 pub mod optional;
 pub mod process;
@@ -14,5 +15,6 @@ pub mod providers;
 pub mod proxy;
 pub mod receiver;
 pub mod sink;
+pub mod tenant;
 
 pub use macro_rules_attribute::apply;
