@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use tempfile::TempDir;
 
-const START_TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Owner of servers that refuse to run as root.
@@ -68,6 +68,12 @@ impl Home {
         Ok(home)
     }
 
+    /// Creates another directory of the same user, next to this one.
+    pub(super) fn sibling(&self) -> anyhow::Result<Self> {
+        let parent = self.path.parent().context("the directory has no parent")?;
+        if self.user.is_some() { Self::unprivileged(parent) } else { Self::new(parent) }
+    }
+
     /// Writes a file that only the server's user can read.
     pub(super) fn write(&self, name: &str, contents: &str) -> anyhow::Result<()> {
         let path = self.path.join(name);
@@ -90,13 +96,8 @@ impl Home {
         let mut command = self.command(Path::new("/bin/sh"));
         command.args(["-c", STOP_SCRIPT, "sh", signal]).arg(program).args(arguments);
         let guard = Guard::spawn(command.stderr(std::fs::File::options().create(true).append(true).open(&log)?))?;
-        let mut waited = Duration::ZERO;
-        while let Err(error) = super::execute(url, "SELECT 1") {
-            if waited > START_TIMEOUT {
-                bail!("{} did not start ({error}):\n{}", program.display(), std::fs::read_to_string(&log)?);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-            waited += POLL_INTERVAL;
+        if let Err(error) = wait_until(|| super::execute(url, "SELECT 1")) {
+            bail!("{} did not start ({error}):\n{}", program.display(), std::fs::read_to_string(&log)?);
         }
         Ok(guard)
     }
@@ -109,6 +110,18 @@ impl Home {
             command.uid(user).gid(user);
         }
         command
+    }
+}
+
+/// Repeats `attempt` until it succeeds. Returns its last error if that takes too long.
+#[expect(clippy::disallowed_methods, reason = "servers run in real time")]
+pub(super) fn wait_until(mut attempt: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if start.elapsed() < WAIT_TIMEOUT => std::thread::sleep(POLL_INTERVAL.max(start.elapsed() / 20)),
+            result => return result,
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! All functions block, and may be called from inside an async runtime.
 
 mod backend;
+pub mod cluster;
 mod daemon;
 mod pgbouncer;
 mod server;
@@ -11,25 +12,43 @@ mod shared;
 use std::net::SocketAddr;
 
 use anyhow::Context;
-use sqlx::{AssertSqlSafe, Connection, MySqlConnection, PgConnection};
+use sqlx::mysql::MySqlRow;
+use sqlx::postgres::PgRow;
+use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, PgConnection, Row};
 use url::Url;
 
 pub use self::backend::Backend;
 pub use self::pgbouncer::PgBouncer;
-pub use self::server::{DatabaseServer, Product, ServerOptions};
+pub use self::server::{DatabaseServer, Product, ServerOptions, Snapshot};
 
 /// Executes `sql`, which may consist of several statements, on a new connection to `url`.
 pub fn execute(url: &str, sql: &str) -> anyhow::Result<()> {
+    query(url, sql).map(drop)
+}
+
+/// Like [`execute`], and returns the first column of each row as text. `NULL` is returned as an empty string.
+pub fn query(url: &str, sql: &str) -> anyhow::Result<Vec<String>> {
+    query_column(url, sql, 0)
+}
+
+fn query_column<I>(url: &str, sql: &str, column: I) -> anyhow::Result<Vec<String>>
+where
+    I: ColumnIndex<PgRow> + ColumnIndex<MySqlRow> + Copy + Sync,
+{
+    let text = |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
     block_on(async || {
+        // Statements that are not prepared return all values as text, whatever their type.
         let sql = sqlx::raw_sql(AssertSqlSafe(sql));
         if is_postgres(url) {
             let mut connection = PgConnection::connect(url).await?;
-            sql.execute(&mut connection).await?;
-            Ok(connection.close().await?)
+            let rows = sql.fetch_all(&mut connection).await?;
+            connection.close().await?;
+            rows.iter().map(|row| Ok(row.try_get_unchecked::<Option<String>, _>(column)?.unwrap_or_default())).collect()
         } else {
             let mut connection = MySqlConnection::connect(url).await?;
-            sql.execute(&mut connection).await?;
-            Ok(connection.close().await?)
+            let rows = sql.fetch_all(&mut connection).await?;
+            connection.close().await?;
+            rows.iter().map(|row| Ok(text(row.try_get_unchecked(column)?))).collect()
         }
     })
 }

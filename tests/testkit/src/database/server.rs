@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rustix::process::{Pid, Signal, kill_process};
 
-use super::daemon::{Guard, Home, fast_temp_dir, find_binary};
+use super::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
 use crate::process::free_address;
 
 pub(super) const USER: &str = "forebay";
@@ -39,7 +40,8 @@ impl Product {
         let binary = match self {
             Self::MariaDb => find_binary("mariadbd"),
             Self::MySql => std::env::var_os("MYSQLD").map(PathBuf::from).filter(|path| path.is_file()),
-            Self::Postgres => find_binary("postgres"),
+            // Its other programs are next to the file that a link leads to.
+            Self::Postgres => find_binary("postgres").and_then(|path| path.canonicalize().ok()),
         };
         binary.with_context(|| format!("{self:?} is not installed: run `.ci/setup tests`"))
     }
@@ -52,6 +54,8 @@ pub struct ServerOptions {
     pub tls: bool,
     /// Keeps the data in the default temporary directory instead of tmpfs, so that commits have their real cost.
     pub on_disk: bool,
+    /// Runs the server as `nobody` if the test runs as root. PostgreSQL always does.
+    pub unprivileged: bool,
     /// Additional settings, each of the form `--name=value`.
     pub arguments: Vec<String>,
 }
@@ -59,12 +63,15 @@ pub struct ServerOptions {
 /// A running server, stopped on drop.
 pub struct DatabaseServer {
     product: Product,
-    options: ServerOptions,
+    pub(super) options: ServerOptions,
     address: SocketAddr,
     databases: AtomicU32,
     process: Option<Guard>,
-    home: Home,
+    pub(super) home: Home,
 }
+
+/// A copy of a server's data, deleted on drop.
+pub struct Snapshot(Home);
 
 impl DatabaseServer {
     /// Starts an empty server and waits until it accepts queries.
@@ -126,13 +133,41 @@ impl DatabaseServer {
 
     /// Kills the server and restarts it, which runs crash recovery.
     pub fn kill_and_restart(&mut self) -> anyhow::Result<()> {
-        self.process = None;
+        self.kill();
+        self.launch()
+    }
+
+    /// Copies the data of all databases. The server keeps its connections.
+    pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
+        let copy = self.home.sibling()?;
+        if self.product == Product::Postgres {
+            let port = self.address.port();
+            let arguments = format!("-D data -h ~ -p {port} -U root --checkpoint=fast --no-sync --no-manifest");
+            copy.run(&self.product.binary()?.with_file_name("pg_basebackup"), &self.expand(&arguments))?;
+        } else {
+            // The files of a stopped process are what a crash would leave.
+            let pid = std::fs::read_to_string(self.home.path.join("pid"))?.trim().parse()?;
+            let pid = Pid::from_raw(pid).context("invalid process ID")?;
+            kill_process(pid, Signal::STOP)?;
+            let copied = wait_until(|| ensure_stopped(pid))
+                .and_then(|()| copy.run(Path::new("cp"), &self.expand("-a ~/data data")));
+            kill_process(pid, Signal::CONT)?;
+            copied?;
+        }
+        Ok(Snapshot(copy))
+    }
+
+    /// Kills the server and restarts it at the same address, with the data of `snapshot`.
+    ///
+    /// The server keeps its identity and, on PostgreSQL, its timeline, so only the data shows that it went back.
+    pub fn restore(&mut self, snapshot: &Snapshot) -> anyhow::Result<()> {
+        self.replace_data(snapshot)?;
         self.launch()
     }
 
     /// Kills the server and returns a new primary with a copy of its data. This server comes back read-only.
     pub fn fail_over(&mut self) -> anyhow::Result<Self> {
-        self.process = None;
+        self.kill();
         let mut primary = Self::prepare(self.product, self.options.clone())?;
         primary.home.run(Path::new("cp"), &self.expand("-a ~/data data"))?;
         primary.launch()?;
@@ -149,17 +184,35 @@ impl DatabaseServer {
         format!("{scheme}://{USER}:{PASSWORD}@{}/{database}", self.address)
     }
 
-    fn superuser_url(&self) -> String {
+    pub(super) fn kill(&mut self) {
+        self.process = None;
+    }
+
+    /// Kills the server and gives it the data of `snapshot`.
+    pub(super) fn replace_data(&mut self, snapshot: &Snapshot) -> anyhow::Result<()> {
+        self.kill();
+        self.home.run(Path::new("rm"), &self.expand("-rf data"))?;
+        let source = snapshot.0.path.join("data").display().to_string();
+        self.home.run(Path::new("cp"), &["-a".to_owned(), source, "data".to_owned()])
+    }
+
+    pub(super) fn superuser_url(&self) -> String {
+        self.superuser_url_of(if self.product == Product::Postgres { "postgres" } else { "" })
+    }
+
+    pub(super) fn superuser_url_of(&self, database: &str) -> String {
         let (home, port) = (self.home.path.display(), self.address.port());
         match self.product {
-            Product::Postgres => format!("postgres://root@localhost:{port}/postgres?host={home}&sslmode=disable"),
-            _ => format!("mysql://root@localhost?socket={home}/socket&ssl-mode=disabled"),
+            Product::Postgres => format!("postgres://root@localhost:{port}/{database}?host={home}&sslmode=disable"),
+            _ => format!("mysql://root@localhost/{database}?socket={home}/socket&ssl-mode=disabled"),
         }
     }
 
-    fn prepare(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
+    /// Creates a server that has no data and is not running.
+    pub(super) fn prepare(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
         let parent = if options.on_disk { std::env::temp_dir() } else { fast_temp_dir() };
-        let home = if product == Product::Postgres { Home::unprivileged(&parent)? } else { Home::new(&parent)? };
+        let unprivileged = options.unprivileged || product == Product::Postgres;
+        let home = if unprivileged { Home::unprivileged(&parent)? } else { Home::new(&parent)? };
         if options.tls {
             write_certificates(&home)?;
         }
@@ -181,7 +234,7 @@ impl DatabaseServer {
         self.home.run(&program, &self.expand(arguments))
     }
 
-    fn launch(&mut self) -> anyhow::Result<()> {
+    pub(super) fn launch(&mut self) -> anyhow::Result<()> {
         // `--user` permits running as root and is ignored for other users.
         const MYSQL_FAMILY: &str = "--no-defaults --user=root --datadir=~/data --socket=~/socket --pid-file=~/pid \
              --bind-address=127.0.0.1 --skip-name-resolve --innodb-buffer-pool-size=256M";
@@ -213,6 +266,15 @@ impl DatabaseServer {
         let home = self.home.path.to_string_lossy();
         arguments.split_whitespace().map(|argument| argument.replace('~', &home)).collect()
     }
+}
+
+/// Fails unless all threads of a process have stopped.
+fn ensure_stopped(pid: Pid) -> anyhow::Result<()> {
+    for thread in std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()))? {
+        let status = std::fs::read_to_string(thread?.path().join("status"))?;
+        ensure!(status.contains("State:\tT"), "the server has not stopped");
+    }
+    Ok(())
 }
 
 fn write_certificates(home: &Home) -> anyhow::Result<()> {

@@ -1,0 +1,62 @@
+//! MariaDB replication with global transaction IDs.
+
+use super::{Node, Product, Replication, Replicator, SMALL_MARIADB, Started};
+use crate::database::query_column;
+
+struct Binlog(Replication);
+
+pub(super) fn start(replication: Replication) -> anyhow::Result<Started> {
+    // After its timeout, semi-synchronous replication would silently become asynchronous.
+    let arguments = |node| {
+        format!(
+            "{SMALL_MARIADB} --server-id={} --read-only --log-bin=binlog --relay-log=relay --binlog-format=ROW \
+             --sync-binlog=1 --log-slave-updates --skip-slave-start --rpl-semi-sync-master-wait-point=AFTER_SYNC \
+             --rpl-semi-sync-master-timeout=86400000",
+            node + 1
+        )
+    };
+    let nodes = Node::create_all(Product::MariaDb, 2, arguments)?;
+    nodes[0].server.execute("SET GLOBAL read_only = OFF")?;
+    Ok((Box::new(Binlog(replication)), nodes))
+}
+
+impl Replicator for Binlog {
+    fn join(&self, node: &mut Node, primary: &Node) -> anyhow::Result<()> {
+        node.server.restore(&primary.server.snapshot()?)?;
+        if self.0 == Replication::Synchronous {
+            primary.server.execute("SET GLOBAL rpl_semi_sync_master_enabled = ON")?;
+            node.server.execute("SET GLOBAL rpl_semi_sync_slave_enabled = ON")?;
+        }
+        node.server.execute(&format!(
+            "SET GLOBAL gtid_slave_pos = @@gtid_binlog_pos; \
+             CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', \
+             master_use_gtid = slave_pos; START SLAVE",
+            primary.link.address().port()
+        ))?;
+        primary
+            .wait_for("SELECT count(*) > 0 FROM information_schema.processlist WHERE command = 'Binlog Dump'", "1")?;
+        self.catch_up(node, primary)
+    }
+
+    fn catch_up(&self, node: &Node, primary: &Node) -> anyhow::Result<()> {
+        wait_until_applied(node, &primary.value("SELECT @@gtid_binlog_pos")?)
+    }
+
+    fn promote(&self, node: &Node) -> anyhow::Result<()> {
+        // Stopping both threads at once would discard what has been received and not yet applied.
+        node.server.execute("STOP SLAVE IO_THREAD")?;
+        let received = query_column(&node.server.superuser_url(), "SHOW SLAVE STATUS", "Gtid_IO_Pos")?;
+        wait_until_applied(node, &received.concat())?;
+        node.server.execute("STOP SLAVE; RESET SLAVE ALL; SET GLOBAL read_only = OFF")
+    }
+
+    fn switch_over(&self, node: &Node, primary: &Node) -> anyhow::Result<()> {
+        primary.server.execute("SET GLOBAL read_only = ON")?;
+        self.catch_up(node, primary)?;
+        self.promote(node)
+    }
+}
+
+fn wait_until_applied(node: &Node, position: &str) -> anyhow::Result<()> {
+    node.wait_for(&format!("SELECT MASTER_GTID_WAIT('{position}', 0.01)"), "0")
+}
