@@ -54,7 +54,8 @@ CREATE TABLE mark (
     value BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+INSERT INTO mark (name, value)
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0), ('rewinds', 0);
 
 CREATE TABLE receipt (
     ordinal       BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
@@ -431,6 +432,19 @@ CREATE TABLE shard_withdrawal (
 CREATE TABLE host (
     id         BINARY(16) NOT NULL PRIMARY KEY,
     live_until BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE writer (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    beat    BIGINT NOT NULL,
+    seen_at BIGINT NOT NULL
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE commit_witness (
+    writer BIGINT NOT NULL,
+    slot   BIGINT NOT NULL,
+    latest BIGINT NOT NULL,
+    PRIMARY KEY (writer, slot)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE store_identity (

@@ -51,7 +51,8 @@ CREATE TABLE mark (
     value BIGINT NOT NULL
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
-INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+INSERT INTO mark (name, value)
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0), ('rewinds', 0);
 
 CREATE TABLE receipt (
     ordinal       BIGINT PRIMARY KEY,
@@ -439,6 +440,19 @@ CREATE TABLE shard_withdrawal (
 CREATE TABLE host (
     id         BYTEA NOT NULL PRIMARY KEY,
     live_until BIGINT NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE writer (
+    id      BIGINT NOT NULL PRIMARY KEY,
+    beat    BIGINT NOT NULL,
+    seen_at BIGINT NOT NULL
+) WITH (fillfactor = 50, vacuum_truncate = off);
+
+CREATE TABLE commit_witness (
+    writer BIGINT NOT NULL,
+    slot   BIGINT NOT NULL,
+    latest BIGINT NOT NULL,
+    PRIMARY KEY (writer, slot)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE store_identity (

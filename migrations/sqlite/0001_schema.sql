@@ -60,12 +60,14 @@ INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 
 -- - gates: counts the changes to gates, so that hosts need not poll all of them.
 -- - incident_report: the time at which any host last reported incidents.
 -- - resources: the version of the latest change to a resource.
+-- - rewinds: counts the times that the database is known to have gone back in time.
 CREATE TABLE mark (
     name  TEXT NOT NULL PRIMARY KEY,
     value INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
-INSERT INTO mark (name, value) VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0);
+INSERT INTO mark (name, value)
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('resources', 0), ('rewinds', 0);
 
 -- Request metadata shared by all Events of one webhook.
 CREATE TABLE receipt (
@@ -551,6 +553,23 @@ CREATE TABLE shard_withdrawal (
 CREATE TABLE host (
     id         BLOB NOT NULL PRIMARY KEY,
     live_until INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- One row for each time that a host has opened the store. The name must sort last: see `commit_witness`.
+CREATE TABLE writer (
+    id      INTEGER NOT NULL PRIMARY KEY,
+    -- Not above the writer's latest commit. On a server, it is advanced every second.
+    beat    INTEGER NOT NULL,
+    seen_at INTEGER NOT NULL
+) STRICT;
+
+-- The number of the latest commit of each write connection, by which a host notices lost commits. A dump restores
+-- tables in the order of their names. Hosts stop writing when this one is replaced, and resume after `writer`.
+CREATE TABLE commit_witness (
+    writer INTEGER NOT NULL,
+    slot   INTEGER NOT NULL,
+    latest INTEGER NOT NULL,
+    PRIMARY KEY (writer, slot)
 ) STRICT, WITHOUT ROWID;
 
 -- Unique id of this store. Prefixes its shard checkpoints in the object store.

@@ -87,7 +87,7 @@ pub(super) async fn serve(
         () = signals.next() => return Ok(()),
     };
     started(&running);
-    signals.next().await;
+    let Some(running) = running.serve_until(signals.next()).await else { return Ok(()) };
     tracing::info!("shutting down; send a second signal to exit immediately");
     let shutdown = async {
         let clock = Env::system().clock;

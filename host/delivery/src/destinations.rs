@@ -284,7 +284,7 @@ impl DestinationRegistry {
         let previous = Arc::clone(&self.shared.current.borrow());
         let mut destinations = match &changed {
             Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
-            Some(_) | None => self.merge(store.destinations(None).await?, &mut poll_state.logged_errors),
+            Some(_) | None => self.merge(store.witnessed_destinations().await?, &mut poll_state.logged_errors),
         };
         if changed.is_some() {
             destinations.copy_owned_from(&previous);

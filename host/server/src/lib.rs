@@ -9,6 +9,8 @@
 //! Intake opens after the pipeline behind it and closes first, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
+//! If the database goes back in time, `restart` replaces everything from the store onwards.
+//!
 //! Invariants:
 //! - A failed startup stops the components it has started, in shutdown order, and reports the failed step.
 //! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
@@ -19,6 +21,7 @@ mod descriptors;
 mod directories;
 mod options;
 mod packs;
+mod restart;
 mod running;
 pub mod telemetry;
 #[cfg(test)]
@@ -41,10 +44,11 @@ use forebay_inbound::intake::{self, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::listener::{self, Certificate, Listener};
 use forebay_platform::outbound::{Client, ClientError};
-use forebay_platform::secrets::{SecretError, Secrets};
-use forebay_store::{self as store, Store, StoreError};
+use forebay_platform::secrets::{Secret, SecretError, Secrets};
+use forebay_store::{self as store, Store, StoreError, Witness};
 use forebay_tenants::{Tenants, TokenClients};
 use forebay_wasm::{GuestHost, LoadError};
+use metrics_exporter_prometheus::PrometheusHandle;
 pub use options::shared_database;
 pub use running::{RunningApp, ShutdownError};
 use tokio::net::{TcpListener, TcpSocket};
@@ -141,15 +145,45 @@ impl App {
         let [intake_tls, admin_tls] = checks::load_certificates(&config);
         let intake = listen("intake", config.intake.listen, intake_tls?)?;
         let admin = listen("admin", config.admin.listen, admin_tls?)?;
-        let store = Store::open(options::store(&config, &directories)?, env.clone()).await?;
-        let retention = RetentionTask::new(options::retention(&config), store.clone(), env.clone());
+        let host_id = HostId::new(env.now(), env.id_entropy());
+        let launcher = Launcher { config, directories, packs, token, intake, admin, host_id, metrics, env };
+        let mut running = launcher.launch(None).await?;
+        running.launcher = Some(Box::new(launcher));
+        Ok(running)
+    }
+}
+
+/// The part of a host that does not depend on the database.
+struct Launcher {
+    config: Config,
+    directories: directories::Directories,
+    packs: Vec<forebay_wasm::PackFile>,
+    token: Option<Secret>,
+    intake: BoundListener,
+    admin: BoundListener,
+    host_id: HostId,
+    metrics: PrometheusHandle,
+    env: Env,
+}
+
+impl Launcher {
+    /// Opens the store and starts all components. After a rewind, `lost` is the witness of the previous store.
+    async fn launch(&self, lost: Option<&Witness>) -> Result<RunningApp, StartError> {
+        let Self { config, directories, packs, token, intake, admin, host_id, metrics, env } = self;
+        let store = Store::open(options::store(config, directories)?, env.clone()).await?;
+        if let Some(lost) = lost {
+            // This records the rewind even if the witness could not be saved to disk.
+            store.contains(lost).await?;
+        }
+        let retention = RetentionTask::new(options::retention(config), store.clone(), env.clone());
         let shards = store.shard_count();
-        let mut running = RunningApp::new(store, metrics, env, retention, [intake.addr, admin.addr]);
-        let connections_max = descriptors::ConnectionLimits::current(&config).admin;
-        running.serve_admin(admin.listener, AdminOptions { token, connections_max });
-        match start_services(&mut running, &config, &directories, packs, intake.listener).await {
+        let mut running = RunningApp::new(store, metrics.clone(), env.clone(), retention, [intake.addr, admin.addr]);
+        let connections_max = descriptors::ConnectionLimits::current(config).admin;
+        running.serve_admin(admin.listener.clone(), AdminOptions { token: token.clone(), connections_max });
+        match start_services(&mut running, config, directories, packs.clone(), intake.listener.clone(), *host_id).await
+        {
             Ok(()) => {
-                options::log_startup(&config, &running, shards);
+                options::log_startup(config, &running, shards);
                 Ok(running)
             }
             Err(error) => {
@@ -184,9 +218,9 @@ async fn start_services(
     directories: &directories::Directories,
     packs: Vec<forebay_wasm::PackFile>,
     intake: Listener,
+    host_id: HostId,
 ) -> Result<(), StartError> {
     let env = running.env().clone();
-    let host_id = HostId::new(env.now(), env.id_entropy());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
     let client = Client::new(&options::outbound(config, running.addresses()))?;

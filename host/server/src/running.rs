@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::StartError;
+use super::{Launcher, StartError};
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::service::WorkItemService;
@@ -31,6 +31,8 @@ use forebay_supervisor::{RetentionTask, SuperviseOptions, Supervisor, Supervisor
 
 /// Handle to a running host. Created once the store is open; other components are added as they start.
 pub struct RunningApp {
+    /// Keeps the listening sockets open across a restart of the components.
+    pub(super) launcher: Option<Box<Launcher>>,
     env: Env,
     store: Store,
     metrics: PrometheusHandle,
@@ -124,6 +126,7 @@ impl RunningApp {
         let upkeep = AbortOnDropHandle::new(env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone())));
         let history = Service::spawn("history", |stop| history::Recorder::new(store.clone(), env.clone()).run(stop));
         Self {
+            launcher: None,
             env,
             store,
             metrics,
@@ -302,7 +305,24 @@ impl RunningApp {
         }
     }
 
+    /// Releases the listeners, the indexes and the data directory of a host whose store can no longer write.
+    ///
+    /// The other components have up to `timeout` to stop in the background, since nothing that they do can be recorded.
+    pub(super) async fn abandon(mut self, timeout: Duration) {
+        if let Some((timeline, stop)) = self.timeline.take() {
+            drop(stop);
+            timeline.stopped().await;
+        }
+        (self.intake, self.admin, self.destinations) = (None, None, None);
+        self.store.close().await;
+        drop(env::spawn("abandoned components", async move {
+            let step = watch::Sender::new("starting shutdown");
+            let _ = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
+        }));
+    }
+
     async fn stop_in_order(&mut self, step: &watch::Sender<&'static str>) {
+        self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
         self.operational_events = None;
         if let Some(intake) = self.intake.take() {

@@ -27,6 +27,7 @@ mod packs;
 mod rate_limits;
 mod resources;
 mod retention;
+mod rewind;
 mod sharding;
 mod shards;
 mod transaction;
@@ -55,6 +56,7 @@ pub use engine::read_pool::PoolWaits;
 pub use engine::schema::{check_unlocked, is_missing};
 pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
+pub use engine::witness::Witness;
 pub use error::StoreError;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
@@ -116,6 +118,7 @@ use self::engine::row::Rows;
 use self::engine::schema::{self, DataDir};
 use self::engine::server::{Isolation, Server};
 use self::engine::{Connection, FromRow, Query, query};
+use self::rewind::RewindGuard;
 use self::writer::connection::WriterConnection;
 use self::writer::{Writer, WriterDeps};
 
@@ -175,6 +178,7 @@ pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
 pub struct Store {
     writer: Arc<Writer>,
     read_pool: Arc<ReadPool>,
+    guard: Arc<RewindGuard>,
     shards: u16,
     lease_clock: LeaseClock,
 }
@@ -188,23 +192,27 @@ impl Store {
     /// the database is corrupt, or `shards` differs from the stored count.
     pub async fn open(options: StoreOptions, env: Env) -> Result<Self, StoreError> {
         let dir = DataDir::lock(&options.data)?;
-        match &options.database_url {
-            Some(url) => Self::open_server(dir, url, &options, env).await,
-            None => Self::open_file(dir, &options, env).await,
-        }
+        let store = match &options.database_url {
+            Some(url) => Self::open_server(dir, url, &options, env).await?,
+            None => Self::open_file(dir, &options, env).await?,
+        };
+        store.check_saved_witness().await?;
+        Ok(store)
     }
 
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut Connection::sqlite(&mut connection), options.shards).await?;
+        let guard = RewindGuard::create(&mut Connection::sqlite(&mut connection), 1, options, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
         let read_pool = Arc::new(read_pool);
         let writer_connection = WriterConnection::for_file(connection, &path).await?;
-        let deps = WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), env };
+        let deps =
+            WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, read_pool, shards, lease_clock })
+        Ok(Self { writer, read_pool, guard, shards, lease_clock })
     }
 
     async fn open_server(
@@ -217,14 +225,17 @@ impl Store {
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
+        let slots = writer::class::connections_max(options.writers);
+        let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
         session.close().await;
         let server = Arc::new(server);
         let read_pool =
             Arc::new(ReadPool::for_server(&server, options.read_connections, options.read_timeout, env.clone()));
-        let deps = WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), env };
+        let deps =
+            WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         let lease_clock = options.lease_clock;
-        let store = Self { writer, read_pool, shards, lease_clock };
+        let store = Self { writer, read_pool, guard, shards, lease_clock };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }
@@ -270,6 +281,10 @@ impl Store {
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.
     pub async fn close(&self) {
+        // After a rewind, the file may already belong to the next store.
+        if self.guard.witness.check().is_ok() {
+            self.guard.save();
+        }
         self.writer.close().await;
     }
 

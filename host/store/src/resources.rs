@@ -171,24 +171,23 @@ impl Store {
         self.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
     }
 
-    /// Returns the changes after version `after`. With 0, returns all resources.
+    /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
     pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
-        // The head is read first, so that the later snapshots contain every change up to it.
         let head = self
             .read_with_timeout("resources_since", async |connection| Ok(connection.query(query!(HEAD)).await?))
             .await?;
-        let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
-        if after == version {
-            return Ok(ResourceDelta { version, ..ResourceDelta::default() });
+        if after == head.one(|row| row.get::<u64>("version"))? {
+            return Ok(ResourceDelta { version: after, ..ResourceDelta::default() });
         }
-        // A version from the future means that the database was restored from a backup.
-        if (1..version).contains(&after) {
+        // The head is read first, so that the later snapshots contain every change up to it.
+        let head = self.read_witnessed("resources_since", |connection| connection.query(query!(HEAD))).await?;
+        let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
+        if (1..=version).contains(&after) {
             let changed = self.changed_resources(after).await?;
             let mut purges: Vec<(u64, u64)> = Vec::new();
             if last_purge > after {
-                let rows = self.read_durable("resources_since", async |connection| {
-                    Ok(connection.query(query!(PURGES, after)).await?)
-                });
+                let rows =
+                    self.read_witnessed("resources_since", move |connection| connection.query(query!(PURGES, after)));
                 purges = rows.await?.all(columns!(version, resource_id))?;
             }
             // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
@@ -204,12 +203,8 @@ impl Store {
         let mut changed = Vec::new();
         let mut cursor = Some(after);
         while let Some(after) = cursor {
-            // Resources cause external side effects, so they must be durable before they are used.
-            let page: Vec<Resource> = self
-                .read_durable("resources_since", async |connection| {
-                    Ok(connection.query_all(query!(CHANGED, after, limit = PAGE_ROWS)).await?)
-                })
-                .await?;
+            let page: Vec<Resource> =
+                self.query_witnessed("resources_since", vec![query!(CHANGED, after, limit = PAGE_ROWS)]).await?;
             cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
             changed.extend(page);
         }

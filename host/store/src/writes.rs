@@ -79,6 +79,18 @@ impl Store {
         self.writer.submit(Request::Operation, operation).await.map(downcast)
     }
 
+    /// Like [`Store::write_rows`], for a transaction that mostly reads and that delivery waits for. It cannot allocate
+    /// ordinals.
+    pub(crate) async fn write_feed<A: Send + 'static>(
+        &self,
+        name: &'static str,
+        rows: usize,
+        apply: impl Apply<A>,
+    ) -> Result<A, StoreError> {
+        let operation = Operation::new(name, WriteClass::Feed, rows, apply);
+        self.writer.submit(Request::Operation, operation).await.map(downcast)
+    }
+
     /// Locks the messages `ids`, lets `apply` change them and saves them. It runs again if the transaction is retried.
     pub(crate) async fn command<A: Send + 'static>(
         &self,

@@ -146,6 +146,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
         IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),
+        IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "doctor"),
     };
     let item = |(key, occurrences): &Incident<'_>| {
         json!({

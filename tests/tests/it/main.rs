@@ -31,6 +31,7 @@ mod queue;
 mod quick_start;
 mod recovery;
 mod retention;
+mod rewind;
 mod rollout;
 mod schemathesis;
 mod send;

@@ -201,7 +201,7 @@ impl Engine {
             .filter(|(_, admission)| **admission == Admission::Stale)
             .map(|(request, _)| request.id)
             .collect();
-        let entries = self.store.message_entries(&moved).await?;
+        let entries = self.store.witnessed_entries(&moved).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (request, admission) in requests.iter().zip(&mut admissions) {
             if let Some(entry) = entries.get(&request.id)

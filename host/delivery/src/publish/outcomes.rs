@@ -148,7 +148,7 @@ impl OutcomeRecorder {
             return Ok(applied);
         }
         let ids: Vec<MessageId> = records.iter().map(|record| record.id).collect();
-        let entries = self.store.message_entries(&ids).await?;
+        let entries = self.store.witnessed_entries(&ids).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (record, applied) in records.iter().zip(&mut applied) {
             let attempt = record.attempt - u32::from(record.refunded);

@@ -84,9 +84,11 @@ async fn refresh(
     gates: &watch::Sender<Option<Arc<Gates>>>,
     published: &mut Option<(u64, u64)>,
 ) -> Result<(), StoreError> {
-    let (version, revision) = (store.gates_version().await?, tenants.revision());
+    let (mut version, revision) = (store.gates_version().await?, tenants.revision());
     if published.is_none_or(|(published, _)| published != version) {
-        gates.send_replace(Some(Arc::new(store.gates().await?.into_iter().collect())));
+        let rows;
+        (version, rows) = store.witnessed_gates().await?;
+        gates.send_replace(Some(Arc::new(rows.into_iter().collect())));
     } else {
         gates.send_if_modified(|_| *published != Some((version, revision)));
     }

@@ -11,6 +11,7 @@
 //!
 //! Invariants:
 //! - An [`IndexBatch`] is atomic: after a crash, either all or none of it is visible.
+//! - A batch includes the store's witness, so the index is valid for any database that contains that witness.
 //! - A mutation touches a constant number of keys, regardless of queue length.
 //! - A message is either queued (a DUE key, plus an EXPIRY key if it expires), in flight (an IN_FLIGHT key) or expiring
 //!   (an EXPIRY key). Its ENTRY key identifies the lane.
@@ -36,10 +37,11 @@ use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
-use forebay_store::ShardId;
+use forebay_store::{ShardId, Witness};
 pub(super) use lanes::{Lane, RELEASED};
 use rocksdb::WriteBatch;
 use strum::IntoStaticStr;
+use tokio::sync::watch;
 
 use self::lanes::Lanes;
 use self::queue::LaneQueue;
@@ -60,6 +62,8 @@ pub(super) struct Index {
     lanes: Lanes,
     /// Lower bound on the earliest expiry time.
     expiry_start: Timestamp,
+    /// The witness of the store that changes come from.
+    witness: Option<watch::Receiver<Witness>>,
 }
 
 /// Result of a bounded scan.
@@ -91,6 +95,8 @@ pub(super) enum RebuildReason {
     EpochMismatch,
     /// The applied sequence number is past the end of the feed, which means that the database was replaced.
     AheadOfStore,
+    /// The database does not contain the commits that the index was derived from.
+    Rewound,
     /// Retention deleted feed rows that the index has not applied, so it would never learn their terminal state.
     Trimmed,
 }
@@ -122,7 +128,8 @@ impl Index {
     /// Opens and validates the index that a previous owner left at `path`.
     ///
     /// Unless it [is clean](Index::is_clean), the index may be missing attempt outcomes. It keeps the previous epoch
-    /// until [`Index::set_epoch`] is called. The caller must also check [`Index::has_ordering_conflict`].
+    /// until [`Index::set_epoch`] is called. The caller must also check [`Index::witness`] and
+    /// [`Index::has_ordering_conflict`].
     pub(super) fn open(
         path: &Path,
         memory: &MemoryBudget,
@@ -180,7 +187,7 @@ impl Index {
 
     fn load(database: Arc<Database>, state: ShardState) -> Result<Self, IndexError> {
         let expiry_start = Timestamp::from_millis(i64::MIN);
-        let mut index = Self { database, state, is_clean: false, lanes: Lanes::new(), expiry_start };
+        let mut index = Self { database, state, is_clean: false, lanes: Lanes::new(), expiry_start, witness: None };
         let mut scan = index.database.scan(ColumnFamily::Meta, &keys::lane_start(), keys::lane_end());
         while let Some((number, StoredLane { name, pending, is_vacant })) =
             scan.peek(|key, value| Some((keys::decode_lane(key)?, decode_lane(value)?)))?
@@ -217,6 +224,22 @@ impl Index {
             (None, 1..) => Err(IndexError::Corrupt { family: ColumnFamily::Timeline }),
             (first, _) => Ok(LaneQueue::new(pending, first)),
         }
+    }
+
+    /// Returns the witness of the latest change, or `None` if nothing was derived from a store yet.
+    pub(super) fn witness(&self) -> Result<Option<Witness>, IndexError> {
+        self.database.get(ColumnFamily::Meta, &keys::witness(), Witness::decode)
+    }
+
+    /// Like [`Index::witness`], for an index that exists but has failed validation.
+    pub(super) fn witness_at(path: &Path, memory: &MemoryBudget) -> Result<Option<Witness>, IndexError> {
+        Database::open(path, memory)?.get(ColumnFamily::Meta, &keys::witness(), Witness::decode)
+    }
+
+    /// Writes the current value of `witness` with every later change.
+    pub(super) fn follow(&mut self, mut witness: watch::Receiver<Witness>) {
+        witness.mark_changed();
+        self.witness = Some(witness);
     }
 
     /// Returns `true` if the index was last written in the epoch immediately before `epoch`.
@@ -294,7 +317,7 @@ impl Index {
 
     /// Starts an atomic batch of changes.
     pub(super) fn begin(&mut self) -> IndexBatch<'_> {
-        IndexBatch::new(&self.database, &mut self.state, &mut self.lanes, &mut self.expiry_start)
+        IndexBatch::new(&self.database, &mut self.state, &mut self.lanes, &mut self.expiry_start, self.witness.as_mut())
     }
 
     /// Returns up to `items_max` lanes after `cursor` that are ready at or before `until`.

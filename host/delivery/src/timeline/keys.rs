@@ -34,6 +34,7 @@ const STATE: u8 = 6;
 const LANE: u8 = 7;
 const CLEAN: u8 = 8;
 const ORDER: u8 = 9;
+const WITNESS: u8 = 10;
 
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -181,6 +182,11 @@ pub(super) fn state() -> Vec<u8> {
 /// Returns the key of the marker written last during a clean shutdown.
 pub(super) fn clean_marker() -> Vec<u8> {
     key(CLEAN, &[])
+}
+
+/// Returns the key of the store's witness at the time of the latest change.
+pub(super) fn witness() -> Vec<u8> {
+    key(WITNESS, &[])
 }
 
 pub(super) fn lane(lane: LaneNumber) -> Vec<u8> {

@@ -566,6 +566,8 @@ impl<'s> Session<'s> {
             let received = tokio::select! {
                 received = self.inbox.recv_settlements() => received,
                 () = &mut deadline => break,
+                // No outcome can be recorded any more.
+                () = self.ctx.store.rewound() => break,
             };
             remaining = remaining.saturating_sub(received);
             if matches!(end, SessionEnd::Index(_)) {

@@ -268,10 +268,11 @@ impl Shard {
         let config = LiveConfig::new(self.subscriptions.clone());
         let destinations = config.destinations();
         let owner = Owner { shard: self.id, epoch: lease.epoch };
-        let restored = tokio::select! {
+        let mut restored = tokio::select! {
             restored = self.open_index(lease, owner, destinations, feed) => restored?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         };
+        restored.index.follow(store.subscribe_witness());
         let restored_from = restored.source;
         let is_consistent = restored_from == RestoredFrom::Store || restored.index.is_clean();
         let cursor = restored.index.applied();
@@ -309,7 +310,7 @@ impl Shard {
         let open_local = || self.open_validated(owner, destinations, feed);
         // Feed position of a valid local index that is skipped in favor of a newer checkpoint.
         let mut local_applied = None;
-        let reason = match open_local() {
+        let reason = match self.check_witness(open_local()).await? {
             Ok(index) => {
                 if self.is_newest(&index, owner).await? {
                     return Ok(RestoredIndex { index, source: RestoredFrom::Local });
@@ -358,6 +359,26 @@ impl Shard {
     ) -> Result<Index, RebuildReason> {
         let index = Index::open(&self.path, &self.ctx.memory, owner, feed)?;
         if index.has_ordering_conflict(destinations)? { Err(RebuildReason::OrderingChanged) } else { Ok(index) }
+    }
+
+    /// Rejects a local index that was derived from commits which the database has lost (REW-3).
+    ///
+    /// A checkpoint needs no such check, because the commit that recorded it cannot survive without those.
+    async fn check_witness(
+        &self,
+        local: Result<Index, RebuildReason>,
+    ) -> Result<Result<Index, RebuildReason>, SessionEnd> {
+        let witness = match &local {
+            Ok(index) => index.witness()?,
+            // The index is unusable anyway, but it may be the only evidence of the rewind.
+            Err(RebuildReason::AheadOfStore | RebuildReason::EpochMismatch) => {
+                Index::witness_at(&self.path, &self.ctx.memory)?
+            }
+            Err(_) => None,
+        };
+        let Some(witness) = witness else { return Ok(local) };
+        let is_valid = self.ctx.store.contains(&witness).await.map_err(SessionEnd::Store)?;
+        Ok(if is_valid { local } else { Err(RebuildReason::Rewound) })
     }
 
     /// Returns `true` if no checkpoint is ahead of `index`. Only an intervening owner could have created one.

@@ -64,7 +64,8 @@ pub(super) fn disposition(
             Disposition::Done { note, ignored: true, messages: Vec::new(), record: RunRecord::empty(), changes: None }
         }
         ExecutionOutcome::Completed { note, messages, timers, record, mut changes } => {
-            let emitter = Emitter { event, generation: item.generation, id_salt: id_salt(item) };
+            let emitter =
+                Emitter { event, generation: item.generation, id_salt: id_salt(item), output: record.output_digest };
             let mut messages = emitter.messages(messages, now);
             for timer in timers {
                 let (key, action) = emitter.timer(timer, messages.len(), now);
@@ -150,6 +151,8 @@ struct Emitter<'e> {
     generation: GenerationNumber,
     /// Mixed into message ids if the WorkItem is not the event's original one.
     id_salt: Option<WorkItemId>,
+    /// Digest of the flow's whole output.
+    output: [u8; 32],
 }
 
 impl Emitter<'_> {
@@ -201,10 +204,14 @@ impl Emitter<'_> {
     ///
     /// Ids are stable across retries, so receivers can deduplicate. A replay is meant to emit again: its ids differ
     /// from its parent's, but are stable across its own retries.
+    ///
+    /// If the database loses a finish, the flow runs again, perhaps with other state or reads. A different output must
+    /// get other ids, or receivers would drop it as a duplicate (REW-5).
     fn id(&self, position: u32) -> MessageId {
         let mut digest = Sha256::new()
             .chain_update(self.event.id.as_bytes())
             .chain_update(self.event.generation.0.to_be_bytes())
+            .chain_update(self.output)
             .chain_update(position.to_be_bytes());
         if let Some(work_item) = self.id_salt {
             digest.update(work_item.as_bytes());
@@ -278,7 +285,7 @@ mod tests {
     }
 
     fn emitter(event: &Event, id_salt: Option<WorkItemId>) -> Emitter<'_> {
-        Emitter { event, generation: GenerationNumber(5), id_salt }
+        Emitter { event, generation: GenerationNumber(5), id_salt, output: [0; 32] }
     }
 
     fn timer() -> TimerChange {
@@ -306,6 +313,15 @@ mod tests {
         assert_eq!(first, second);
         assert_ne!(first[0], first[1]);
         assert!(ids(&event(2), RECEIVED).all(|id| !first.contains(&id)));
+    }
+
+    // REW-5
+    #[test]
+    fn rerun_with_another_output_gets_other_ids() {
+        let event = event(1);
+        let id = |output| Emitter { output, ..emitter(&event, None) }.id(0);
+        assert_eq!(id([1; 32]), id([1; 32]));
+        assert_ne!(id([1; 32]), id([2; 32]));
     }
 
     // RPL-1

@@ -6,6 +6,7 @@
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use metrics::counter;
@@ -18,16 +19,17 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use super::HANDSHAKE_FAILURES;
 use super::certificate::Certificate;
 
-/// Accepts plain or TLS connections.
+/// Accepts plain or TLS connections. Clones share the socket, which stays open until the last one is dropped.
+#[derive(Clone)]
 pub struct Listener {
-    socket: TcpListener,
+    socket: Arc<TcpListener>,
     tls: Option<watch::Receiver<TlsAcceptor>>,
 }
 
 impl Listener {
     /// Wraps a socket. A certificate enables TLS, and is reloaded whenever its files change.
     pub fn new(socket: TcpListener, certificate: Option<Certificate>) -> Self {
-        Self { socket, tls: certificate.map(Certificate::watch) }
+        Self { socket: Arc::new(socket), tls: certificate.map(Certificate::watch) }
     }
 
     /// Returns `https` if the listener uses TLS, and `http` otherwise.

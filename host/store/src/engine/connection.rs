@@ -31,6 +31,9 @@ pub(crate) struct Connection<'c> {
     /// Position in `buffered` of the query for `time`.
     time_query: Option<usize>,
     time: Option<Timestamp>,
+    /// A query to send at the end of the next request, and then its rows.
+    appended: Option<Query>,
+    appended_rows: Rows,
     /// The text of every statement that was sent.
     #[cfg(test)]
     pub(crate) sent: Vec<String>,
@@ -57,6 +60,8 @@ impl<'c> Connection<'c> {
             buffered: Vec::new(),
             time_query: None,
             time: None,
+            appended: None,
+            appended_rows: Rows::default(),
             #[cfg(test)]
             sent: Vec::new(),
         }
@@ -105,6 +110,7 @@ impl Connection<'_> {
     pub(crate) async fn rollback(&mut self) -> Result<(), sqlx::Error> {
         let unsent = std::mem::take(&mut self.buffered);
         self.time_query = None;
+        self.appended = None;
         match &mut self.target {
             Target::Sqlite(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
             Target::Sqlite(_) => self.execute_raw("ROLLBACK").await,
@@ -121,6 +127,23 @@ impl Connection<'_> {
     /// Returns the result of [`Connection::request_time`], once a request has been sent.
     pub(crate) fn time(&self) -> Option<Timestamp> {
         self.time
+    }
+
+    /// Sends `query` at the end of the next request, which must not be a commit. There it does not decide when the
+    /// transaction takes its snapshot.
+    pub(super) fn append_to_next_request(&mut self, query: Query) {
+        self.appended = Some(query);
+    }
+
+    /// Returns the rows of [`Connection::append_to_next_request`]. If there has been no request, the query is sent by
+    /// itself, so that buffered writes still travel with the commit.
+    pub(super) async fn appended_rows(&mut self) -> Result<Rows, sqlx::Error> {
+        if self.appended.is_some() {
+            let held = (std::mem::take(&mut self.buffered), self.time_query.take());
+            self.flush().await?;
+            (self.buffered, self.time_query) = held;
+        }
+        Ok(std::mem::take(&mut self.appended_rows))
     }
 
     /// Buffers writes whose results are not needed.
@@ -199,6 +222,8 @@ impl Connection<'_> {
             let mut all = std::mem::take(&mut self.buffered);
             let (buffered, clock) = (all.len(), self.time_query.take());
             all.extend(commands);
+            let requested = all.len();
+            all.extend(Command::from_queries(self.appended.take()));
             #[cfg(test)]
             self.sent.extend(all.iter().map(|command| command.text().to_owned()));
             let mut outputs = match &mut self.target {
@@ -207,6 +232,9 @@ impl Connection<'_> {
             };
             if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {
                 self.time = Some(row.read().map_err(CommitError::DuringCommit)?);
+            }
+            if outputs.len() > requested {
+                self.appended_rows = rows(outputs.split_off(requested));
             }
             outputs.drain(..buffered);
             Ok(outputs)

@@ -78,6 +78,7 @@ pub(super) mod server;
 pub(super) mod session;
 pub(super) mod timeouts;
 pub(super) mod url;
+pub(super) mod witness;
 
 pub(crate) use self::connection::{Connection, database_now};
 pub(crate) use self::dialect::{Engine, Lock};

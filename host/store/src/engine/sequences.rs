@@ -12,6 +12,7 @@ use super::connection::Connection;
 use super::dialect::Engine;
 use super::read_batch::ReadBatch;
 use super::sql::query;
+use super::witness::WitnessSlot;
 
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
@@ -47,7 +48,6 @@ struct State {
     ranges: [Range; NAMES.len()],
     /// Number of ordinals of each kind that open transactions may take.
     reserved: i64,
-    is_invalid: bool,
     lane_ordinal: i64,
 }
 
@@ -67,7 +67,7 @@ impl Drop for Reservation {
 impl State {
     /// Returns the indexes of the ranges that need a new block.
     fn exhausted(&self) -> Vec<usize> {
-        let is_exhausted = |range: Range| self.is_invalid || range.end - range.last < self.reserved;
+        let is_exhausted = |range: Range| range.end - range.last < self.reserved;
         (0..NAMES.len()).filter(|index| is_exhausted(self.ranges[*index])).collect()
     }
 }
@@ -124,21 +124,24 @@ impl Sequences {
     }
 
     /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.
+    ///
+    /// A host passes the connection's `witness`, so that it cannot use a block that the database has forgotten.
     pub(crate) async fn reserve(
         &self,
         connection: &mut Connection<'_>,
         rows: usize,
+        witness: Option<&WitnessSlot>,
     ) -> Result<Reservation, sqlx::Error> {
         let ordinals = i64::from(u32::try_from(rows).unwrap_or(u32::MAX)) * LANES_PER_ROW;
         self.0.state.lock().reserved += ordinals;
         let reservation = Reservation { sequences: self.clone(), ordinals };
         if !self.0.state.lock().exhausted().is_empty() {
-            self.refill(connection).await?;
+            self.refill(connection, witness).await?;
         }
         Ok(reservation)
     }
 
-    async fn refill(&self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+    async fn refill(&self, connection: &mut Connection<'_>, witness: Option<&WitnessSlot>) -> Result<(), sqlx::Error> {
         let _refill = self.0.refill.lock().await;
         let (exhausted, block) = {
             let state = self.0.state.lock();
@@ -147,7 +150,7 @@ impl Sequences {
         if exhausted.is_empty() {
             return Ok(());
         }
-        let ends = fetch_blocks(connection, &exhausted, block).await;
+        let ends = fetch_blocks(connection, &exhausted, block, witness).await;
         if ends.is_err() {
             connection.rollback().await?;
         }
@@ -155,13 +158,7 @@ impl Sequences {
         for (index, end) in exhausted.iter().zip(ends?) {
             state.ranges[*index] = Range { last: end - block, end };
         }
-        state.is_invalid &= exhausted.len() < NAMES.len();
         Ok(())
-    }
-
-    /// Makes the next reservation fetch new blocks. After a failover, the server may not know of the current ones.
-    pub(crate) fn invalidate(&self) {
-        self.0.state.lock().is_invalid = true;
     }
 
     fn next(&self, name: &str) -> i64 {
@@ -203,8 +200,17 @@ impl Sequences {
 }
 
 /// Advances the sequences at `indexes` by `block` and returns their new values.
-async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block: i64) -> Result<Vec<i64>, sqlx::Error> {
+async fn fetch_blocks(
+    connection: &mut Connection<'_>,
+    indexes: &[usize],
+    block: i64,
+    witness: Option<&WitnessSlot>,
+) -> Result<Vec<i64>, sqlx::Error> {
     connection.begin();
+    let commit = match witness {
+        Some(witness) => Some(witness.begin(connection).seal(connection).await?),
+        None => None,
+    };
     let (mut reads, mut ends) = (ReadBatch::default(), Vec::new());
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.
@@ -212,5 +218,8 @@ async fn fetch_blocks(connection: &mut Connection<'_>, indexes: &[usize], block:
         ends.push(reads.add(query!(LAST, name)));
     }
     let results = reads.commit(connection).await?;
+    if let Some(commit) = commit {
+        commit.confirm();
+    }
     ends.into_iter().map(|end| results.read(end)?.pop().ok_or(sqlx::Error::RowNotFound)).collect()
 }

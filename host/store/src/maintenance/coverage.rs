@@ -149,7 +149,7 @@ pub(crate) async fn repair(
         for batch in missing.chunks(REPAIR_EVENTS_MAX) {
             let ordinals: Vec<i64> = batch.iter().map(|(ordinal, _)| *ordinal).collect();
             rules.load(connection, &ordinals).await?;
-            sequences.reserve(connection, ordinals.len()).await?;
+            sequences.reserve(connection, ordinals.len(), None).await?;
             let body = async |tx: &mut Transaction<'_>| repair_batch(tx, ordinals.clone(), env, &rules).await;
             let result = in_transaction(connection, &mut sequences, body).await?;
             repair.repaired += result.repaired;

@@ -58,7 +58,7 @@ impl Store {
     /// `nonterminal_only`.
     ///
     /// On a server, this first moves up to `rows_max` messages from the outbox to the end of the feed. If more remain,
-    /// subscribers are notified.
+    /// subscribers are notified. The read is witnessed.
     pub async fn feed(
         &self,
         shard: ShardId,
@@ -73,29 +73,31 @@ impl Store {
         {
             return Ok(FeedPage { entries: segment.entries, end: segment.end, has_gap: false });
         }
-        self.read_durable("feed", async |connection| {
-            let engine = connection.engine();
-            let page = match (nonterminal_only, engine) {
-                (false, _) => query!(FEED, shard, after, limit = rows_max),
-                (true, Engine::MySql { .. }) => query!(FEED_OPEN_MYSQL, shard, after, limit = rows_max),
-                (true, _) => query!(FEED_OPEN, shard, after, limit = rows_max),
-            };
-            let mut reads = ReadBatch::default();
-            // The end is read first and bounds the page. A server's snapshot can include a transaction but miss an
-            // earlier one that it waited for, which the consumer would then skip for good. All transactions up to an
-            // observed end have committed, so a later snapshot includes them.
-            let end = reads.add(query!(END, shard));
-            let entries = reads.add(page);
-            // The trim watermark is read last, so that it covers every deletion that affected the page.
-            let trimmed = reads.add(query!(TRIMMED, shard));
-            let results = reads.fetch(connection).await?;
-            let end = results.read::<u64>(end)?.pop().ok_or_else(|| shard_not_found(shard))?;
-            let trimmed = results.read::<u64>(trimmed)?.pop().unwrap_or(0);
-            let mut entries = results.read::<MessageEntry>(entries)?;
-            entries.retain(|entry| entry.seq <= end);
-            Ok(FeedPage { entries, end, has_gap: after < end.min(trimmed) })
-        })
-        .await
+        let page = self.read_witnessed("feed", move |connection| {
+            Box::pin(async move {
+                let engine = connection.engine();
+                let page = match (nonterminal_only, engine) {
+                    (false, _) => query!(FEED, shard, after, limit = rows_max),
+                    (true, Engine::MySql { .. }) => query!(FEED_OPEN_MYSQL, shard, after, limit = rows_max),
+                    (true, _) => query!(FEED_OPEN, shard, after, limit = rows_max),
+                };
+                let mut reads = ReadBatch::default();
+                // The end is read first and bounds the page. A server's snapshot can include a transaction but miss an
+                // earlier one that it waited for, which the consumer would then skip for good. All transactions up to an
+                // observed end have committed, so a later snapshot includes them.
+                let end = reads.add(query!(END, shard));
+                let entries = reads.add(page);
+                // The trim watermark is read last, so that it covers every deletion that affected the page.
+                let trimmed = reads.add(query!(TRIMMED, shard));
+                let results = reads.fetch(connection).await?;
+                let Some(end) = results.read::<u64>(end)?.pop() else { return Ok(None) };
+                let trimmed = results.read::<u64>(trimmed)?.pop().unwrap_or(0);
+                let mut entries = results.read::<MessageEntry>(entries)?;
+                entries.retain(|entry| entry.seq <= end);
+                Ok(Some(FeedPage { entries, end, has_gap: after < end.min(trimmed) }))
+            })
+        });
+        page.await?.ok_or_else(|| shard_not_found(shard))
     }
 
     /// Tells the subscribers of every feed where it ends, with a single query. This reveals the commits of other hosts.

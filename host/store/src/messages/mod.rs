@@ -175,6 +175,11 @@ impl Store {
         .await
     }
 
+    /// Like [`Store::message_entries`], but witnessed, so that an index may be changed to match the result.
+    pub async fn witnessed_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        self.query_witnessed("message_entries", ids.iter().map(|&id| query!(ENTRIES, id)).collect()).await
+    }
+
     /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
     /// recorded no outcome.
     pub async fn publishing_entries(

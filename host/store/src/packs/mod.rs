@@ -118,13 +118,13 @@ impl Store {
         self.query_all(query!(SERVING)).await
     }
 
-    /// Looks up a generation by number.
+    /// Looks up a generation by number. The read is witnessed, because a number is reused after a rewind.
     pub async fn generation(
         &self,
         pack: &PackName,
         number: GenerationNumber,
     ) -> Result<Option<Generation>, StoreError> {
-        self.query_optional(query!(GENERATION, pack, number)).await
+        Ok(self.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
     }
 
     /// Looks up a generation number by the digest of its pack file.

@@ -66,6 +66,11 @@ impl Store {
         self.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
+    /// Like [`Store::destinations`] for the shared ones, but witnessed.
+    pub async fn witnessed_destinations(&self) -> Result<Vec<DestinationRow>, StoreError> {
+        self.read_witnessed("destinations", |connection| Box::pin(load_all(connection, None))).await
+    }
+
     /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal
     /// messages of the shards that it can use, up to a limit.
     pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {

@@ -55,6 +55,17 @@ impl Store {
         .await
     }
 
+    /// Like [`Store::gates`], but witnessed, and with a version that is not newer than the gates.
+    pub async fn witnessed_gates(&self) -> Result<(u64, Vec<GateStatus>), StoreError> {
+        self.read_witnessed("gates", |connection| {
+            Box::pin(async {
+                let version = connection.query_one(query!(VERSION)).await?;
+                Ok((version, connection.query_all(query!(GATES, limit = GATES_MAX)).await?))
+            })
+        })
+        .await
+    }
+
     /// Sets a gate. Other hosts see the change within a second.
     pub async fn set_gate(&self, change: GateChange) -> Result<(), StoreError> {
         self.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await

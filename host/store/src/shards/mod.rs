@@ -210,6 +210,11 @@ impl ShardSet {
         Ok((results, handle))
     }
 
+    /// Returns `true` if the transaction has read the shards.
+    pub(super) fn is_loaded(&self) -> bool {
+        !self.0.is_empty()
+    }
+
     /// Returns the ownership if `lease` is current. The transaction then commits only if it still is.
     pub(super) fn fence(&mut self, lease: &ShardLease) -> Option<&Ownership> {
         let row = self.0.get_mut(&lease.shard).filter(|row| row.ownership.is_held_by(lease))?;

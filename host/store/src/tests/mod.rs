@@ -16,6 +16,7 @@ mod migrations;
 mod multi_host;
 mod plans;
 mod protocol;
+mod rewind;
 mod rollout;
 mod scale_out;
 mod timeouts;

@@ -325,12 +325,12 @@ async fn sequences_reserve_two_lane_ids_per_row() {
     let fixture = start_host(LeaseClock::Host).await;
     let mut allocator = RawConnection::open(&fixture).await;
     let sequences = Sequences::default();
-    sequences.reserve(&mut allocator.connection(), 1).await.unwrap();
+    sequences.reserve(&mut allocator.connection(), 1, None).await.unwrap();
     // Leave eight IDs in the block.
     for _ in 0..16_384 - 8 {
         sequences.lane();
     }
-    sequences.reserve(&mut allocator.connection(), 8).await.unwrap();
+    sequences.reserve(&mut allocator.connection(), 8, None).await.unwrap();
     let lanes: std::collections::BTreeSet<i64> = (0..16).map(|_| sequences.lane()).collect();
     assert_eq!(lanes.len(), 16);
 }

@@ -13,7 +13,7 @@ use crate::work::{claiming, finalize, materialize};
 /// Begins a transaction that stands for another host's writer.
 async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
     let (mut connection, sequences) = (raw.connection(), Sequences::default());
-    sequences.reserve(&mut connection, 100).await.unwrap();
+    sequences.reserve(&mut connection, 100, None).await.unwrap();
     connection.begin();
     Transaction::new(connection, sequences, TxContext { shard_count: 2, stripe: 3, database_clock: false }, 0)
 }

@@ -30,6 +30,9 @@ pub enum IncidentKind {
     /// A credential has lost its grant.
     #[strum(serialize = "forebay.credential.needs_authorization")]
     LostAuthorization,
+    /// The database has gone back in time.
+    #[strum(serialize = "forebay.database.rewound")]
+    Rewind,
 }
 
 /// Identity of an incident.
@@ -37,9 +40,9 @@ pub enum IncidentKind {
 pub struct IncidentKey {
     /// Kind of problem.
     pub kind: IncidentKind,
-    /// The affected tenant. Empty for a shared credential.
+    /// The affected tenant. Empty for a shared credential and for the database.
     pub tenant: String,
-    /// Name of the pack, destination or credential.
+    /// Name of the pack, destination or credential, or the identity of the store.
     pub subject: String,
 }
 
@@ -84,6 +87,11 @@ impl IncidentDeltas {
     /// Counts the failure of the WorkItem or message `id`.
     pub(crate) fn count(&mut self, key: IncidentKey, id: impl Display, at: Timestamp) {
         self.add(key, Occurrences { count: 1, since: at, example: Some(id.to_string()) });
+    }
+
+    /// Counts an occurrence that concerns no single row.
+    pub(crate) fn count_without_example(&mut self, key: IncidentKey, at: Timestamp) {
+        self.add(key, Occurrences { count: 1, since: at, example: None });
     }
 
     /// Counts failed messages. Their names are read here, so that successful attempts need not load them.

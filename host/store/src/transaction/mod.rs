@@ -70,6 +70,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
     /// Messages that `messages::send` has accepted, and that the transaction has yet to store.
     pub(crate) sent_messages: Vec<EmittedMessage>,
+    /// Whether a shard's lease or its messages may have changed.
+    pub(crate) uses_shards: bool,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a resource changed.
@@ -104,6 +106,7 @@ impl<'c> Transaction<'c> {
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
             sent_messages: Vec::new(),
+            uses_shards: false,
             gates_changed: false,
             resources_changed: false,
             incidents: IncidentDeltas::default(),
@@ -129,6 +132,13 @@ impl<'c> Transaction<'c> {
             self.connection.flush().await?;
         }
         Ok(())
+    }
+
+    /// Returns `true` if the commit must advance the store's witness.
+    ///
+    /// On SQLite, only indexes can outlive a rewind. Webhooks and claims, from which they derive nothing, are exempt.
+    pub(crate) fn needs_witness(&self) -> bool {
+        self.connection.engine().is_server() || self.uses_shards || self.gates_changed || self.resources_changed
     }
 
     /// Records that `rows` WorkItems moved from state `from` (`None` if new) to `to`.

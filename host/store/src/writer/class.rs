@@ -10,7 +10,7 @@ pub(crate) enum WriteClass {
     Lease,
     /// Publish Outcomes and expiries.
     Outcome,
-    /// Sequencing of the outbox.
+    /// Sequencing of the outbox, and the reads that a witness must cover.
     Feed,
     /// Publish Admission.
     Admission,

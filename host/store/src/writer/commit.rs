@@ -36,6 +36,7 @@ pub fn describe_metrics() {
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
     crate::gauges::describe();
     crate::health::describe();
+    crate::rewind::describe();
 }
 
 /// Maximum number of attempts for a transaction that keeps conflicting.
@@ -202,12 +203,15 @@ impl Task {
         if let Some(durability) = &self.durability {
             durability.check()?;
         }
+        let witness = self.deps.witness.clone();
+        witness.witness.check()?;
         let conn = self.connect().await?;
-        let _ordinals = conn.reserve_ordinals(pending.group.rows()).await?;
+        let _ordinals = conn.reserve_ordinals(pending.group.rows(), &witness).await?;
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
         connection.begin();
+        let witness = witness.begin(&mut connection);
         let database_clock = connection.engine().is_server() && lease_clock == LeaseClock::Database;
         if database_clock {
             connection.request_time();
@@ -217,7 +221,9 @@ impl Task {
         tx.authority = authority;
         tx.partitions = partitions;
         let result = pending.group.apply(&mut tx, retry).await;
-        let changes = Changes {
+        let needs_witness = tx.needs_witness();
+        let mut changes = Changes {
+            commit: None,
             work: tx.work_changed,
             feeds: std::mem::take(&mut tx.feeds),
             gates: tx.gates_changed,
@@ -226,6 +232,12 @@ impl Task {
         let Transaction { mut connection, authority, .. } = tx;
         if let Err(error) = result {
             return Err(rollback(connection, error).await);
+        }
+        if needs_witness {
+            match witness.seal(&mut connection).await {
+                Ok(commit) => changes.commit = Some(commit),
+                Err(error) => return Err(rollback(connection, error).await),
+            }
         }
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::BeforeCommit)?;

@@ -16,6 +16,7 @@ use crate::engine::schema;
 use crate::engine::sequences::{Reservation, Sequences};
 use crate::engine::server::{Isolation, Server};
 use crate::engine::session::Session;
+use crate::engine::witness::WitnessSlot;
 use crate::transaction::authority::Authority;
 
 /// The database that a writer connects to.
@@ -121,11 +122,15 @@ impl WriterConnection {
     }
 
     /// Reserves ordinals for a transaction of `rows` rows, if it may need any from a server.
-    pub(crate) async fn reserve_ordinals(&mut self, rows: usize) -> Result<Option<Reservation>, sqlx::Error> {
+    pub(crate) async fn reserve_ordinals(
+        &mut self,
+        rows: usize,
+        witness: &WitnessSlot,
+    ) -> Result<Option<Reservation>, sqlx::Error> {
         if !self.reserves_ordinals {
             return Ok(None);
         }
-        self.sequences.reserve(&mut self.database.connection(), rows).await.map(Some)
+        self.sequences.reserve(&mut self.database.connection(), rows, Some(witness)).await.map(Some)
     }
 
     /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL.

@@ -25,6 +25,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use super::faults::FaultInjector;
 use super::group::Group;
 use crate::engine::file_identity::FileIdentity;
+use crate::engine::witness::PendingCommit;
 use crate::error::StoreError;
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
@@ -75,6 +76,8 @@ impl Notifiers {
 /// The [`Notifiers`] to signal when a transaction commits.
 #[derive(Debug)]
 pub(crate) struct Changes {
+    /// The commit to add to the store's witness.
+    pub(crate) commit: Option<PendingCommit>,
     pub(crate) work: bool,
     pub(crate) feeds: FeedUpdates,
     pub(crate) gates: bool,
@@ -92,6 +95,9 @@ pub(crate) struct Completion {
 impl Completion {
     pub(crate) fn reply(self, notifiers: &Notifiers) {
         if let Ok(changes) = &self.outcome {
+            if let Some(commit) = &changes.commit {
+                commit.confirm();
+            }
             // Notify first, so that the notification is visible to a caller when it wakes up.
             notifiers.notify(changes);
         }

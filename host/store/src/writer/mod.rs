@@ -38,6 +38,7 @@ use crate::engine::read_pool::ReadPool;
 use crate::engine::schema::DataDir;
 use crate::engine::sequences::Sequences;
 use crate::engine::server::Server;
+use crate::engine::witness::{LiveWitness, WitnessSlot};
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::health::Health;
@@ -72,6 +73,8 @@ pub(super) struct WriterDeps {
     pub(super) dir: DataDir,
     pub(super) shards: u16,
     pub(super) read_pool: Arc<ReadPool>,
+    /// Has a slot for each write connection.
+    pub(super) witness: Arc<LiveWitness>,
     pub(super) env: Env,
 }
 
@@ -108,6 +111,7 @@ impl Writer {
         let connector = |class| Connector::Server(Arc::clone(server), class, sequences.clone());
         let deps = writer.task_deps(deps, connector(WriteClass::Lease), options);
         let mut tasks = Vec::new();
+        let mut slot = 0;
         let mut stripe = counter_stripes::random(&deps.env);
         for &class in WriteClass::VARIANTS {
             let inbox = writer.add_queues(&[class], options);
@@ -115,7 +119,9 @@ impl Writer {
             let in_use = Level::in_use(class.as_str(), connections);
             for _ in 0..connections {
                 stripe += 1;
-                let deps = TaskDeps { connector: connector(class), ..deps.clone() };
+                let witness = WitnessSlot { slot, ..deps.witness.clone() };
+                slot += 1;
+                let deps = TaskDeps { connector: connector(class), witness, ..deps.clone() };
                 tasks.push((Task::new(deps, stripe, in_use.clone()), Arc::clone(&inbox)));
             }
         }
@@ -155,6 +161,7 @@ impl Writer {
         TaskDeps {
             _dir: Arc::new(deps.dir),
             connector,
+            witness: WitnessSlot { witness: deps.witness, slot: 0 },
             lease_clock: options.lease_clock,
             timeouts: options.timeouts,
             shard_count: deps.shards,

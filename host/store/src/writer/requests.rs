@@ -253,6 +253,7 @@ impl Batches {
         outbox::emit(tx, &mut shards, sent).await?;
         self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
+        tx.uses_shards = shards.is_loaded();
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
         shards.save(tx);
         tx.write_counters();

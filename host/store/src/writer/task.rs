@@ -30,6 +30,7 @@ use crate::LeaseClock;
 use crate::engine::read_pool::ReadPool;
 use crate::engine::schema::DataDir;
 use crate::engine::timeouts::TransactionTimeouts;
+use crate::engine::witness::WitnessSlot;
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::sharding::Partitions;
@@ -47,6 +48,8 @@ pub(crate) struct TaskDeps {
     /// Keeps the data directory locked while the task runs.
     pub(crate) _dir: Arc<DataDir>,
     pub(crate) connector: Connector,
+    /// The row that only this task advances.
+    pub(crate) witness: WitnessSlot,
     pub(crate) lease_clock: LeaseClock,
     pub(crate) timeouts: TransactionTimeouts,
     pub(crate) shard_count: u16,
@@ -170,9 +173,7 @@ impl Task {
 
     /// Drops a connection that has failed.
     pub(crate) fn disconnect(&mut self) {
-        if let Some(conn) = self.conn.take() {
-            conn.sequences.invalidate();
-        }
+        self.conn = None;
     }
 
     async fn reconnect(&mut self) -> Result<WriterConnection, StoreError> {
@@ -181,8 +182,12 @@ impl Task {
             return Err(StoreError::Unavailable("waiting to reconnect after a connection failure".to_owned()));
         }
         match self.deps.connector.connect(self.deps.shard_count, &self.deps.read_pool).await {
-            Ok(conn) => {
+            Ok(mut conn) => {
                 self.failed_at = None;
+                // The file may have been replaced. A server is checked by each transaction instead.
+                if matches!(self.deps.connector, Connector::File(_)) {
+                    self.deps.witness.verify(&mut conn.connection()).await?;
+                }
                 Ok(conn)
             }
             Err(error) => {

@@ -4,7 +4,9 @@ use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
+use forebay_store::Witness;
 use rocksdb::WriteBatch;
+use tokio::sync::watch;
 
 use super::lanes::{Lane, Lanes, OVERFLOW_DOMAINS, RELEASED};
 use super::queue::CACHED_MAX;
@@ -21,6 +23,7 @@ pub(in crate::timeline) struct IndexBatch<'a> {
     state: &'a mut ShardState,
     lanes: &'a mut Lanes,
     expiry_start: &'a mut Timestamp,
+    witness: Option<&'a mut watch::Receiver<Witness>>,
     dirty_lanes: Vec<LaneNumber>,
     /// Whether this batch has enqueued a message.
     has_enqueued: bool,
@@ -33,12 +36,14 @@ impl<'a> IndexBatch<'a> {
         state: &'a mut ShardState,
         lanes: &'a mut Lanes,
         expiry_start: &'a mut Timestamp,
+        witness: Option<&'a mut watch::Receiver<Witness>>,
     ) -> Self {
         Self {
             database,
             state,
             lanes,
             expiry_start,
+            witness,
             dirty_lanes: Vec::new(),
             has_enqueued: false,
             writes: WriteBatch::new(),
@@ -269,7 +274,7 @@ impl<'a> IndexBatch<'a> {
         self.writes.len()
     }
 
-    /// Writes the batch, including changed queue lengths. Does nothing if the batch is empty.
+    /// Writes the batch, with changed queue lengths and the witness. Does nothing if the batch is empty.
     pub(in crate::timeline) fn commit(mut self) -> Result<(), IndexError> {
         for number in std::mem::take(&mut self.dirty_lanes) {
             let lane = self.lanes.get_mut(number);
@@ -280,7 +285,15 @@ impl<'a> IndexBatch<'a> {
                 self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::lane(number), &value);
             }
         }
-        if self.writes.is_empty() { Ok(()) } else { self.database.write(self.writes) }
+        if self.writes.is_empty() {
+            return Ok(());
+        }
+        if let Some(witness) = self.witness.map(|witness| witness.borrow_and_update())
+            && witness.has_changed()
+        {
+            self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::witness(), &witness.encode());
+        }
+        self.database.write(self.writes)
     }
 
     fn enqueue(&mut self, entry: &Entry) {

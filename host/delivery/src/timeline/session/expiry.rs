@@ -109,7 +109,7 @@ impl<'s> Expirer<'s> {
         self.metrics.record_expired(expired.iter().filter(|expired| **expired).count() as u64);
         let rejected = entries.iter().zip(&expired).filter(|(_, expired)| !**expired);
         let rejected: Vec<MessageId> = rejected.map(|(entry, _)| entry.id).collect();
-        let rows = if rejected.is_empty() { Vec::new() } else { store.message_entries(&rejected).await? };
+        let rows = if rejected.is_empty() { Vec::new() } else { store.witnessed_entries(&rejected).await? };
         let rows: HashMap<MessageId, MessageEntry> = rows.into_iter().map(|row| (row.id, row)).collect();
         let outcome = |(entry, expired): (&Entry, bool)| match rows.get(&entry.id) {
             Some(row) if !expired && (row.seq, row.generation) == (entry.seq, entry.generation) => match row.state {

@@ -60,7 +60,7 @@ impl<'s> Resolver<'s> {
         let keys = queues.next_unresolved(recovery::ROWS_MAX as usize);
         let ids: Vec<_> = keys.iter().map(|key| key.id).collect();
         let request = async {
-            let rows = self.store.message_entries(&ids).await?;
+            let rows = self.store.witnessed_entries(&ids).await?;
             recovery::recover_attempts(self.store, lease, destinations, rows, now).await
         };
         let rows = match with_timeout(request).await {

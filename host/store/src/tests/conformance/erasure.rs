@@ -14,9 +14,10 @@ use super::publishing::{admit, outcome};
 use super::*;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
-const HOST_TABLES: &str = "audit_entry claim_budget component_chunk cutover generation host mark \
+const HOST_TABLES: &str = "audit_entry claim_budget commit_witness component_chunk cutover generation host mark \
     message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
-    shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter";
+    shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter \
+    writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
 async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {

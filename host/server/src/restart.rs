@@ -1,0 +1,55 @@
+//! Restarts the components of a host whose database has gone back in time (REW-2).
+//!
+//! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
+//! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its shards
+//! back without waiting for their leases.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use forebay_core::model::retry::Backoff;
+use forebay_platform::env;
+
+use super::RunningApp;
+
+/// Bounds of the delay after a restart that failed.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+impl RunningApp {
+    /// Serves until `stop` completes, and rebuilds the host whenever its database goes back in time.
+    ///
+    /// Returns the host to shut down, or `None` if it was being rebuilt. Nothing is in progress then.
+    pub async fn serve_until(mut self, stop: impl Future<Output = ()>) -> Option<Self> {
+        let mut stop = pin!(stop);
+        loop {
+            tokio::select! {
+                () = &mut stop => return Some(self),
+                () = self.store().watch_for_rewind() => {}
+            }
+            self = tokio::select! {
+                () = &mut stop => return None,
+                restarted = self.restart() => restarted,
+            };
+        }
+    }
+
+    async fn restart(mut self) -> Self {
+        let launcher = self.launcher.take().expect("a host keeps its launcher until it shuts down");
+        let lost = self.store().subscribe_witness().borrow().clone();
+        self.abandon(launcher.config.shutdown.timeout).await;
+        let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
+        let mut running = loop {
+            match launcher.launch(Some(&lost)).await {
+                Ok(running) => break running,
+                Err(error) => {
+                    tracing::error!(%error, "failed to restart after the database went back in time; retrying")
+                }
+            }
+            env::sleep(backoff.next_delay()).await;
+        };
+        tracing::info!("restarted all components after the database went back in time");
+        running.launcher = Some(launcher);
+        running
+    }
+}
