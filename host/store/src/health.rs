@@ -1,16 +1,19 @@
-//! The health checks of an open store: whether it answers, and whether an operation keeps failing.
+//! The health checks of an open store: whether it answers, where its primary is, and whether an operation keeps failing.
 //!
 //! A probe only shows that the database answers. One statement can still fail every time, so each kind of operation is
 //! tracked separately, and the success of one cannot hide the failure of another.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::health::Finding;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use metrics::{counter, describe_counter};
 use parking_lot::Mutex;
 
+use crate::engine::primary::{CHECK_INTERVAL, Primary};
+use crate::maintenance::settings;
 use crate::{Store, StoreError};
 
 const ERRORS: &str = "forebay_store_errors_total";
@@ -39,12 +42,29 @@ impl Store {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {} s", PROBE_TIMEOUT.as_secs()),
         };
+        let reason = self.read_pool.primary().and_then(Primary::problem).unwrap_or(reason);
         Err(critical(format!("store probe failed: {reason}")))
     }
 
     /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
     pub fn failing_operations(&self) -> Vec<Finding> {
         self.writer.health.failing()
+    }
+}
+
+/// Checks where new connections land, for as long as it is polled. Nothing else would tell an idle host, or one whose
+/// former primary still accepts writes, that the primary has moved.
+pub(crate) async fn follow_primary(primary: Arc<Primary>) {
+    let mut inspected = primary.changes();
+    loop {
+        env::sleep(CHECK_INTERVAL).await;
+        if primary.check().await && primary.changes() != inspected {
+            inspected = primary.changes();
+            let inspection = tokio::time::timeout(PROBE_TIMEOUT, settings::require_usable(primary.url()));
+            if let Ok(Err(StoreError::InvalidState(problem))) = inspection.await {
+                tracing::error!(problem, "hosts will refuse to start on the new database primary");
+            }
+        }
     }
 }
 

@@ -157,7 +157,7 @@ pub enum LeaseClock {
 }
 
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
-/// [`StoreOptions::read_connections`].
+/// [`StoreOptions::read_connections`]. The periodic check of the primary briefly opens one more.
 pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
     read_connections + engine::read_pool::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
 }
@@ -165,7 +165,7 @@ pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
 /// [`StoreOptions::read_connections`].
 pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
-    let server = connections_max(writers, read_connections);
+    let server = connections_max(writers, read_connections) + 1;
     let pooled = read_connections + engine::read_pool::RESERVED_CONNECTIONS;
     // Each read connection, the writer and the checkpointer open the database and the WAL. The shared-memory file and
     // the descriptor for syncing exist once.
@@ -234,6 +234,7 @@ impl Store {
         let deps =
             WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
+        writer.spawn("store-primary", health::follow_primary(Arc::clone(server.primary())));
         let lease_clock = options.lease_clock;
         let store = Self { writer, read_pool, guard, shards, lease_clock };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
@@ -275,8 +276,12 @@ impl Store {
     }
 
     /// Retires the connections to a database server. Later requests use new ones.
+    ///
+    /// A request in flight is not interrupted. A transaction that has yet to commit starts again. Does nothing on SQLite.
     pub fn reconnect(&self) {
-        self.read_pool.reconnect();
+        if let Some(primary) = self.read_pool.primary() {
+            primary.retire();
+        }
     }
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.

@@ -214,6 +214,14 @@ impl Connection<'_> {
         }
     }
 
+    /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
+    pub(super) async fn claim_writer_node(&mut self) -> Result<(), sqlx::Error> {
+        match &mut self.target {
+            Target::Sqlite(_) => Ok(()),
+            Target::Server(session) => session.claim_writer_node().await,
+        }
+    }
+
     /// Sends the buffer followed by `commands`, and returns the output of each of `commands`.
     ///
     /// The future is boxed to keep the state of three drivers out of every caller's future.

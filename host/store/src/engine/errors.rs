@@ -18,6 +18,8 @@ pub(super) enum Class {
     MissingObject,
     /// The user lacks a privilege, or the server is read-only.
     Forbidden,
+    /// The server is not the primary, or no longer is.
+    NotPrimary,
     /// The connection ended. A proxy may report this after the server has executed the request.
     Disconnected,
     /// The server is short of a resource, or cancelled the statement.
@@ -31,6 +33,7 @@ fn mysql_class(number: u16) -> (Class, &'static str) {
         1062 => (Class::Conflict, "duplicate key"),
         1205 | 3572 => (Class::Conflict, "lock wait timeout"),
         1213 => (Class::Conflict, "deadlock"),
+        3101 => (Class::Conflict, "conflict with another node"),
         8027 | 8028 => (Class::Conflict, "concurrent schema change"),
         9001..=9005 => (Class::Conflict, "TiKV or PD is busy or electing a leader"),
         1048 | 1264 | 1366 | 1690 => (Class::Unstorable, "invalid value"),

@@ -179,6 +179,8 @@ pub(crate) async fn run(
         None => lock_session(connection).await?,
     }
     connection.execute_raw(CREATE_HISTORY).await?;
+    // The lock does not reach the other nodes of a cluster.
+    connection.claim_writer_node().await?;
     // Another host may have migrated while this one waited.
     let report = compare(connection, migrations).await?;
     for migration in migrations {
@@ -234,6 +236,7 @@ async fn apply_stepwise(
         if Some(index) < resume_at {
             continue;
         }
+        connection.claim_writer_node().await?;
         connection.execute_raw("START TRANSACTION").await?;
         match connection.execute_raw(statement).await {
             Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}

@@ -68,8 +68,12 @@ mod sql;
 mod syntax;
 mod translate;
 
+mod cluster;
+mod driver;
 pub(super) mod file_identity;
 pub(super) mod migrations;
+mod node;
+pub(super) mod primary;
 mod quota;
 pub(super) mod read_pool;
 pub(super) mod schema;

@@ -15,12 +15,13 @@ use tokio::time::{Instant, timeout};
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::file_identity::FileIdentity;
+use super::primary::Primary;
 use super::quota::{Quota, QuotaPermit};
 use super::schema;
 use super::server::Server;
 use super::session::{Session, SessionOptions};
 
-/// Age at which a server connection is replaced, so that the pool follows changes in DNS or a load balancer.
+/// Age at which a server connection is replaced, so that the pool spreads over the servers of a TiDB cluster.
 const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// Number of additional connections for the reads that delivery depends on, which queries cannot use (WRK-2).
@@ -67,8 +68,6 @@ struct SessionPool {
     options: Arc<SessionOptions>,
     closed: AtomicBool,
     idle: Mutex<Vec<(Session, Instant)>>,
-    /// Incremented, while `idle` is locked, to retire the sessions that are in use.
-    epoch: AtomicU64,
 }
 
 impl SessionPool {
@@ -76,13 +75,13 @@ impl SessionPool {
         if self.closed.load(Ordering::Relaxed) {
             return Err(sqlx::Error::PoolClosed);
         }
-        let epoch = self.epoch.load(Ordering::Relaxed);
-        let idle = self.idle.lock().pop().filter(|(_, expires_at)| !env::has_passed(*expires_at));
+        let idle =
+            self.idle.lock().pop().filter(|(session, expires_at)| session.is_open() && !env::has_passed(*expires_at));
         let (session, expires_at) = match idle {
             Some(idle) => idle,
             None => (Session::connect(Arc::clone(&self.options)).await?, env::deadline(SESSION_LIFETIME)),
         };
-        Ok(PooledSession { session: Some(session), expires_at, epoch, pool: Arc::clone(self) })
+        Ok(PooledSession { session: Some(session), expires_at, pool: Arc::clone(self) })
     }
 
     async fn close(&self) {
@@ -97,7 +96,6 @@ impl SessionPool {
 struct PooledSession {
     session: Option<Session>,
     expires_at: Instant,
-    epoch: u64,
     pool: Arc<SessionPool>,
 }
 
@@ -105,11 +103,10 @@ impl Drop for PooledSession {
     fn drop(&mut self) {
         let mut idle = self.pool.idle.lock();
         match self.session.take() {
-            _ if self.epoch != self.pool.epoch.load(Ordering::Relaxed) => {}
             Some(session) if session.is_reusable() && !self.pool.closed.load(Ordering::Relaxed) => {
                 idle.push((session, self.expires_at));
             }
-            // After a failover, the other connections lead to the same unresponsive or read-only server.
+            // Whatever broke this connection, such as a firewall that forgot it, may have broken the others.
             _ => idle.clear(),
         }
     }
@@ -147,7 +144,6 @@ impl ReadPool {
             options: Arc::new(server.read_options()),
             closed: AtomicBool::new(false),
             idle: Mutex::default(),
-            epoch: AtomicU64::new(0),
         }));
         Self::new(pool, connections, timeout, env)
     }
@@ -220,12 +216,17 @@ impl ReadPool {
         }
     }
 
-    /// Makes later reads use new connections to the server.
-    pub(crate) fn reconnect(&self) {
-        let Pool::Server(pool) = &self.pool else { return };
-        let mut idle = pool.idle.lock();
-        idle.clear();
-        pool.epoch.fetch_add(1, Ordering::Relaxed);
+    /// Returns the primary that the connections lead to, unless the engine is SQLite.
+    pub(crate) fn primary(&self) -> Option<&Primary> {
+        let Pool::Server(pool) = &self.pool else { return None };
+        Some(&pool.options.primary)
+    }
+
+    /// Closes the idle connections to a server.
+    pub(crate) fn close_idle(&self) {
+        if let Pool::Server(pool) = &self.pool {
+            pool.idle.lock().clear();
+        }
     }
 
     /// Replaces the pool if the writer has reconnected to a different file.

@@ -1,5 +1,7 @@
 //! Several statements that travel to the database in one round trip. Every engine stops at the first one that fails.
 
+use std::sync::Arc;
+
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use sqlx::Either;
@@ -21,6 +23,8 @@ pub(super) enum Command<'a> {
     Commit,
     /// A statement with which a session sets itself up.
     Setup(&'a str),
+    /// A statement that fails if the server is not the primary.
+    Guard(Arc<str>),
     Query {
         query: Query,
         /// Number of rows that the statement must match.
@@ -56,6 +60,7 @@ impl Command<'_> {
             Self::Begin => "BEGIN IMMEDIATE",
             Self::Commit => "COMMIT",
             Self::Setup(text) => text,
+            Self::Guard(text) => text,
             Self::Query { query, .. } => query.text(),
         }
     }
@@ -72,7 +77,7 @@ impl Command<'_> {
     fn expected_rows(&self) -> Option<usize> {
         match self {
             Self::Query { expected_rows, .. } => *expected_rows,
-            Self::Begin | Self::Commit | Self::Setup(_) => None,
+            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => None,
         }
     }
 
@@ -91,7 +96,7 @@ impl Command<'_> {
         }
         match self {
             Self::Query { query, .. } => query.render(sql, engine),
-            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => sql.push_str(self.text()),
         }
         match (self.expected_rows(), engine) {
             (None, _) => sql.push(';'),
@@ -107,7 +112,7 @@ impl Command<'_> {
     pub(super) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         match self {
             Self::Query { query, .. } => query.prepare(sql, arguments),
-            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => sql.push_str(self.text()),
         }
         sql.push(';');
         if let Some(rows) = self.expected_rows() {
@@ -118,6 +123,9 @@ impl Command<'_> {
 
     /// Converts an error that occurred after `completed` of this command's statements.
     fn explain(&self, engine: Engine, completed: usize, error: sqlx::Error) -> sqlx::Error {
+        if matches!(self, Self::Guard(_)) && matches!(errors::code(&error).as_deref(), Some("1690" | "22012")) {
+            return errors::detected(Class::NotPrimary, "the server is read-only or no longer the primary".to_owned());
+        }
         let in_check = completed == usize::from(self.has_separate_check(engine));
         let provoked = in_check && errors::code(&error).as_deref() == Some(engine.select("1", "1690", "22P02"));
         match self.expected_rows().filter(|_| provoked) {
@@ -166,6 +174,11 @@ pub(super) struct Response {
 }
 
 impl Response {
+    /// Returns the response to a request that was given up after it had been sent.
+    pub(super) fn failed(error: sqlx::Error) -> Self {
+        Self { outputs: Vec::new(), error: Some(error) }
+    }
+
     /// Reads a driver's stream, in which the rows of each statement are followed by its summary.
     pub(super) async fn read<S, R>(
         mut stream: BoxStream<'_, Result<Either<S, R>, sqlx::Error>>,
@@ -205,9 +218,8 @@ impl Response {
             (Some(error), Some(command)) => command.explain(engine, outputs.len(), error),
             (Some(error), None) => errors::redact(error, Command::Commit.text()),
         };
-        let sent_commit = matches!(commands.last(), Some(Command::Commit));
-        let stopped_early = matched.len() + 1 < commands.len() && errors::class(&error) != Class::Disconnected;
-        if stopped_early || !sent_commit {
+        let commit = commands.iter().position(|command| matches!(command, Command::Commit));
+        if commit.is_none_or(|commit| matched.len() < commit && errors::class(&error) != Class::Disconnected) {
             return Err(CommitError::BeforeCommit(error));
         }
         // When TiKV or PD times out during the commit itself, a retry could apply the transaction twice.

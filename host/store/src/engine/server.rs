@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::dialect::Engine;
+use super::errors::{self, Class};
 use super::migrations::{self, MIGRATIONS, MigrationReport};
+use super::primary::Primary;
 use super::probe;
 use super::row::Row;
 use super::session::{Session, SessionOptions};
@@ -30,9 +32,18 @@ const POSTGRES_SETTINGS: [&str; 8] = [
     "bytea_output = hex",
 ];
 
+/// Makes a transaction wait for its WAL to be flushed, without weakening a stricter level.
+const POSTGRES_DURABLE_COMMIT: &str =
+    "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
+
 /// Session variables for the MySQL family. Each is set if the server has it.
-const MYSQL_SETTINGS: [(&str, &str); 8] = [
-    ("autocommit", "1"),
+const MYSQL_SETTINGS: [(&str, &str); 11] = [
+    // With other values, a commit starts a transaction, duplicates pass, or `IS NULL` matches the last inserted row.
+    ("completion_type", "0"),
+    ("unique_checks", "1"),
+    ("sql_auto_is_null", "0"),
+    // Galera would repeat statements of a request that have already taken effect.
+    ("wsrep_retry_autocommit", "0"),
     ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
     ("sql_safe_updates", "0"),
     // Without these, a join scans and locks a whole table if it is small or if the indexed column is mostly NULL.
@@ -79,7 +90,7 @@ pub(crate) enum Isolation {
 
 /// Connection settings and capabilities of a database server.
 pub(crate) struct Server {
-    url: DatabaseUrl,
+    primary: Arc<Primary>,
     engine: Engine,
     /// System variables of a MySQL-compatible server.
     variables: HashMap<String, Option<String>>,
@@ -108,7 +119,7 @@ impl Server {
             variables.extend(session.connection().query(queries).await?.all(decode)?);
             session.close().await;
         }
-        Ok(Self { url: url.clone(), engine: url.engine(), variables, timeouts: REPAIR_TIMEOUTS })
+        Ok(Self { primary: Primary::new(url), engine: url.engine(), variables, timeouts: REPAIR_TIMEOUTS })
     }
 
     /// Verifies the server's transaction semantics and enables the optional features that work.
@@ -128,8 +139,12 @@ impl Server {
         self.engine
     }
 
+    pub(crate) fn primary(&self) -> &Arc<Primary> {
+        &self.primary
+    }
+
     fn is_tidb(&self) -> bool {
-        self.url.has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
+        self.primary.url().has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
     }
 
     fn number(&self, variable: &str) -> Option<u64> {
@@ -156,13 +171,17 @@ impl Server {
 
     /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
     fn session_options(&self, isolation: Isolation) -> SessionOptions {
-        let mut options =
-            SessionOptions { engine: self.engine, packet_bytes: self.packet_bytes(), ..SessionOptions::new(&self.url) };
+        let mut options = SessionOptions {
+            engine: self.engine,
+            packet_bytes: self.packet_bytes(),
+            ..SessionOptions::new(Arc::clone(&self.primary))
+        };
         let (lock_wait, idle) = (self.timeouts.lock_wait.as_secs(), self.timeouts.idle.map(|idle| idle.as_secs()));
         let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
             options.on_autocommit.extend(POSTGRES_SETTINGS.map(|setting| format!("SET LOCAL {setting}")));
             options.on_begin.extend_from_slice(&options.on_autocommit);
+            options.on_begin.push(POSTGRES_DURABLE_COMMIT.to_owned());
             options.on_begin.push(format!("SET LOCAL lock_timeout = '{lock_wait}s'"));
             options
                 .on_begin
@@ -205,25 +224,16 @@ pub(crate) async fn migrate(url: &DatabaseUrl) -> Result<MigrationReport, StoreE
 
 /// Opens a connection with the server's default session settings.
 pub(crate) async fn session(url: &DatabaseUrl) -> Result<Session, StoreError> {
-    Session::connect(Arc::new(SessionOptions::new(url))).await.map_err(|error| connect_error(&error))
+    Session::connect(Arc::new(SessionOptions::new(Primary::new(url)))).await.map_err(|error| connect_error(&error))
 }
 
+/// Converts the error of a failed connection attempt, which already says what to do.
 pub(crate) fn connect_error(error: &sqlx::Error) -> StoreError {
-    let message = error.to_string();
-    let advice = match error {
-        // PostgreSQL's `cannot_connect_now`: it is starting, recovering or shutting down.
-        sqlx::Error::Database(error) if error.code().as_deref() == Some("57P03") => "; try again when it is ready",
-        sqlx::Error::Database(error) => {
-            let (reason, advice) = (error.message(), "check the user, password, database name and sslmode in the URL");
-            return StoreError::Unavailable(format!("the database server rejected the connection: {reason}; {advice}"));
-        }
-        sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => "; check the file paths in the URL",
-        _ if message.contains("certificate") => {
-            "; set sslrootcert to the server's CA, and use a hostname that its certificate lists"
-        }
-        _ => "",
-    };
-    StoreError::Unavailable(format!("the database server cannot be reached: {message}{advice}"))
+    let message = error.as_database_error().map_or_else(|| error.to_string(), |error| error.message().to_owned());
+    match errors::class(error) {
+        Class::NotPrimary => StoreError::InvalidState(message),
+        _ => StoreError::Unavailable(message),
+    }
 }
 
 #[cfg(test)]
@@ -235,7 +245,7 @@ mod tests {
     fn mariadb_snapshot_isolation_is_turned_off() {
         let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
         let variables = HashMap::from([("innodb_snapshot_isolation".to_owned(), Some("ON".to_owned()))]);
-        let server = Server { engine: url.engine(), url, variables, timeouts: REPAIR_TIMEOUTS };
+        let server = Server { engine: url.engine(), primary: Primary::new(&url), variables, timeouts: REPAIR_TIMEOUTS };
         let statements = server.session_options(Isolation::Snapshot).on_connect;
         assert!(statements.iter().any(|sql| sql == "SET SESSION innodb_snapshot_isolation = OFF"));
     }

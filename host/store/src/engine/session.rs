@@ -1,30 +1,27 @@
-//! An owned connection to a database server, which speaks only the text protocol.
+//! An owned connection to the primary, which adds its settings and guards to the caller's statements.
 //!
 //! Invariants:
 //! - After an error in a transaction, only a rollback is sent. MySQL would otherwise commit later statements one by
 //!   one, and PostgreSQL would report success for a `COMMIT` that rolls back.
 //! - A connection whose request was cancelled is never used again.
+//! - Every transaction, and every request outside one, fails unless it runs on the server that the connection was
+//!   accepted on, and that server is writable. This costs no round trip.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use sqlx::mysql::{MySqlConnection, MySqlQueryResult};
-use sqlx::postgres::{PgConnection, PgQueryResult};
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _};
 use tokio::time::timeout;
 
+use super::cluster::{ClusterKind, FENCE_GUARD};
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::errors::{self, Class};
+use super::primary::{Link, Primary};
 use super::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
-use super::row::Row;
-use super::url::{DatabaseUrl, Options};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a session is set up, and what it adds to the caller's statements.
 pub(super) struct SessionOptions {
-    pub(super) url: DatabaseUrl,
+    pub(super) primary: Arc<Primary>,
     pub(super) engine: Engine,
     /// Sent after connecting. Empty on PostgreSQL, where a pooler may change the backend between transactions.
     pub(super) on_connect: Vec<String>,
@@ -44,11 +41,11 @@ pub(super) struct SessionOptions {
 
 impl SessionOptions {
     /// Returns options that keep the server's default settings.
-    pub(super) fn new(url: &DatabaseUrl) -> Self {
-        let engine = url.engine();
+    pub(super) fn new(primary: Arc<Primary>) -> Self {
+        let engine = primary.url().engine();
         let begin = if engine == Engine::Postgres { "BEGIN ISOLATION LEVEL READ COMMITTED" } else { "BEGIN" };
         Self {
-            url: url.clone(),
+            primary,
             engine,
             on_connect: Vec::new(),
             on_begin: vec![begin.to_owned()],
@@ -57,40 +54,6 @@ impl SessionOptions {
             packet_bytes: u64::MAX,
             repeatable: false,
             request_timeout: Duration::MAX,
-        }
-    }
-}
-
-enum Driver {
-    MySql(MySqlConnection),
-    Postgres(PgConnection),
-}
-
-impl Driver {
-    async fn connect(options: &SessionOptions) -> Result<Self, sqlx::Error> {
-        let connect = async {
-            let mut driver = match options.url.options() {
-                Options::MySql(options) => Self::MySql(options.connect().await?),
-                Options::Postgres(options) => Self::Postgres(options.connect().await?),
-            };
-            if options.on_connect.is_empty() {
-                return Ok(driver);
-            }
-            driver.send(options.on_connect.join(";")).await.error.map_or(Ok(driver), Err)
-        };
-        let timed_out = |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "connection timed out");
-        timeout(CONNECT_TIMEOUT, Box::pin(connect)).await.map_err(timed_out)?
-    }
-
-    async fn send(&mut self, sql: String) -> Response {
-        let sql = sqlx::raw_sql(AssertSqlSafe(sql));
-        match self {
-            Self::MySql(connection) => {
-                Response::read(connection.fetch_many(sql), MySqlQueryResult::rows_affected, Row::MySql).await
-            }
-            Self::Postgres(connection) => {
-                Response::read(connection.fetch_many(sql), PgQueryResult::rows_affected, Row::Postgres).await
-            }
         }
     }
 }
@@ -105,8 +68,7 @@ enum State {
 
 /// A connection to a database server.
 pub(crate) struct Session {
-    /// `None` once a request was cancelled or the connection failed.
-    driver: Option<Driver>,
+    link: Link,
     options: Arc<SessionOptions>,
     state: State,
     /// Whether the next request starts a transaction.
@@ -117,8 +79,8 @@ pub(crate) struct Session {
 
 impl Session {
     pub(super) async fn connect(options: Arc<SessionOptions>) -> Result<Self, sqlx::Error> {
-        let driver = Some(Driver::connect(&options).await?);
-        Ok(Self { driver, options, state: State::Idle, begins: false, refused: false })
+        let link = options.primary.connect(&options.on_connect).await?;
+        Ok(Self { link, options, state: State::Idle, begins: false, refused: false })
     }
 
     pub(crate) fn connection(&mut self) -> Connection<'_> {
@@ -130,19 +92,27 @@ impl Session {
     }
 
     pub(crate) async fn close(self) {
-        let result = match self.driver {
-            Some(Driver::MySql(connection)) => connection.close().await,
-            Some(Driver::Postgres(connection)) => connection.close().await,
-            None => Ok(()),
-        };
-        if let Err(error) = result {
-            tracing::debug!(%error, "failed to close database connection");
-        }
+        self.link.close().await;
+    }
+
+    /// Returns `false` once the connection has failed or been retired, or a request was cancelled.
+    pub(crate) fn is_open(&self) -> bool {
+        self.link.is_open()
     }
 
     /// Returns `true` if the session can go back to a pool.
     pub(super) fn is_reusable(&self) -> bool {
-        self.driver.is_some() && self.state == State::Idle && !self.begins && !self.refused
+        self.is_open() && self.state == State::Idle && !self.begins && !self.refused
+    }
+
+    /// Returns the name of the server, if it is the writer node of a cluster.
+    pub(crate) fn writer_node(&self) -> Option<&str> {
+        self.link.node.member.as_ref().map(|_| self.link.node.name.as_str())
+    }
+
+    /// On a cluster, renews the lease of the writer node. Transactions do this by themselves.
+    pub(super) async fn claim_writer_node(&mut self) -> Result<(), sqlx::Error> {
+        self.link.claim().await
     }
 
     /// Starts a transaction with the next request. An unfinished one is rolled back.
@@ -173,60 +143,128 @@ impl Session {
             return Ok(Vec::new());
         }
         let options = Arc::clone(&self.options);
-        let prelude = match self.state {
-            State::Idle if std::mem::take(&mut self.begins) => {
-                self.state = State::Open;
-                options.on_begin.as_slice()
+        let mut all = match self.state {
+            State::Idle => {
+                self.state = if std::mem::take(&mut self.begins) { State::Open } else { State::Idle };
+                self.prelude(&options)
             }
-            State::Idle => options.on_autocommit.as_slice(),
-            State::Open => &[],
+            State::Open => Vec::new(),
             State::Failed => {
                 let message = "the transaction has failed and must be rolled back".to_owned();
                 return Err(CommitError::BeforeCommit(errors::detected(Class::Other, message)));
             }
         };
-        let count = commands.len();
-        let mut all: Vec<_> = prelude.iter().map(|sql| Command::Setup(sql)).collect();
+        let (mut first, count) = (all.len(), commands.len());
         all.extend(commands);
-        let commit = all.pop_if(|command| matches!(command, Command::Commit));
-        let commits = commit.is_some();
+        let commits = all.pop_if(|command| matches!(command, Command::Commit)).is_some();
         if commits {
-            all.extend(options.on_end.iter().map(|sql| Command::Setup(sql)).chain(commit));
+            self.push_commit(&mut all, &options);
         }
-        let result = self.send_all(&all).await;
+        let mut result = self.send_all(&all).await;
+        if options.repeatable
+            && self.state == State::Idle
+            && matches!(&result, Err(CommitError::BeforeCommit(error))
+                if matches!(errors::class(error), Class::Disconnected | Class::NotPrimary))
+        {
+            self.link = options.primary.connect(&options.on_connect).await.map_err(CommitError::BeforeCommit)?;
+            let commands = all.split_off(first);
+            all = self.prelude(&options);
+            first = all.len();
+            all.extend(commands);
+            result = self.send_all(&all).await;
+        }
         self.state = match (&result, self.state) {
             (Err(_), State::Open) => State::Failed,
             (Ok(_), State::Open) if !commits => State::Open,
             _ => State::Idle,
         };
-        Ok(result?.into_iter().skip(prelude.len()).take(count).collect())
+        Ok(result?.into_iter().skip(first).take(count).collect())
+    }
+
+    /// Galera can roll a transaction back between two statements of a request without reporting it, and then runs the
+    /// remaining ones. With `autocommit` off they cannot commit by themselves, and the loss of a savepoint reveals the
+    /// rollback. `COMMIT` is a request of its own, because nothing could reveal a rollback just before it.
+    fn is_galera(&self) -> bool {
+        self.link.node.member.as_ref().is_some_and(|member| matches!(member.kind, ClusterKind::Galera { .. }))
+    }
+
+    fn guard(&self) -> Option<Command<'static>> {
+        self.link.node.guard.clone().map(Command::Guard)
+    }
+
+    /// Returns the statements that start a transaction if one has just been opened, and otherwise a lone request.
+    fn prelude<'o>(&self, options: &'o SessionOptions) -> Vec<Command<'o>> {
+        let begins = self.state == State::Open;
+        let mut prelude = Vec::new();
+        if self.is_galera() {
+            prelude.push(Command::Setup(if begins { "SET autocommit = 0" } else { "SET autocommit = 1" }));
+        }
+        let setup = if begins { &options.on_begin } else { &options.on_autocommit };
+        prelude.extend(setup.iter().map(|sql| Command::Setup(sql)));
+        if begins && self.is_galera() {
+            prelude.push(Command::Setup("SAVEPOINT intact"));
+        }
+        // PostgreSQL decides at the start of a transaction whether it may write. MySQL's guard goes with the commit.
+        if !begins || self.engine() == Engine::Postgres {
+            prelude.extend(self.guard());
+        }
+        prelude
+    }
+
+    /// Appends the commit and the statements around it.
+    fn push_commit<'o>(&self, commands: &mut Vec<Command<'o>>, options: &'o SessionOptions) {
+        commands.extend(options.on_end.iter().map(|sql| Command::Setup(sql)));
+        if self.engine() == Engine::Postgres || self.state != State::Open {
+            return commands.push(Command::Commit);
+        }
+        commands.extend(self.guard());
+        let Some(member) = &self.link.node.member else {
+            // A privileged user's commit passes even if `read_only` was set after the first guard, and the next primary
+            // may not receive it. The second guard turns that success into an unknown outcome.
+            commands.push(Command::Commit);
+            return commands.extend(self.guard());
+        };
+        commands.extend(Command::from_queries(member.fence()));
+        commands.push(Command::Guard(FENCE_GUARD.into()));
+        if self.is_galera() {
+            commands.push(Command::Setup("RELEASE SAVEPOINT intact"));
+        }
+        commands.push(Command::Commit);
     }
 
     /// Sends `commands` in as few requests as their size allows.
     async fn send_all(&mut self, mut commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
+        let is_commit = |command: &Command<'_>| matches!(command, Command::Commit);
         let mut outputs = Vec::with_capacity(commands.len());
         while !commands.is_empty() {
             let mut bytes = 0;
-            let excess = commands.iter().position(|command| {
+            // What follows a commit stays in its request, so that its failure is not mistaken for a rollback.
+            let commit = commands.iter().position(is_commit);
+            let excess = commands[..commit.unwrap_or(commands.len())].iter().position(|command| {
                 bytes += command.encoded_size();
                 bytes > REQUEST_BYTES_MAX
             });
-            let (request, rest) = commands.split_at(excess.unwrap_or(commands.len()).max(1));
-            let response = self.send(request).await.map_err(CommitError::BeforeCommit)?;
-            outputs.extend(response.into_outputs(self.engine(), request)?);
+            let end = excess.or(commit.filter(|commit| *commit > 0 && self.is_galera()));
+            let (request, rest) = commands.split_at(end.unwrap_or(commands.len()).max(1));
+            let sql = self.render(request).map_err(CommitError::BeforeCommit)?;
+            let response = self.round_trip(sql).await.map_err(CommitError::BeforeCommit)?;
+            outputs.extend(response.into_outputs(self.engine(), request).map_err(|error| self.react_to(error))?);
             commands = rest;
         }
         Ok(outputs)
     }
 
-    /// Sends one request. An `Err` means that it had no effect.
-    async fn send(&mut self, commands: &[Command<'_>]) -> Result<Response, sqlx::Error> {
-        let response = self.round_trip(self.render(commands)?).await?;
-        if self.driver.is_some() || !self.options.repeatable || self.state != State::Idle {
-            return Ok(response);
+    fn react_to(&self, error: CommitError) -> CommitError {
+        let (CommitError::BeforeCommit(cause) | CommitError::DuringCommit(cause)) = &error;
+        match (errors::class(cause), &error) {
+            (Class::NotPrimary, _) => self.link.abandon(),
+            // A node that is losing its cluster may report a conflict for a transaction that the others commit.
+            (Class::Conflict, CommitError::DuringCommit(_)) if self.link.node.member.is_some() => {
+                return CommitError::DuringCommit(errors::detected(Class::Unavailable, cause.to_string()));
+            }
+            _ => {}
         }
-        self.driver = Some(Driver::connect(&self.options).await?);
-        self.round_trip(self.render(commands)?).await
+        error
     }
 
     fn render(&self, commands: &[Command<'_>]) -> Result<String, sqlx::Error> {
@@ -240,14 +278,12 @@ impl Session {
         Ok(sql)
     }
 
+    /// Sends one request. An `Err` means that it had no effect.
     async fn round_trip(&mut self, sql: String) -> Result<Response, sqlx::Error> {
-        // This future owns the driver, so cancelling it closes the connection.
-        let mut driver = self.driver.take().ok_or_else(|| std::io::Error::from(std::io::ErrorKind::NotConnected))?;
-        self.options.url.count_round_trip();
-        let response = timeout(self.options.request_timeout, driver.send(sql)).await.map_err(std::io::Error::from)?;
-        let class = response.error.as_ref().map(errors::class);
-        self.refused |= class == Some(Class::Forbidden);
-        self.driver = (class != Some(Class::Disconnected)).then_some(driver);
+        self.options.primary.url().count_round_trip();
+        let timed_out = |_| errors::detected(Class::Unavailable, "the query timed out".to_owned());
+        let response = timeout(self.options.request_timeout, self.link.send(sql)).await.map_err(timed_out)??;
+        self.refused |= response.error.as_ref().is_some_and(errors::is_forbidden);
         Ok(response)
     }
 }

@@ -1,6 +1,7 @@
 //! Inspects and repairs a database without opening a [`crate::Store`].
 //!
-//! Inspection writes nothing except the scratch rows of the server probes (see `engine::probe`).
+//! Inspection writes nothing except the scratch rows of the server probes (see `engine::probe`) and, on a cluster, the
+//! lease of the writer node.
 
 use std::path::Path;
 
@@ -80,11 +81,14 @@ impl Inspection {
     async fn check_server(&mut self, url: &DatabaseUrl, options: &StoreOptions, env: &Env) -> Result<(), StoreError> {
         let server = Server::for_repair(url).await?;
         let mut session = server::session(url).await?;
+        let cluster =
+            session.writer_node().map(|node| Finding::ok("database cluster", format!("hosts write to {node}")));
         let mut connection = session.connection();
         let version: String = connection.query_one(query!("SELECT version()")).await?;
         self.findings.push(Finding::ok("database", format_args!("connected to {version}")));
+        self.findings.extend(cluster);
         self.findings.push(check_clock(clock_ahead_ms(&mut connection, env).await?));
-        let settings = Settings::load(&mut connection).await?;
+        let settings = Settings::load(&mut connection, url).await?;
         self.findings.extend(settings.check());
         self.findings
             .extend(settings.check_connections(crate::connections_max(options.writers, options.read_connections)));

@@ -1,13 +1,17 @@
 //! Finds database server settings that endanger acknowledged events or keep hosts from working.
 //!
 //! The rules of all engines share one list. A rule is skipped if the server has no such setting.
+//!
+//! A setting that can lose or alter data stops the start, unless sessions override it (see `engine::server`). Whether a
+//! server accepts writes at all is checked for each connection (see `engine::node`).
 
 use std::collections::BTreeMap;
 
 use forebay_core::health::Finding;
 use forebay_core::health::Severity::{self, Critical, Failure, Warning};
 
-use crate::engine::{Connection, Row, query, server};
+use crate::engine::migrations::MIGRATIONS;
+use crate::engine::{Connection, Query, Row, columns, query, server};
 use crate::{DatabaseUrl, StoreError};
 
 const NAME: &str = "database settings";
@@ -15,8 +19,41 @@ const NAME: &str = "database settings";
 /// Minimum `max_allowed_packet`. Bodies are stored in parts, so it does not limit their size.
 const PACKET_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
-/// Settings by name. Values are in lower case.
-pub(crate) struct Settings(BTreeMap<String, String>);
+/// The settings that give up durability in a crash. Storage or replication can make up for them, which only the
+/// operator knows, so the URL parameter `allow_unsafe` turns each into a warning.
+const WAIVABLE: [&str; 6] = [
+    "fsync",
+    "full_page_writes",
+    "innodb_doublewrite",
+    "innodb_flush_log_at_trx_commit",
+    "innodb_flush_method",
+    "sync_binlog",
+];
+
+/// Tables that are not crash-safe or not replicated.
+const POSTGRES_TABLES: &str = "
+    SELECT CAST(relname AS TEXT) AS name, 'is unlogged' AS defect FROM pg_class
+    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_table_is_visible(oid)";
+
+/// Tables that have no transactions, cannot be certified by a cluster, or alter or confuse keys.
+const MYSQL_TABLES: [&str; 3] = [
+    "SELECT table_name AS name, CONCAT('uses the engine ', engine, ' instead of InnoDB') AS defect
+    FROM information_schema.tables WHERE table_schema = DATABASE() AND engine <> 'InnoDB'",
+    "SELECT table_name AS name, 'has no primary key' AS defect FROM information_schema.columns
+    WHERE table_schema = DATABASE() GROUP BY table_name HAVING sum(column_key = 'PRI') = 0",
+    "SELECT DISTINCT table_name AS name, CONCAT('uses ', collation_name, ' instead of utf8mb4_bin') AS defect
+    FROM information_schema.columns WHERE table_schema = DATABASE() AND collation_name <> 'utf8mb4_bin'",
+];
+
+/// The settings of a server, and those of Forebay's tables on it.
+#[derive(Default)]
+pub(crate) struct Settings {
+    /// Values by name, in lower case.
+    values: BTreeMap<String, String>,
+    /// Each table that differs from its definition in a dangerous way, and how.
+    altered_tables: Vec<(String, String)>,
+    waived: Vec<String>,
+}
 
 struct Rule {
     names: &'static [&'static str],
@@ -28,22 +65,17 @@ struct Rule {
 
 const RULES: &[Rule] = &[
     Rule {
-        names: &["read_only", "innodb_read_only", "tidb_super_read_only", "transaction_read_only", "tx_read_only"],
-        is_violated: |value, _| !is_off(value),
-        severity: Critical,
-        consequence: "the server is a replica or does not accept writes",
-        remedy: "point `database.url` at the primary, or turn the setting off",
-    },
-    Rule {
-        names: &["innodb_force_recovery"],
+        names: &["innodb_force_recovery", "zero_damaged_pages", "ignore_checksum_failure"],
         is_violated: |value, _| !is_off(value),
         severity: Critical,
         consequence: "the server is in emergency recovery mode",
-        remedy: "finish the recovery, then set it to 0",
+        remedy: "finish the recovery, then turn it off",
     },
     Rule {
         names: &["binlog_format"],
-        is_violated: |value, settings| value == "statement" && settings.is_on("log_bin"),
+        is_violated: |value, settings| {
+            value == "statement" && (settings.is_on("log_bin") || settings.is_on("wsrep_on"))
+        },
         severity: Critical,
         consequence: "InnoDB rejects writes under READ COMMITTED",
         remedy: "set it to ROW",
@@ -77,39 +109,73 @@ const RULES: &[Rule] = &[
         remedy: "set it to at least 16 MiB",
     },
     Rule {
+        names: &["wsrep_provider_options"],
+        is_violated: |value, _| {
+            let options = value.split(';').filter_map(|option| option.split_once('='));
+            options
+                .filter(|(name, _)| ["pc.ignore_sb", "pc.ignore_quorum"].contains(&name.trim()))
+                .any(|(_, value)| ["true", "yes", "on", "1"].contains(&value.trim()))
+        },
+        severity: Critical,
+        consequence: "both sides of a network partition accept writes",
+        remedy: "turn off pc.ignore_sb and pc.ignore_quorum",
+    },
+    Rule {
+        names: &["wsrep_osu_method"],
+        is_violated: |value, settings| value == "rsu" && settings.is_on("wsrep_on"),
+        severity: Critical,
+        consequence: "migrations do not reach the other nodes",
+        remedy: "set it to TOI",
+    },
+    Rule {
         names: &["innodb_flush_log_at_trx_commit"],
         is_violated: |value, _| ["0", "2"].contains(&value),
-        severity: Failure,
+        severity: Critical,
         consequence: "a power failure loses acknowledged events",
         remedy: "set it to 1",
     },
     Rule {
-        names: &["sync_binlog"],
-        is_violated: |value, settings| value != "1" && settings.is_on("log_bin"),
-        severity: Failure,
-        consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
-        remedy: "set it to 1",
+        names: &["innodb_flush_method"],
+        is_violated: |value, _| ["nosync", "littlesync"].contains(&value),
+        severity: Critical,
+        consequence: "a power failure loses acknowledged events",
+        remedy: "use the default",
     },
     Rule {
-        names: &["fsync", "synchronous_commit"],
+        names: &["fsync"],
         is_violated: |value, _| is_off(value),
-        severity: Failure,
+        severity: Critical,
         consequence: "a power failure loses acknowledged events",
         remedy: "turn it on",
     },
     Rule {
         names: &["full_page_writes", "innodb_doublewrite"],
-        is_violated: |value, _| is_off(value),
-        severity: Warning,
+        is_violated: |value, _| is_off(value) || value == "detect_only",
+        severity: Critical,
         consequence: "a power failure can corrupt pages, unless the storage writes them atomically",
-        remedy: "turn it on, except on storage such as ZFS or Aurora",
+        remedy: "turn it on",
     },
     Rule {
-        names: &["wsrep_on", "group_replication_enforce_update_everywhere_checks"],
-        is_violated: |value, _| !is_off(value),
+        names: &["sync_binlog"],
+        is_violated: |value, settings| value != "1" && settings.is_on("log_bin") && !settings.is_mariadb(),
+        severity: Critical,
+        consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
+        remedy: "set it to 1",
+    },
+    // MariaDB's default is 0, and a default installation must start.
+    Rule {
+        names: &["sync_binlog"],
+        is_violated: |value, settings| value != "1" && settings.is_on("log_bin") && settings.is_mariadb(),
+        severity: Failure,
+        consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
+        remedy: "set it to 1",
+    },
+    Rule {
+        names: &["synchronous_commit"],
+        is_violated: |value, settings| value == "local" && settings.values.contains_key("synchronous_standby_names"),
         severity: Warning,
-        consequence: "row locks do not reach the cluster's other primaries",
-        remedy: "make sure that all hosts connect to the same server",
+        consequence: "commits do not wait for the synchronous standby, so a failover can lose them",
+        remedy: "set it to on",
     },
     Rule {
         names: &["autovacuum", "track_counts"],
@@ -125,7 +191,7 @@ const CONNECTION_LIMITS: [&str; 2] = ["max_connections", "max_user_connections"]
 /// Fails if a setting of the server at `url` keeps hosts from working, and logs the others that should be changed.
 pub(crate) async fn require_usable(url: &DatabaseUrl) -> Result<(), StoreError> {
     let mut session = server::session(url).await?;
-    let settings = Settings::load(&mut session.connection()).await?;
+    let settings = Settings::load(&mut session.connection(), url).await?;
     session.close().await;
     for finding in settings.check().into_iter().filter(Finding::is_problem) {
         if finding.is_critical() {
@@ -142,7 +208,7 @@ fn is_off(value: &str) -> bool {
 
 impl Settings {
     /// Reads the settings of a server. This needs no privilege.
-    pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
+    pub(crate) async fn load(connection: &mut Connection<'_>, url: &DatabaseUrl) -> Result<Self, sqlx::Error> {
         let (query, name, value) = connection.engine().unless_mysql(
             (query!("SELECT name, setting FROM pg_settings"), "name", "setting"),
             (query!("SHOW GLOBAL VARIABLES"), "Variable_name", "Value"),
@@ -150,27 +216,44 @@ impl Settings {
         // No rule looks at a value that is NULL or not text.
         let decode = |row: &Row| Ok((row.get(name)?, row.get::<String>(value).unwrap_or_default().to_lowercase()));
         let settings: Vec<(String, String)> = connection.query(query).await?.all(decode)?;
-        Ok(Self(settings.into_iter().filter(|(_, value)| !value.is_empty()).collect()))
+        let values = settings.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        let tables = connection.engine().unless_mysql(&[POSTGRES_TABLES][..], &MYSQL_TABLES);
+        let tables: Vec<_> = tables.iter().copied().map(Query::fragment).collect();
+        let mut altered_tables: Vec<(String, String)> = connection.query(tables).await?.all(columns!(name, defect))?;
+        // The operator's own tables are not our concern.
+        altered_tables.retain(|(name, _)| {
+            MIGRATIONS.iter().any(|migration| migration.mysql.contains(&format!("CREATE TABLE {name} (")))
+        });
+        Ok(Self { values, altered_tables, waived: url.allowed_unsafe().to_vec() })
     }
 
     /// Returns a finding for each setting that should be changed, the most severe first, or one that all is well.
     pub(crate) fn check(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
+        let altered = |(name, defect): &(String, String)| {
+            Finding::critical(NAME, format_args!("a table `{name}` that {defect}, which loses or alters data"))
+                .with_remedy("restore the table's definition with ALTER TABLE")
+        };
+        let mut findings: Vec<_> = self.altered_tables.iter().map(altered).collect();
         for &Rule { names, is_violated, severity, consequence, remedy } in RULES {
             for &name in names {
-                if let Some(value) = self.0.get(name).filter(|value| is_violated(value, self)) {
-                    let detail = format!("{name} = {value}: {consequence}");
-                    findings.push(Finding::new(NAME, severity, detail).with_remedy(remedy));
-                }
+                let Some(value) = self.values.get(name).filter(|value| is_violated(value, self)) else { continue };
+                let detail = format!("{name} = {value:.40}: {consequence}");
+                findings.push(match (WAIVABLE.contains(&name), self.waived.iter().any(|waived| waived == name)) {
+                    (true, true) => Finding::warning(NAME, format_args!("{detail} (accepted by allow_unsafe)")),
+                    (true, false) => Finding::new(NAME, severity, detail)
+                        .with_remedy(format_args!("{remedy}, or accept the risk with allow_unsafe={name} in the URL")),
+                    (false, _) => Finding::new(NAME, severity, detail).with_remedy(remedy),
+                });
             }
         }
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         if findings.is_empty() { vec![Finding::ok(NAME, "none is unsafe")] } else { findings }
     }
 
     /// Checks that the server's connection limit, if it has one, admits two hosts that use `per_host` each.
     pub(crate) fn check_connections(&self, per_host: u32) -> Option<Finding> {
         const NAME: &str = "database connections";
-        let limit = |name: &str| self.0.get(name)?.parse::<u32>().ok().filter(|limit| *limit > 0);
+        let limit = |name: &str| self.values.get(name)?.parse::<u32>().ok().filter(|limit| *limit > 0);
         let limit = CONNECTION_LIMITS.into_iter().filter_map(limit).min()?;
         let hosts = limit / per_host;
         let detail =
@@ -184,7 +267,11 @@ impl Settings {
     }
 
     fn is_on(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|value| !is_off(value))
+        self.values.get(name).is_some_and(|value| !is_off(value))
+    }
+
+    fn is_mariadb(&self) -> bool {
+        self.values.get("version").is_some_and(|version| version.contains("mariadb"))
     }
 }
 
@@ -192,8 +279,13 @@ impl Settings {
 mod tests {
     use super::*;
 
-    fn problems(settings: &[(&str, &str)]) -> Vec<String> {
-        let settings = Settings(settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect());
+    fn settings(values: &[(&str, &str)]) -> Settings {
+        let values = values.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Settings { values, ..Settings::default() }
+    }
+
+    fn problems(values: &[(&str, &str)]) -> Vec<String> {
+        let settings = settings(values);
         let problems = settings.check().into_iter().filter(Finding::is_problem);
         problems.map(|finding| finding.detail.split(' ').next().unwrap().to_owned()).collect()
     }
@@ -203,6 +295,27 @@ mod tests {
         let with_log = |state| problems(&[("log_bin", state), ("sync_binlog", "0"), ("binlog_format", "statement")]);
         assert_eq!(with_log("on"), ["binlog_format", "sync_binlog"]);
         assert!(with_log("off").is_empty());
+    }
+
+    // SQL-7
+    #[test]
+    fn only_durability_can_be_waived() {
+        for (name, value, waived_severity) in [
+            ("fsync", "off", Warning),
+            ("full_page_writes", "off", Warning),
+            ("innodb_doublewrite", "detect_only", Warning),
+            ("innodb_flush_log_at_trx_commit", "2", Warning),
+            ("sync_binlog", "0", Warning),
+            ("server_encoding", "latin1", Critical),
+            ("wsrep_provider_options", "pc.ignore_quorum = false; pc.ignore_sb = true", Critical),
+        ] {
+            let mut settings = settings(&[(name, value), ("log_bin", "on")]);
+            assert_eq!(settings.check()[0].severity, Critical, "{name}");
+            settings.waived.push(name.to_owned());
+            assert_eq!(settings.check()[0].severity, waived_severity, "{name}");
+        }
+        let mariadb = settings(&[("version", "10.11.19-mariadb"), ("log_bin", "on"), ("sync_binlog", "0")]);
+        assert_eq!(mariadb.check()[0].severity, Failure);
     }
 
     #[test]

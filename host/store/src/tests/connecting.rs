@@ -74,10 +74,91 @@ fn invalid_url_is_explained_without_its_password() {
         ("mysql://u:secret@db/forebay?ssl_mode=required", "unknown URL parameter `ssl_mode`"),
         ("postgres://u:secret@db/forebay?sslmode=on", "invalid sslmode"),
         ("mysql://u:secret@db/forebay?dialect=other", "invalid dialect"),
+        ("postgres://u:secret/forebay", "invalid port"),
+        ("postgres://u:secret@::1/forebay", "without brackets"),
+        ("postgres://u:secret@/forebay?host=a,b,c&port=1,2", "give one port or 3"),
+        ("postgres://u:secret@a,b/forebay?target_session_attrs=standby", "only uses the primary"),
+        ("postgres://u:secret@db/forebay?channel_binding=require", "expected disable or prefer"),
+        ("postgres://u:secret@db/forebay?passfile=secret", "set PGPASSFILE"),
+        ("postgres://u:secret@db/forebay?connect_timeout=2s", "whole number of seconds"),
     ] {
         let error = url.parse::<DatabaseUrl>().unwrap_err();
         assert!(error.contains(expected) && !error.contains("secret"), "{error}");
     }
     let url: DatabaseUrl = "postgresql://u:secret@[::1]:6432/forebay".parse().unwrap();
     assert_eq!(format!("{url:?}"), "DatabaseUrl(::1:6432/forebay)");
+}
+
+// SQL-5
+#[test]
+fn hosts_are_listed_as_in_libpq() {
+    for (url, expected) in [
+        ("postgres://u:a,b@h1:1,[::1]:2,h3:3/db?target_session_attrs=read-write", "h1:1,::1:2,h3:3/db"),
+        ("postgres:///db?host=a,::1&port=1,2&connect_timeout=3&keepalives=1", "a:1,::1:2/db"),
+        ("postgres://u:p@/db?host=a,b&port=7", "a:7,b:7/db"),
+        ("postgres://ignored:7?host=a,b&dbname=db&password=p", "a:7,b:7/db"),
+        ("postgres://%2Frun%2Fpostgresql:1,b:2/db", "/run/postgresql:1,b:2/db"),
+        ("postgres:///db?hostaddr=10.0.0.1,10.0.0.2&port=1", "10.0.0.1:1,10.0.0.2:1/db"),
+        ("mysql://u:p@a,b:1/db", "a:3306,b:1/db"),
+    ] {
+        assert_eq!(format!("{:?}", url.parse::<DatabaseUrl>().unwrap()), format!("DatabaseUrl({expected})"));
+    }
+}
+
+// SQL-7
+#[apply(local_servers)]
+#[tokio::test]
+async fn altered_table_stops_the_start() {
+    let changes: &[_] = match Backend::current() {
+        Backend::Postgres => &[("SET UNLOGGED", "is unlogged")],
+        _ => &[
+            ("CONVERT TO CHARACTER SET latin1", "instead of utf8mb4_bin"),
+            ("DROP PRIMARY KEY", "has no primary key"),
+            ("ENGINE = MyISAM", "instead of InnoDB"),
+        ],
+    };
+    let url = Backend::current().create_database();
+    let directory = TempDir::new().unwrap();
+    let options = StoreOptions { database_url: Some(url.parse().unwrap()), ..options(&directory) };
+    server::migrate(&url.parse().unwrap()).await.unwrap();
+    database::execute(&url, "CREATE TABLE theirs (note VARCHAR(9))").unwrap();
+    Store::open(options.clone(), Env::system()).await.unwrap().close().await;
+    for (change, expected) in changes {
+        database::execute(&url, &format!("ALTER TABLE mark {change}")).unwrap();
+        let error = Store::open(options.clone(), Env::system()).await.err().unwrap().to_string();
+        assert!(error.contains("`mark`") && error.contains(expected), "{error}");
+    }
+}
+
+// SQL-7
+#[apply(server_engines)]
+#[tokio::test]
+async fn transactions_override_an_asynchronous_commit() {
+    let url = create_database_url();
+    if !url.starts_with("postgres") {
+        return;
+    }
+    database::execute(&url, &format!("ALTER DATABASE {} SET synchronous_commit = off", database::name(&url))).unwrap();
+    let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.connection().begin();
+    assert_eq!(raw.count("SELECT count(*) WHERE current_setting('synchronous_commit') = 'on'").await, 1);
+}
+
+// SQL-4
+#[apply(server_engines)]
+#[tokio::test]
+async fn reconnect_replaces_every_connection() {
+    let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
+    let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    fixture.emit(vec![fixture.message("sink", START)]).await;
+    fixture.store.stats().await.unwrap();
+    proxy.freeze_existing();
+    fixture.store.reconnect();
+    let requests = async {
+        fixture.store.stats().await.unwrap();
+        fixture.emit(vec![fixture.message("sink", START)]).await;
+    };
+    // A request on a frozen connection would take at least 30 s.
+    tokio::time::timeout(Duration::from_secs(25), requests).await.unwrap();
 }

@@ -43,8 +43,6 @@ impl Connector {
                 let isolation =
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
                 let database = Database::Server(server.connect(isolation).await?);
-                // This may be a new primary. Read connections that stayed on the former one would miss what is written here.
-                read_pool.reconnect();
                 Ok(WriterConnection {
                     database,
                     sequences: sequences.clone(),
@@ -55,17 +53,18 @@ impl Connector {
         }
     }
 
-    /// Returns `false` if the connection's file is no longer the one at the database path.
+    /// Returns `false` if the connection was retired, or its file is no longer the one at the database path.
     fn is_current(&self, conn: &WriterConnection) -> bool {
         match (self, &conn.database) {
             (Connector::File(path), Database::File { file, .. }) => {
                 FileIdentity::from_path(path).is_ok_and(|current| current == *file)
             }
-            (Connector::File(_) | Connector::Server(..), _) => true,
+            (_, Database::Server(session)) => session.is_open(),
+            (Connector::Server(..), Database::File { .. }) => true,
         }
     }
 
-    /// Drops the connection if its file was moved or replaced.
+    /// Drops the connection unless it is current.
     pub(crate) fn discard_stale(&self, conn: Option<WriterConnection>) -> Option<WriterConnection> {
         conn.filter(|conn| self.is_current(conn))
     }

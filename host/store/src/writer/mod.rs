@@ -21,7 +21,8 @@ pub(super) mod wal_checkpoint;
 
 use std::sync::Arc;
 
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
+use futures_util::FutureExt as _;
 use strum::VariantArray as _;
 use tokio::sync::{Mutex, Semaphore, watch};
 
@@ -227,6 +228,17 @@ impl Writer {
             Some(barrier) => barrier.wait().await,
             None => Ok(()),
         }
+    }
+
+    /// Runs `task` in the background until the writer is closed or dropped.
+    pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let mut closing = self.closing.subscribe();
+        env::spawn(name, async move {
+            tokio::select! {
+                () = task => {}
+                () = closing.wait_for(|closing| *closing).map(drop) => {}
+            }
+        });
     }
 
     /// Finishes queued requests and stops the tasks.

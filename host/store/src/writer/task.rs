@@ -162,7 +162,7 @@ impl Task {
         }
     }
 
-    /// Returns the connection, reconnecting if there is none or the database file was replaced.
+    /// Returns the connection, reconnecting if there is none or it is stale.
     pub(crate) async fn connect(&mut self) -> Result<&mut WriterConnection, StoreError> {
         let conn = match self.deps.connector.discard_stale(self.conn.take()) {
             Some(conn) => conn,
@@ -173,7 +173,10 @@ impl Task {
 
     /// Drops a connection that has failed.
     pub(crate) fn disconnect(&mut self) {
-        self.conn = None;
+        if self.conn.take().is_some() {
+            // They may be just as broken, and each would cost a read its timeout.
+            self.deps.read_pool.close_idle();
+        }
     }
 
     async fn reconnect(&mut self) -> Result<WriterConnection, StoreError> {
