@@ -16,6 +16,7 @@ mod deploy;
 mod destinations;
 mod dev;
 mod examples;
+mod failover;
 mod flows;
 mod forward;
 mod full_disk;

@@ -10,6 +10,8 @@ use forebay_tests::admin::count;
 use forebay_tests::harness::{Harness, signed};
 use forebay_tests::{cases, paths, received, wait};
 
+use crate::startup::assert_startup_fails;
+
 const PACKS: [&str; 1] = ["github"];
 
 fn settings(url: &str) -> String {
@@ -37,17 +39,17 @@ async fn assert_recovered(host: &Harness, pushes: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wait_for_readiness(host: &Harness, text: &str) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_readiness(host: &Harness, text: &str) -> anyhow::Result<()> {
     let readiness = async || Ok(http::get(host.deployment.host.admin, "/readyz").await?.json()?.to_string());
     wait::until(text, readiness, |body| body.contains(text)).await.with_context(|| host.deployment.host.log_tail())?;
     Ok(())
 }
 
-/// Runs `forebay doctor`. Returns whether it succeeded, and its output.
-async fn doctor(url: &str) -> anyhow::Result<(bool, String)> {
+/// Runs a command such as `doctor`. Returns whether it succeeded, and its output.
+pub(crate) async fn run_on_database(name: &str, url: &str) -> anyhow::Result<(bool, String)> {
     let directory = tempfile::tempdir()?;
     let mut command = tokio::process::Command::new(paths::binary());
-    command.arg("doctor").current_dir(&directory).env("FOREBAY_DATABASE_URL", url).env("FOREBAY_STORE_SHARDS", "2");
+    command.arg(name).current_dir(&directory).env("FOREBAY_DATABASE_URL", url).env("FOREBAY_STORE_SHARDS", "2");
     let output = command.output().await?;
     Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
@@ -82,7 +84,7 @@ async fn failing_finishes_reach_log_metrics_and_readiness() -> anyhow::Result<()
     assert_recovered(&host, 1).await
 }
 
-// RDY-5, RDY-6: one test, because starting a server is expensive.
+// RDY-5, RDY-6, SQL-7: one test, because starting a server is expensive.
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn host_survives_dropped_connections_read_only_server_and_failover() -> anyhow::Result<()> {
@@ -98,7 +100,7 @@ async fn host_survives_dropped_connections_read_only_server_and_failover() -> an
     let primary = server.fail_over()?;
     wait_for_readiness(&host, "writable server").await?;
     assert_eq!(host.deliver(&signed("refused", "push", push_body()?)).await?.status, 503);
-    let (healthy, report) = doctor(&url).await?;
+    let (healthy, report) = run_on_database("doctor", &url).await?;
     assert!(!healthy && report.contains("read_only = on"), "{report}");
 
     // The connections to the former primary stay open, so the host must give them up by itself.
@@ -111,14 +113,23 @@ async fn host_survives_dropped_connections_read_only_server_and_failover() -> an
     push(&host, "black-hole").await?;
     assert_recovered(&host, 4).await?;
 
-    let (healthy, report) = doctor(&url).await?;
+    let (healthy, report) = run_on_database("doctor", &url).await?;
     assert!(healthy && report.contains("none is unsafe"), "{report}");
-    let (statement, setting) = match product {
-        Product::Postgres => ("ALTER ROLE ALL SET", "synchronous_commit = off"),
-        _ => ("SET GLOBAL", "innodb_flush_log_at_trx_commit = 2"),
+    let (statement, name, value) = match product {
+        Product::Postgres => ("ALTER SYSTEM SET", "fsync", "off"),
+        _ => ("SET GLOBAL", "innodb_flush_log_at_trx_commit", "2"),
     };
+    let setting = format!("{name} = {value}");
     primary.execute(&format!("{statement} {setting}"))?;
-    let (healthy, report) = doctor(&url).await?;
-    assert!(!healthy && report.contains(setting), "{report}");
+    if product == Product::Postgres {
+        primary.execute("SELECT pg_reload_conf()")?;
+        wait::until("fsync is off", async || database::query(&url, "SHOW fsync"), |value| value == &["off"]).await?;
+    }
+    let (healthy, report) = run_on_database("doctor", &url).await?;
+    assert!(!healthy && report.contains(&setting), "{report}");
+    let log = assert_startup_fails(&Harness::prepare(&[], &settings(&url)).await?).await?;
+    assert!(log.contains(&setting), "{log}");
+    let (healthy, report) = run_on_database("doctor", &format!("{url}?allow_unsafe={name}")).await?;
+    assert!(healthy && report.contains("accepted by allow_unsafe"), "{report}");
     Ok(())
 }

@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 /// Asserts that the host exits with an error at startup, and returns its log.
-async fn assert_startup_fails(harness: &Harness) -> anyhow::Result<String> {
+pub(crate) async fn assert_startup_fails(harness: &Harness) -> anyhow::Result<String> {
     let _ = std::fs::remove_file(&harness.deployment.host.log);
     let status = harness.deployment.host.spawn()?.wait().await?;
     assert!(!status.success(), "startup should fail");

@@ -3,6 +3,7 @@
 //! The `conformance` suite runs on every engine. The other modules are helpers or engine-specific tests.
 
 mod backlog;
+mod cluster;
 mod conformance;
 mod connecting;
 mod contention;

@@ -23,6 +23,11 @@ impl PgBouncer {
 
     /// Starts a pooler for all databases of a PostgreSQL server.
     pub fn start(server: &DatabaseServer) -> anyhow::Result<Self> {
+        Self::start_through(server, server.address())
+    }
+
+    /// Like [`PgBouncer::start`], but reaches the server at `target`, such as a proxy on the loopback interface.
+    pub fn start_through(server: &DatabaseServer, target: SocketAddr) -> anyhow::Result<Self> {
         let binary = find_binary("pgbouncer").context("PgBouncer is not installed: run `.ci/setup tests`")?;
         let (home, address) = (Home::unprivileged(&fast_temp_dir())?, free_address()?);
         // Round robin moves clients between server connections, which exposes any reliance on session state.
@@ -30,7 +35,7 @@ impl PgBouncer {
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\n\
              unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\n\
              server_round_robin = 1\nmax_client_conn = 900\nignore_startup_parameters = extra_float_digits\n",
-            server.address().port(),
+            target.port(),
             address.port(),
         );
         home.write("pgbouncer.ini", &config)?;
