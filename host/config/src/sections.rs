@@ -150,9 +150,9 @@ section! {
 section! {
     /// Outbound delivery.
     pub struct PublishConfig {
-        /// Maximum in-flight messages (claimed, outcome not yet recorded) across all destinations. One destination can
-        /// use at most half, and an eighth is reserved for idle destinations. Must be at least twice the largest
-        /// `in_flight_messages`.
+        /// In-flight messages (claimed, outcome not yet recorded) that all tenants share. One tenant can use three
+        /// quarters. Exceeded while slow destinations hold permits that others are guaranteed. Must be at least twice
+        /// the largest `in_flight_messages`.
         #[schemars(range(min = 2, max = 65_536))]
         pub in_flight_max: usize = 512,
         /// Non-public networks that outbound requests may reach, in CIDR notation (`10.20.0.0/16`). All other private,

@@ -15,6 +15,8 @@
 //! turn, take all they can in small amounts and release nothing, they hold `1/4 + H(n)/2` times the capacity, where
 //! `H` is the harmonic number: 1.4 times for five, 2.5 for fifty and 4 for a thousand. Large first requests add at
 //! most 1.75 times the capacity to that, and the minimum one unit per holder.
+//!
+//! A [`NestedLedger`] applies the guarantee again within each holder, for example to a tenant's destinations.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -23,8 +25,8 @@ use std::hash::Hash;
 const HELD_PER_FREE_MAX: u128 = 3;
 /// A holder is guaranteed its fair share divided by this.
 const GUARANTEE_DIVISOR: u128 = 2;
-/// A first request that exceeds the guarantee may take the total up to this multiple of the capacity.
-const FIRST_REQUEST_OVERDRAFT: u64 = 2;
+/// A request that no holder's guarantee covers may take the total up to this multiple of the capacity.
+const OVERDRAFT_MAX: u64 = 2;
 
 /// Records what each holder holds of one resource, and decides whether it may take more.
 #[derive(Debug, Clone)]
@@ -78,9 +80,7 @@ impl<K: Clone + Eq + Hash> Ledger<K> {
     pub fn admits(&self, holder: &K, weight: u32, amount: u64) -> bool {
         let holding = self.holding(holder);
         holding.amount.saturating_add(amount) <= self.limit_of(holding, weight)
-            || (holding.amount == 0
-                && amount <= self.capacity
-                && self.total.saturating_add(amount) <= self.capacity.saturating_mul(FIRST_REQUEST_OVERDRAFT))
+            || (holding.amount == 0 && self.can_overdraw(amount))
     }
 
     /// Takes `amount` if the rule [admits](Self::admits) it, and returns whether it did.
@@ -122,13 +122,117 @@ impl<K: Clone + Eq + Hash> Ledger<K> {
         self.holdings.get(holder).copied().unwrap_or_default()
     }
 
+    fn can_overdraw(&self, amount: u64) -> bool {
+        amount <= self.capacity && self.total.saturating_add(amount) <= self.capacity.saturating_mul(OVERDRAFT_MAX)
+    }
+
     fn limit_of(&self, holding: Holding, weight: u32) -> u64 {
+        let factor = HELD_PER_FREE_MAX * u128::from(weight.max(1));
+        let available = self.capacity.saturating_sub(self.total - holding.amount);
+        fraction(available, factor, factor + 1).max(self.guarantee_of(self.capacity, holding, weight))
+    }
+
+    /// Returns a holder's guaranteed part of `capacity`.
+    fn guarantee_of(&self, capacity: u64, holding: Holding, weight: u32) -> u64 {
         let weight = u128::from(weight.max(1));
-        let available = u128::from(self.capacity.saturating_sub(self.total - holding.amount));
-        let spare = available * HELD_PER_FREE_MAX * weight / (HELD_PER_FREE_MAX * weight + 1);
         let weights = u128::from(self.weights - u64::from(holding.weight)) + weight;
-        let guarantee = u128::from(self.capacity) * weight / (GUARANTEE_DIVISOR * weights);
-        u64::try_from(spare.max(guarantee).max(1)).unwrap_or(u64::MAX).min(self.capacity)
+        fraction(capacity, weight, GUARANTEE_DIVISOR * weights).max(1).min(capacity)
+    }
+}
+
+fn fraction(amount: u64, numerator: u128, denominator: u128) -> u64 {
+    u64::try_from(u128::from(amount) * numerator / denominator).expect("the fraction is at most one")
+}
+
+/// The ground on which a [`NestedLedger`] admits a request, from weakest to strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// The request is not admitted.
+    Refused,
+    /// The holder may take it, but its other parts have an equal claim.
+    Shared,
+    /// The part is entitled to it, whatever the holder's other parts hold or wait for.
+    Guaranteed,
+}
+
+/// A part of a holder, with the weights of both.
+#[derive(Debug, Clone)]
+pub struct Part<K, P> {
+    /// The holder, such as a tenant.
+    pub holder: K,
+    /// The holder's weight among all holders.
+    pub holder_weight: u32,
+    /// The part, such as one of the tenant's destinations.
+    pub name: P,
+    /// The part's weight within its holder.
+    pub weight: u32,
+}
+
+/// A [`Ledger`] whose holders consist of parts, none of which can lock out the others.
+///
+/// A part is guaranteed half of its fair share of its holder's guarantee. A part that holds nothing may also make one
+/// request of any size, unless its holder is above its limit. Both may overdraw the holder's limit, but never take the
+/// total above twice the capacity, so the bound on the total is that of a plain ledger.
+#[derive(Debug)]
+pub struct NestedLedger<K, P> {
+    holders: Ledger<K>,
+    /// What the parts of each current holder hold. The capacity of these ledgers is unused.
+    parts: HashMap<K, Ledger<P>>,
+}
+
+impl<K: Clone + Eq + Hash, P: Clone + Eq + Hash> NestedLedger<K, P> {
+    /// Creates an empty ledger.
+    pub fn new(capacity: u64) -> Self {
+        Self { holders: Ledger::new(capacity), parts: HashMap::new() }
+    }
+
+    /// Returns the ledger of the holders.
+    pub fn holders(&self) -> &Ledger<K> {
+        &self.holders
+    }
+
+    /// See [`Ledger::set_capacity`].
+    pub fn set_capacity(&mut self, capacity: u64) {
+        self.holders.set_capacity(capacity);
+    }
+
+    /// Returns whether, and on what ground, `part` may take `amount` more.
+    pub fn standing(&self, part: &Part<K, P>, amount: u64) -> Standing {
+        let holders = &self.holders;
+        let holding = holders.holding(&part.holder);
+        let is_entitled = self.parts.get(&part.holder).is_none_or(|parts| {
+            let own = parts.holding(&part.name);
+            let guarantee = holders.guarantee_of(holders.capacity, holding, part.holder_weight);
+            own.amount.saturating_add(amount) <= parts.guarantee_of(guarantee, own, part.weight)
+                || (own.amount == 0 && holding.amount <= holders.limit_of(holding, part.holder_weight))
+        });
+        if is_entitled && holders.can_overdraw(amount) {
+            Standing::Guaranteed
+        } else if holders.admits(&part.holder, part.holder_weight, amount) {
+            Standing::Shared
+        } else {
+            Standing::Refused
+        }
+    }
+
+    /// See [`Ledger::take`].
+    pub fn take(&mut self, part: &Part<K, P>, amount: u64) {
+        if amount > 0 {
+            self.holders.take(&part.holder, part.holder_weight, amount);
+            let parts = self.parts.entry(part.holder.clone()).or_insert_with(|| Ledger::new(0));
+            parts.take(&part.name, part.weight, amount);
+        }
+    }
+
+    /// See [`Ledger::release`].
+    pub fn release(&mut self, part: &Part<K, P>, amount: u64) {
+        self.holders.release(&part.holder, amount);
+        if let Some(parts) = self.parts.get_mut(&part.holder) {
+            parts.release(&part.name, amount);
+            if parts.total == 0 {
+                self.parts.remove(&part.holder);
+            }
+        }
     }
 }
 

@@ -13,8 +13,8 @@
 //! No attempts are made while the circuit is open. An outage therefore consumes the retry budget only of the probes and
 //! of the messages that opened the circuit.
 //!
-//! A [rejection](AttemptHealth::Rejected) may be caused by the message, and bad messages must not hold up good ones.
-//! Rejections therefore open the circuit only for the initial timeout, and each undoes just one step of a ramp.
+//! Only failures that no message can have caused count here. The [`Endpoint`](super::Endpoint) weighs the others, and
+//! opens the circuit itself.
 
 use std::time::Duration;
 
@@ -97,11 +97,15 @@ pub enum CircuitRejection {
 pub enum AttemptHealth {
     /// The destination accepted the message, or returned a status that is configured as permanent.
     Healthy,
-    /// The destination was unreachable or did not respond.
+    /// The destination was unreachable, so the message is not the cause.
     Failed,
-    /// The destination returned an error that may be specific to the message.
+    /// A first attempt got an error or no response. Either the message or the destination may be the cause.
     Rejected,
-    /// The destination is throttling, or a message that had failed before failed again. Does not affect the circuit.
+    /// A first attempt got a status that blames the content of the message.
+    Invalid,
+    /// A message that had failed before got an error or no response again.
+    Repeated,
+    /// The destination is throttling.
     Inconclusive,
     /// No request was sent.
     NotCalled,
@@ -140,14 +144,10 @@ impl Circuit {
     pub fn end(self, policy: &CircuitPolicy, attempt: AttemptKind, health: AttemptHealth, now: Timestamp) -> Circuit {
         match (self, attempt, health) {
             (Circuit::Closed { .. }, _, AttemptHealth::Healthy) => Circuit::CLOSED,
-            (Circuit::Closed { failures }, _, AttemptHealth::Failed | AttemptHealth::Rejected)
-                if failures + 1 >= policy.failures_to_open =>
-            {
+            (Circuit::Closed { failures }, _, AttemptHealth::Failed) if failures + 1 >= policy.failures_to_open => {
                 Circuit::open(policy, 1, now)
             }
-            (Circuit::Closed { failures }, _, AttemptHealth::Failed | AttemptHealth::Rejected) => {
-                Circuit::Closed { failures: failures + 1 }
-            }
+            (Circuit::Closed { failures }, _, AttemptHealth::Failed) => Circuit::Closed { failures: failures + 1 },
             (Circuit::HalfOpen { openings, .. }, AttemptKind::Probe, AttemptHealth::Failed) => {
                 Circuit::open(policy, openings.saturating_add(1), now)
             }
@@ -159,33 +159,21 @@ impl Circuit {
             (Circuit::Ramping { limit, openings }, _, AttemptHealth::Healthy) => {
                 Circuit::ramp(policy, limit + 1, openings)
             }
-            (Circuit::Ramping { limit, openings }, _, AttemptHealth::Rejected) if limit > 1 => {
-                Circuit::Ramping { limit: limit - 1, openings }
-            }
-            (Circuit::Ramping { .. }, _, AttemptHealth::Rejected)
-            | (Circuit::HalfOpen { .. }, AttemptKind::Probe, AttemptHealth::Rejected) => Circuit::open(policy, 1, now),
             (Circuit::Ramping { openings, .. }, _, AttemptHealth::Failed) => {
                 Circuit::open(policy, openings.saturating_add(1), now)
             }
             (Circuit::HalfOpen { probing, successes, openings }, AttemptKind::Probe, AttemptHealth::Healthy) => {
                 Circuit::HalfOpen { probing: probing.saturating_sub(1), successes: successes + 1, openings }
             }
-            (
-                Circuit::HalfOpen { probing, successes, openings },
-                AttemptKind::Probe,
-                AttemptHealth::Inconclusive | AttemptHealth::NotCalled,
-            ) => Circuit::HalfOpen { probing: probing.saturating_sub(1), successes, openings },
-            (
-                Circuit::Closed { .. } | Circuit::Ramping { .. },
-                _,
-                AttemptHealth::Inconclusive | AttemptHealth::NotCalled,
-            )
-            | (Circuit::Open { .. }, _, _)
+            (Circuit::HalfOpen { probing, successes, openings }, AttemptKind::Probe, _) => {
+                Circuit::HalfOpen { probing: probing.saturating_sub(1), successes, openings }
+            }
+            (Circuit::Closed { .. } | Circuit::Ramping { .. } | Circuit::Open { .. }, _, _)
             | (Circuit::HalfOpen { .. }, AttemptKind::Ordinary, _) => self,
         }
     }
 
-    fn ramp(policy: &CircuitPolicy, limit: u32, openings: u32) -> Circuit {
+    pub(super) fn ramp(policy: &CircuitPolicy, limit: u32, openings: u32) -> Circuit {
         if limit >= policy.ramp_messages { Circuit::CLOSED } else { Circuit::Ramping { limit, openings } }
     }
 

@@ -3,11 +3,43 @@
 //! Health and rate limits do not depend on the ordering key, so these lanes share one circuit and one backoff. A
 //! failure observed in one lane protects the retry budget of the others.
 //!
-//! Invariant: results of attempts that started before the circuit last opened are ignored.
+//! A run of errors is either an outage or a run of poison messages, and only trying other messages tells which. The
+//! endpoint is then *in doubt* of its backlog (LAN-8):
+//!
+//! - Attempts alternate between the oldest message and the newest one that has not been tried.
+//! - Each kind of [`Pick`] has its own concurrency, so poison that hangs cannot take the place of new messages.
+//! - [Rejections](AttemptHealth::Rejected) open the circuit only briefly, and one successful probe ends the opening.
+//!
+//! Invariant: results of attempts that started before the circuit last opened are ignored, except that a successful
+//! probe always counts while the endpoint is in doubt.
+
+use std::time::Duration;
 
 use super::block_reason::BlockReason;
 use super::circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 use crate::model::time::Timestamp;
+
+/// Pause after each of the first [`BRISK_PROBES_MAX`] rejected probes. Later ones pause for `open_initial`.
+const BRISK_PAUSE: Duration = Duration::from_millis(50);
+const BRISK_PROBES_MAX: u32 = 128;
+/// Consecutive rejections that open the circuit of a destination that has just accepted one message and rejected
+/// another, and so is known to be selective.
+const SELECTIVE_REJECTIONS_MAX: u32 = 256;
+/// Amount by which each further success lowers that number again, down to `failures_to_open`.
+const SELECTIVE_DECAY: u32 = 8;
+/// Each end of a doubted backlog may use the destination's concurrency divided by this.
+const BACKLOG_DIVISOR: u32 = 3;
+
+/// How a message was chosen for an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pick {
+    /// It is next in its lane. This is the only kind while the endpoint is not in doubt.
+    Oldest,
+    /// It is the newest untried message that was due before the doubt arose.
+    Newest,
+    /// It is untried, and has become due since.
+    Arrival,
+}
 
 /// Circuit and backoff of one destination for one tenant.
 #[derive(Debug)]
@@ -19,19 +51,53 @@ pub struct Endpoint {
     /// End of the backoff requested by the destination.
     backoff_until: Option<Timestamp>,
     in_flight: u32,
+    /// Attempts of the current epoch that are in flight, by [`Pick`].
+    picked: [u32; 3],
+    streak: Streak,
+    /// Rejections that open the circuit, if that is more than `failures_to_open`.
+    tolerance: u32,
+    doubt: Option<Doubt>,
+}
+
+/// Results since the last success.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Streak {
+    rejected: u32,
+    invalid: u32,
+    probes: u32,
+}
+
+#[derive(Debug)]
+struct Doubt {
+    /// Messages that were due before this time are the backlog.
+    since: Timestamp,
+    prefers_newest: bool,
+    /// Consecutive successes of the oldest messages. Enough of them end the doubt.
+    successes: u32,
 }
 
 /// An attempt in flight, and the epoch in which it started.
 #[derive(Debug)]
 pub(super) struct AttemptTicket {
     attempt: AttemptKind,
+    pick: Pick,
     epoch: u64,
 }
 
 impl Endpoint {
     /// Creates an endpoint with a closed circuit.
     pub fn new(policy: CircuitPolicy) -> Self {
-        Self { policy, circuit: Circuit::CLOSED, epoch: 0, backoff_until: None, in_flight: 0 }
+        Self {
+            policy,
+            circuit: Circuit::CLOSED,
+            epoch: 0,
+            backoff_until: None,
+            in_flight: 0,
+            picked: [0; 3],
+            streak: Streak::default(),
+            tolerance: 0,
+            doubt: None,
+        }
     }
 
     /// Replaces the circuit policy, keeping the current state.
@@ -41,9 +107,7 @@ impl Endpoint {
 
     /// Resets the circuit and backoff after a URL change. Results of attempts in flight will be ignored.
     pub fn reset(&mut self) {
-        self.circuit = Circuit::CLOSED;
-        self.epoch += 1;
-        self.backoff_until = None;
+        *self = Self { epoch: self.epoch + 1, in_flight: self.in_flight, ..Self::new(self.policy) };
     }
 
     /// Returns the circuit state.
@@ -61,20 +125,43 @@ impl Endpoint {
         self.backoff_until = self.backoff_until.max(Some(until));
     }
 
-    /// Returns how many more attempts the circuit and backoff allow at `now`.
+    /// Returns the time that separates the backlog from arrivals, if the endpoint is in doubt.
+    pub fn in_doubt_since(&self) -> Option<Timestamp> {
+        self.doubt.as_ref().map(|doubt| doubt.since)
+    }
+
+    /// Returns `true` if the next attempt should go to an untried message rather than to the oldest one.
+    pub fn prefers_newest(&self) -> bool {
+        self.doubt.as_ref().is_some_and(|doubt| doubt.prefers_newest)
+    }
+
+    /// Returns how many more attempts the circuit and backoff allow at `now`, for the kind of pick that has most room.
     ///
     /// If this is zero and [`Self::reopens_at`] is `None`, capacity returns when an attempt finishes.
     pub fn available(&self, now: Timestamp) -> u32 {
-        if self.throttled_until(now).is_some() {
+        self.room(Pick::Oldest, now).max(self.room(Pick::Newest, now)).max(self.room(Pick::Arrival, now))
+    }
+
+    /// Returns how many more attempts of one kind the circuit and backoff allow at `now`.
+    pub fn room(&self, pick: Pick, now: Timestamp) -> u32 {
+        if self.throttled_until(now).is_some() || matches!(self.circuit, Circuit::Open { until, .. } if now < until) {
             return 0;
         }
-        match self.circuit {
-            Circuit::Open { until, .. } if now < until => 0,
-            Circuit::Open { .. } => self.policy.probes_max,
-            Circuit::HalfOpen { probing, .. } => self.policy.probes_max.saturating_sub(probing),
-            Circuit::Ramping { limit, .. } => limit.saturating_sub(self.in_flight),
-            Circuit::Closed { .. } => u32::MAX,
-        }
+        let CircuitPolicy { probes_max, ramp_messages, .. } = self.policy;
+        let backlog_max = |limit: u32| (limit / BACKLOG_DIVISOR).max(1);
+        let picked = |pick: Pick| self.picked[pick as usize];
+        let (limit, used) = match (self.circuit, self.doubt.is_some().then_some(pick)) {
+            (Circuit::Closed { .. }, None | Some(Pick::Arrival)) => (u32::MAX, 0),
+            (Circuit::Closed { .. }, Some(_)) => (backlog_max(ramp_messages), picked(pick)),
+            (Circuit::Ramping { limit, .. }, None) => (limit, self.in_flight),
+            (Circuit::Ramping { limit, .. }, Some(Pick::Arrival)) => (limit, picked(pick)),
+            (Circuit::Ramping { limit, .. }, Some(_)) => (backlog_max(limit), picked(pick)),
+            (Circuit::Open { .. }, _) => (probes_max, 0),
+            (Circuit::HalfOpen { probing, .. }, None) => (probes_max, probing),
+            (Circuit::HalfOpen { .. }, Some(Pick::Arrival)) => (probes_max, picked(pick)),
+            (Circuit::HalfOpen { .. }, Some(_)) => (probes_max, picked(Pick::Oldest) + picked(Pick::Newest)),
+        };
+        limit.saturating_sub(used)
     }
 
     /// Returns when both the backoff and the open circuit will have expired, or `None` if neither is in effect.
@@ -86,7 +173,7 @@ impl Endpoint {
         circuit.max(self.throttled_until(now))
     }
 
-    /// Returns the reason that blocks all of the endpoint's lanes at `now`.
+    /// Returns the reason that blocks the oldest messages of the endpoint's lanes at `now`.
     pub(super) fn block_reason(&self, now: Timestamp) -> Option<BlockReason> {
         if self.circuit.begin(&self.policy, now).is_err() {
             return Some(BlockReason::CircuitOpen);
@@ -94,28 +181,107 @@ impl Endpoint {
         if self.throttled_until(now).is_some() {
             return Some(BlockReason::Throttled);
         }
-        (self.available(now) == 0).then_some(BlockReason::LaneFull)
+        (self.room(Pick::Oldest, now) == 0).then_some(BlockReason::LaneFull)
     }
 
-    /// Starts an attempt if the circuit allows it.
-    pub(super) fn begin(&mut self, now: Timestamp) -> Result<AttemptTicket, BlockReason> {
-        let (circuit, attempt) = self.circuit.begin(&self.policy, now).map_err(|_| BlockReason::CircuitOpen)?;
+    /// Starts an attempt if the circuit allows it. The caller must check that there is [room](Self::room).
+    pub(super) fn begin(&mut self, pick: Pick, now: Timestamp) -> Result<AttemptTicket, BlockReason> {
+        // Arrivals have their own probes.
+        let probes_max = self.policy.probes_max * if self.doubt.is_some() { 2 } else { 1 };
+        let begun = self.circuit.begin(&CircuitPolicy { probes_max, ..self.policy }, now);
+        let (circuit, attempt) = begun.map_err(|_| BlockReason::CircuitOpen)?;
         self.circuit = circuit;
         self.in_flight += 1;
-        Ok(AttemptTicket { attempt, epoch: self.epoch })
+        self.picked[pick as usize] += 1;
+        if let Some(doubt) = &mut self.doubt {
+            doubt.prefers_newest = pick == Pick::Oldest;
+        }
+        Ok(AttemptTicket { attempt, pick, epoch: self.epoch })
     }
 
     /// Finishes an attempt and updates the circuit.
     pub(super) fn end(&mut self, ticket: &AttemptTicket, health: AttemptHealth, now: Timestamp) {
         self.in_flight = self.in_flight.checked_sub(1).expect("an attempt should be in flight");
-        if ticket.epoch != self.epoch {
-            return;
+        let is_current = ticket.epoch == self.epoch;
+        if is_current {
+            self.picked[ticket.pick as usize] -= 1;
         }
-        let before = self.circuit;
-        self.circuit = before.end(&self.policy, ticket.attempt, health, now);
-        if matches!(self.circuit, Circuit::Open { .. }) && !matches!(before, Circuit::Open { .. }) {
+        let was_open = matches!(self.circuit, Circuit::Open { .. });
+        let is_probe = ticket.attempt == AttemptKind::Probe;
+        match self.circuit {
+            // A second success might never come, because the probes in between go to poison.
+            Circuit::Open { openings, .. } | Circuit::HalfOpen { openings, .. }
+                if is_probe && health == AttemptHealth::Healthy && self.doubt.is_some() =>
+            {
+                self.circuit = Circuit::ramp(&self.policy, self.policy.successes_to_close, openings);
+            }
+            _ if is_current => self.circuit = self.circuit.end(&self.policy, ticket.attempt, health, now),
+            _ => return,
+        }
+        self.weigh(ticket.pick, health, now);
+        if matches!(self.circuit, Circuit::Open { .. }) && !was_open {
             self.epoch += 1;
+            self.picked = [0; 3];
         }
+    }
+
+    /// Updates the doubt, and opens the circuit if rejections have made an outage likely.
+    fn weigh(&mut self, pick: Pick, health: AttemptHealth, now: Timestamp) {
+        let failures_to_open = self.policy.failures_to_open;
+        let is_probing = matches!(self.circuit, Circuit::HalfOpen { .. });
+        if let Some(doubt) = &mut self.doubt {
+            match (pick, health) {
+                // The same kind of message is next again.
+                (_, AttemptHealth::NotCalled) => doubt.prefers_newest = pick != Pick::Oldest,
+                (Pick::Oldest, AttemptHealth::Healthy) => doubt.successes += 1,
+                (Pick::Oldest, _) => doubt.successes = 0,
+                (Pick::Newest | Pick::Arrival, _) => {}
+            }
+        }
+        match health {
+            AttemptHealth::Healthy => {
+                let is_selective = std::mem::take(&mut self.streak) != Streak::default();
+                self.tolerance = if is_selective {
+                    SELECTIVE_REJECTIONS_MAX
+                } else {
+                    self.tolerance.saturating_sub(SELECTIVE_DECAY)
+                };
+                self.doubt.take_if(|doubt| doubt.successes >= failures_to_open);
+            }
+            AttemptHealth::Rejected | AttemptHealth::Repeated if is_probing => {
+                self.streak.probes = self.streak.probes.saturating_add(1);
+                self.pause(now);
+            }
+            AttemptHealth::Rejected => {
+                self.streak.rejected = self.streak.rejected.saturating_add(1);
+                if self.streak.rejected >= self.tolerance.max(failures_to_open) {
+                    self.pause(now);
+                }
+            }
+            AttemptHealth::Invalid => {
+                self.streak.invalid = self.streak.invalid.saturating_add(1);
+                if self.streak.invalid == failures_to_open {
+                    self.doubt_backlog(now);
+                }
+            }
+            AttemptHealth::Repeated if self.doubt.is_none() => self.doubt_backlog(now),
+            AttemptHealth::Repeated
+            | AttemptHealth::Failed
+            | AttemptHealth::Inconclusive
+            | AttemptHealth::NotCalled => {}
+        }
+    }
+
+    /// Opens the circuit until the next probe.
+    fn pause(&mut self, now: Timestamp) {
+        let pause = if self.streak.probes < BRISK_PROBES_MAX { BRISK_PAUSE } else { self.policy.open_initial };
+        self.circuit = Circuit::Open { until: now + pause, openings: 1 };
+        self.doubt_backlog(now);
+    }
+
+    fn doubt_backlog(&mut self, now: Timestamp) {
+        let prefers_newest = self.doubt.as_ref().is_none_or(|doubt| doubt.prefers_newest);
+        self.doubt = Some(Doubt { since: now, prefers_newest, successes: 0 });
     }
 
     #[cfg(test)]

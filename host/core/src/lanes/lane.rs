@@ -12,7 +12,7 @@
 
 use super::block_reason::BlockReason;
 use super::circuit::AttemptHealth;
-use super::endpoint::{AttemptTicket, Endpoint};
+use super::endpoint::{AttemptTicket, Endpoint, Pick};
 use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::Gate;
 use crate::model::time::Timestamp;
@@ -97,16 +97,22 @@ impl DestinationLane {
     }
 
     /// Acquires a permit for a message of size `bytes`, or returns the reason why it is blocked.
-    pub fn claim(&mut self, endpoint: &mut Endpoint, bytes: u32, now: Timestamp) -> Result<Permit, BlockReason> {
+    pub fn claim(
+        &mut self,
+        endpoint: &mut Endpoint,
+        pick: Pick,
+        bytes: u32,
+        now: Timestamp,
+    ) -> Result<Permit, BlockReason> {
         let bytes = self.accounted_bytes(bytes);
-        if let Some(reason) = self.block_reason(endpoint, now) {
-            return Err(reason);
+        if self.local_block_reason().is_some() || endpoint.room(pick, now) == 0 {
+            return Err(self.block_reason(endpoint, now).unwrap_or(BlockReason::LaneFull));
         }
         if self.in_flight_bytes + bytes > self.limits.bytes {
             self.waiting_for_bytes = true;
             return Err(BlockReason::LaneFull);
         }
-        let ticket = endpoint.begin(now)?;
+        let ticket = endpoint.begin(pick, now)?;
         self.in_flight_messages += 1;
         self.unresolved += 1;
         self.in_flight_bytes += bytes;

@@ -1,7 +1,7 @@
 //! Fair scheduling and admission control, as pure state machines.
 //!
 //! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors and readers.
-//! - [`PermitAllocator`] enforces the in-flight limits of hosts, shards and destinations.
+//! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
 //! - [`Layout`] assigns executors to queue classes.
 //! - [`assign_shards`] assigns shards to hosts.
@@ -30,10 +30,10 @@ mod work;
 pub use block_reason::BlockReason;
 pub use circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
-pub use endpoint::Endpoint;
+pub use endpoint::{Endpoint, Pick};
 pub use fair_share::FairShare;
 pub use lane::{DestinationLane, Permit};
-pub use permits::{InFlightLimits, PermitAllocator, STALL_TIMEOUT, StreamId, StreamSpec};
+pub use permits::{InFlightLimits, POLL_INTERVAL, PermitAllocator, StreamId, StreamSpec};
 pub use placement::assign_shards;
 pub use pressure::{
     DESCRIPTORS_FLOOR, DISK_FLOOR, PressureLevel, RESOURCE_COUNT, Resource, ResourcePressure, unrecorded_attempts_level,

@@ -289,12 +289,9 @@ impl Destination {
     }
 }
 
-/// One destination may use at most `1 / DESTINATION_SHARE_DIVISOR` of the host's in-flight capacity or of a shard's
-/// claims. A stuck destination therefore cannot starve the others, however many lanes it has.
+/// A lane's in-flight limits may be at most `1 / DESTINATION_SHARE_DIVISOR` of the host's, so that a tenant's share
+/// covers them while the host is otherwise idle.
 pub const DESTINATION_SHARE_DIVISOR: usize = 2;
-
-/// `1 / RESERVE_DIVISOR` of the host's in-flight capacity is reserved for destinations with nothing in flight.
-pub const RESERVE_DIVISOR: usize = 8;
 
 /// In-flight limits of a Destination Lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

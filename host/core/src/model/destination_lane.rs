@@ -31,6 +31,8 @@ pub enum OrderingDomain {
     Key(String),
     /// Messages whose ordering key hashes to this bucket, sent in order.
     Hash(u16),
+    /// Messages of all ordering keys that have no lane of their own. Each key is in order, independently of the others.
+    Overflow,
 }
 
 impl Ordering {
@@ -51,10 +53,22 @@ impl OrderingDomain {
         OrderingDomain::Hash(u16::try_from(bucket).expect("a remainder is smaller than its divisor"))
     }
 
-    /// Returns `true` if only the head of the lane may be sent.
+    /// Returns the fingerprint by which an [overflow lane](Self::Overflow) knows a key.
+    ///
+    /// Two keys with the same fingerprint would be ordered as one, which is safe.
+    pub fn fingerprint(key: &str) -> i64 {
+        fnv1a(key.bytes()).cast_signed()
+    }
+
+    /// Returns `true` if a message waits for the earlier ones with its ordering key.
     pub fn is_ordered(&self) -> bool {
+        *self != OrderingDomain::Unordered
+    }
+
+    /// Returns `true` if only the head of the lane may be sent.
+    pub fn is_serial(&self) -> bool {
         match self {
-            OrderingDomain::Unordered => false,
+            OrderingDomain::Unordered | OrderingDomain::Overflow => false,
             OrderingDomain::Key(_) | OrderingDomain::Hash(_) => true,
         }
     }
@@ -72,12 +86,14 @@ pub struct LaneName {
 }
 
 impl fmt::Display for LaneName {
-    /// Formats as `acme/sink` (unordered), `acme/sink#7` (hashed) or `acme/sink:key` (exact).
+    /// Formats as `acme/sink` (unordered), `acme/sink#7` (hashed), `acme/sink:key` (exact) or `acme/sink#*`
+    /// (overflow).
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}/{}", self.tenant, self.destination)?;
         match &self.ordering {
             OrderingDomain::Unordered => Ok(()),
             OrderingDomain::Hash(bucket) => write!(formatter, "#{bucket}"),
+            OrderingDomain::Overflow => formatter.write_str("#*"),
             OrderingDomain::Key(key) => write!(formatter, ":{key}"),
         }
     }

@@ -81,12 +81,11 @@ section! {
         permanent_statuses: Vec<String> = Vec::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
-        /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max`; all lanes of the
-        /// destination share that half.
+        /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max`.
         #[schemars(range(min = 1, max = 32_768))]
         in_flight_messages: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
-        /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`; all lanes of the
-        /// destination share that amount. A message larger than the limit is sent alone.
+        /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`. A message larger than
+        /// the limit is sent alone.
         #[serde(rename = "in_flight_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 65_536))]
         in_flight_bytes: usize = DEFAULT_DELIVERY_POLICY.limits.bytes as usize,
@@ -297,7 +296,7 @@ pub(super) fn parse_ordering(document: &str) -> Option<Ordering> {
 
 /// Checks that a lane's message limit is reachable.
 ///
-/// The publisher and the shards cap each destination at a share of `in_flight_max`, regardless of its lane limits.
+/// A tenant gets only a share of `in_flight_max`, regardless of its lanes' limits.
 fn check_message_share(messages: u32, in_flight_max: usize) -> Result<(), String> {
     let required = messages as usize * DESTINATION_SHARE_DIVISOR;
     if required <= in_flight_max {

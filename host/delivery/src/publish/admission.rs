@@ -4,11 +4,13 @@
 //! or after a timeout, without consuming an attempt.
 //!
 //! At most two admission calls run at once: one committing and one waiting behind it. Claims that arrive in the
-//! meantime are batched into the next call, which covers all shards.
+//! meantime are batched into the next call, which covers all shards. A call ends only when its payloads have loaded,
+//! so each [`SizeClass`] has its own queue, and tenants share the bytes of a call by the share rule (DRR-8).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use forebay_core::share::Ledger;
 use forebay_store::{ShardId, ShardLease};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -18,13 +20,31 @@ use super::message::{ClaimResult, ClaimedMessage};
 
 /// Maximum number of messages per shard in one admission call.
 const ADMISSIONS_PER_CALL_MAX: usize = 256;
-/// Total message size at which a batch is closed, in bytes.
+/// Total message size that the tenants of a shard share in one call, in bytes.
 const BYTES_PER_CALL_MAX: u64 = 16 << 20;
 /// Maximum number of concurrent admission calls.
 const CALLS_MAX: usize = 2;
 /// Maximum time that a claim waits for admission. The message then returns to its lane, where expiry, cancellation and
 /// pausing apply.
 pub(super) const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Size above which a message or a step's response is [`SizeClass::Large`], in bytes.
+const SMALL_BYTES_MAX: usize = 32 << 10;
+
+/// Separates the store calls that move large bodies from the others, which then never wait for them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum SizeClass {
+    Small,
+    Large,
+}
+
+impl SizeClass {
+    pub(super) const ALL: [Self; 2] = [Self::Small, Self::Large];
+
+    pub(super) fn of(bytes: usize) -> Self {
+        if bytes <= SMALL_BYTES_MAX { Self::Small } else { Self::Large }
+    }
+}
 
 /// Claims under one lease that are admitted in one call.
 pub(super) struct AdmissionBatch {
@@ -36,7 +56,7 @@ pub(super) struct AdmissionBatch {
     pub(super) claims: Vec<Claim>,
 }
 
-/// Claims waiting for Publish Admission.
+/// Claims of one size class that wait for Publish Admission.
 pub(super) struct AdmissionQueue {
     queues: Mutex<LeaseQueues>,
     calls: Semaphore,
@@ -73,10 +93,16 @@ impl AdmissionQueue {
     /// Waits for a call permit and returns it with the next batch of every lease, or `None` if the queue is empty.
     pub(super) async fn next_batches(&self) -> Option<(Vec<AdmissionBatch>, SemaphorePermit<'_>)> {
         let call_permit = self.calls.acquire().await.expect("semaphore is never closed");
-        let mut queues = self.queues.lock();
-        let batches: Vec<_> = queues.values_mut().filter_map(pop_batch).collect();
-        queues.retain(|_, queue| !queue.is_empty());
+        let batches = self.pop_batches();
         (!batches.is_empty()).then_some((batches, call_permit))
+    }
+
+    /// Removes the next batch of every lease.
+    pub(super) fn pop_batches(&self) -> Vec<AdmissionBatch> {
+        let mut queues = self.queues.lock();
+        let batches = queues.values_mut().filter_map(pop_batch).collect();
+        queues.retain(|_, queue| !queue.is_empty());
+        batches
     }
 
     /// Settles the queued claims of `lease` that match `predicate` as [`ClaimResult::Recalled`].
@@ -100,14 +126,18 @@ impl AdmissionQueue {
 
 fn pop_batch(queue: &mut VecDeque<QueuedClaim>) -> Option<AdmissionBatch> {
     let QueuedClaim { lease, mut latest, .. } = *queue.front()?;
-    let (mut claims, mut bytes) = (Vec::new(), 0);
+    let (mut claims, mut skipped, mut bytes) = (Vec::new(), Vec::new(), Ledger::new(BYTES_PER_CALL_MAX));
     while claims.len() < ADMISSIONS_PER_CALL_MAX
-        && bytes < BYTES_PER_CALL_MAX
         && let Some(next) = queue.pop_front()
     {
-        bytes += u64::from(next.claim.message.bytes);
-        latest = next.latest;
-        claims.push(next.claim);
+        let message = &next.claim.message;
+        if bytes.try_take(&message.tenant, 1, u64::from(message.bytes).min(BYTES_PER_CALL_MAX)) {
+            latest = next.latest;
+            claims.push(next.claim);
+        } else {
+            skipped.push(next);
+        }
     }
+    skipped.into_iter().rev().for_each(|claim| queue.push_front(claim));
     Some(AdmissionBatch { lease, latest, claims })
 }

@@ -7,7 +7,8 @@
 //! | 429, or 403 or 503 with `Retry-After`  | retriable, refunded | inconclusive |
 //! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
 //! | 502, 504                               | unknown             | rejected*    |
-//! | no response after sending              | unknown             | failed*      |
+//! | no response after sending              | unknown             | rejected*    |
+//! | 400, 409, 413, 415, 422                | retriable           | invalid*     |
 //! | any other status, including redirects  | retriable           | rejected*    |
 //! | DNS, connect, proxy or TLS failure     | retriable           | failed       |
 //! | address denied by the guard            | retriable           | failed       |
@@ -15,8 +16,8 @@
 //! | missing or invalid secret              | retriable, refunded | failed       |
 //! | aborted by the host before sending     | retriable, refunded | not called   |
 //!
-//! The message itself may cause the results marked `*`, so they count only on its first attempt. Otherwise the retries
-//! of a few poison messages would open the circuit of a healthy destination.
+//! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
+//! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
 //!
 //! Only the response head matters. A slow, truncated or endless body does not change the result. Steps differ; see
 //! `step`.
@@ -39,6 +40,8 @@ use super::send_deadline::DeadlineExceeded;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 const GONE: u16 = 410;
+/// Statuses with which a working receiver refuses the content of a request (RFC 9110, 15.5).
+const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
 
 /// The result of an attempt, with the start of the response body for the attempt log.
 pub(super) struct AttemptReport {
@@ -221,12 +224,12 @@ impl AttemptResult {
             AttemptResult::Busy { .. } | AttemptResult::Gone => lanes::AttemptHealth::Inconclusive,
             AttemptResult::Failed { status: None, .. } => lanes::AttemptHealth::Failed,
             AttemptResult::Failed { .. } | AttemptResult::Unknown { .. } if attempt > 1 => {
-                lanes::AttemptHealth::Inconclusive
+                lanes::AttemptHealth::Repeated
             }
-            AttemptResult::Failed { .. } | AttemptResult::Unknown { status: Some(_), .. } => {
-                lanes::AttemptHealth::Rejected
+            AttemptResult::Failed { status: Some(status), .. } if INVALID_CONTENT.contains(status) => {
+                lanes::AttemptHealth::Invalid
             }
-            AttemptResult::Unknown { .. } => lanes::AttemptHealth::Failed,
+            AttemptResult::Failed { .. } | AttemptResult::Unknown { .. } => lanes::AttemptHealth::Rejected,
             // No request was sent, but every message would fail the same way, so let the circuit open.
             AttemptResult::Misconfigured(_) | AttemptResult::Denied(_) => lanes::AttemptHealth::Failed,
             AttemptResult::Permanent { status: None, .. } | AttemptResult::Aborted(_) => {

@@ -33,7 +33,7 @@ use forebay_store::{
 use futures_util::future::{join, join_all};
 use metrics::Histogram;
 
-use super::admission::{AdmissionBatch, AdmissionQueue};
+use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
@@ -47,7 +47,8 @@ pub(super) struct Engine {
     pub(super) store: Store,
     pub(super) env: Env,
     pub(super) outcomes: OutcomeRecorder,
-    pub(super) admission_queue: AdmissionQueue,
+    /// Indexed by [`SizeClass`].
+    pub(super) admission_queues: [AdmissionQueue; 2],
     pub(super) admission_wait: Histogram,
     pub(super) routes: Routes,
     pub(super) failure_log: RateLimitedLog,
@@ -60,9 +61,9 @@ struct AdmittedClaim {
 }
 
 impl Engine {
-    /// Drains the admission queue for all shards. Returns once it is empty and the attempts have been spawned.
-    pub(super) async fn publish(self: Arc<Self>) {
-        while let Some((mut batches, call_permit)) = self.admission_queue.next_batches().await {
+    /// Drains an admission queue for all shards. Returns once it is empty and the attempts have been spawned.
+    pub(super) async fn publish(self: Arc<Self>, class: SizeClass) {
+        while let Some((mut batches, call_permit)) = self.admission_queues[class as usize].next_batches().await {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
                 *claims = self.retain_unexpired(self.refresh_routes(std::mem::take(claims)), *latest);
             }

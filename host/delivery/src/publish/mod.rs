@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
-use admission::{AdmissionQueue, CLAIM_WAIT_MAX};
+use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
 use batch::Engine;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
@@ -66,9 +66,9 @@ use tokio_util::task::TaskTracker;
 /// Configuration of a [`Publisher`].
 #[derive(Debug, Clone)]
 pub struct PublishOptions {
-    /// Maximum number of messages between claim and outcome, across all shards.
+    /// Number of messages between claim and outcome that the tenants share, across all shards.
     pub in_flight_max: usize,
-    /// Maximum total size of in-flight bodies and headers, in bytes.
+    /// The same for the total size of their bodies and headers, in bytes.
     pub in_flight_bytes_max: u64,
     /// Settings for connections to destinations.
     pub outbound: ClientOptions,
@@ -144,13 +144,14 @@ impl Publisher {
         set_partitions(&store, destinations);
         let outcomes = OutcomeRecorder::new(store.clone());
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
-        let (admission_queue, admission_wait) = (AdmissionQueue::new(), metrics::admission_wait());
+        let (admission_queues, admission_wait) =
+            (SizeClass::ALL.map(|_| AdmissionQueue::new()), metrics::admission_wait());
         Ok(Self {
             engine: Arc::new(Engine {
                 store,
                 env,
                 outcomes,
-                admission_queue,
+                admission_queues,
                 admission_wait,
                 routes,
                 failure_log: RateLimitedLog::default(),
@@ -200,30 +201,37 @@ impl Publisher {
         settlements: mpsc::Sender<Settlement>,
     ) {
         let now = self.engine.env.clock.monotonic();
-        let mut claims = Vec::with_capacity(batch.len());
+        let mut claims = SizeClass::ALL.map(|_| Vec::new());
         for (message, permit) in batch {
             match self.engine.routes.get(&message.destination) {
                 Some(route) => {
                     let (send_deadline, settlements) = (send_deadline.clone(), settlements.clone());
                     let drain_token = self.unsettled.token();
+                    let claims = &mut claims[SizeClass::of(message.bytes as usize) as usize];
                     claims.push(Claim::new((message, permit), route, send_deadline, now, settlements, drain_token));
                 }
                 None => claim::send_settlement(&settlements, &message, ClaimResult::Recalled, Some(permit)),
             }
         }
-        self.engine.admission_queue.push(lease, latest, claims);
-        env::spawn_on(&self.runtime, "publish batch", Arc::clone(&self.engine).publish());
+        for (class, claims) in SizeClass::ALL.into_iter().zip(claims).filter(|(_, claims)| !claims.is_empty()) {
+            self.engine.admission_queues[class as usize].push(lease, latest, claims);
+            env::spawn_on(&self.runtime, "publish batch", Arc::clone(&self.engine).publish(class));
+        }
     }
 
     /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.
     pub fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage) -> bool) {
-        self.engine.admission_queue.recall(lease, |message, _| predicate(message));
+        for queue in &self.engine.admission_queues {
+            queue.recall(lease, |message, _| predicate(message));
+        }
     }
 
     /// Recalls the claims of `lease` that have waited too long for admission.
     pub fn recall_timed_out(&self, lease: ShardLease) {
         let now = self.engine.env.clock.monotonic();
-        self.engine.admission_queue.recall(lease, |_, claimed_at| now.saturating_sub(claimed_at) > CLAIM_WAIT_MAX);
+        for queue in &self.engine.admission_queues {
+            queue.recall(lease, |_, claimed_at| now.saturating_sub(claimed_at) > CLAIM_WAIT_MAX);
+        }
     }
 
     /// Returns the local configuration problem that prevents `tenant` from sending to `destination`, if any.

@@ -1,8 +1,8 @@
 //! Records Publish Outcomes in batches and settles their claims.
 //!
-//! Each shard has a queue and a flush lock. A finished attempt enqueues its outcome. If it is the first in the queue,
-//! it takes the lock and writes everything that is queued by then. This needs no timer or background task, and the
-//! in-flight limit bounds the queue.
+//! Each shard has a queue and a flush lock per [`SizeClass`]. A finished attempt enqueues its outcome. If it is the
+//! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
+//! background task, and the in-flight limit bounds the queue.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_store::{OutcomeRecord, ShardId, ShardLease, Store, StoreError};
 use parking_lot::Mutex;
 
+use super::admission::SizeClass;
 use super::claim::Claim;
 use super::message::ClaimResult;
 use super::span::AttemptSpan;
@@ -39,8 +40,8 @@ pub(super) struct FinishedAttempt {
 /// Batching writer for outcomes.
 pub(super) struct OutcomeRecorder {
     store: Store,
-    /// One queue for each shard that this host has ever owned.
-    queues: Mutex<HashMap<ShardId, Arc<Queue>>>,
+    /// The queues of each shard that this host has ever owned.
+    queues: Mutex<HashMap<(ShardId, SizeClass), Arc<Queue>>>,
 }
 
 #[derive(Default)]
@@ -86,7 +87,7 @@ impl OutcomeRecorder {
 
     /// Records an outcome, or leaves it to a concurrent call that batches it with its own.
     pub(super) async fn record(&self, finished: FinishedAttempt) {
-        let queue = self.queue(finished.lease.shard);
+        let queue = self.queue(finished.lease.shard, SizeClass::of(finished.record.journal_bytes()));
         if !queue.push(finished) {
             return;
         }
@@ -97,9 +98,9 @@ impl OutcomeRecorder {
         }
     }
 
-    fn queue(&self, shard: ShardId) -> Arc<Queue> {
+    fn queue(&self, shard: ShardId, class: SizeClass) -> Arc<Queue> {
         let mut queues = self.queues.lock();
-        Arc::clone(queues.entry(shard).or_default())
+        Arc::clone(queues.entry((shard, class)).or_default())
     }
 
     async fn record_batch(&self, batch: Vec<FinishedAttempt>) {

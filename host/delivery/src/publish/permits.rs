@@ -79,7 +79,7 @@ impl ShardPermits {
         self.shared.state.lock().allocator.stream_count()
     }
 
-    /// Limits the number of permits that this shard may hold.
+    /// Sets the number of permits that the tenants of this shard share.
     pub fn set_limit(&self, messages: usize) {
         self.shared.state.lock().allocator.set_shard_limit(self.shard, messages);
     }
@@ -111,7 +111,7 @@ impl ShardPermits {
         state.request_poll();
     }
 
-    /// Returns `true` if the shard or the host has run out of permits.
+    /// Returns `true` if a tenant waits for permits on this shard.
     pub fn is_saturated(&self) -> bool {
         self.shared.state.lock().allocator.is_saturated(self.shard)
     }

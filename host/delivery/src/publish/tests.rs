@@ -117,7 +117,6 @@ impl Fixture {
                 tenant_weight: 1,
                 destination: message.destination.clone(),
                 destination_weight: 1,
-                destination_max: usize::MAX,
             });
             let permit = permits.try_acquire(stream, message.bytes, 1).expect("a permit should be available");
             (message, permit)
@@ -195,6 +194,24 @@ async fn admission_is_durable_before_send_and_blocks_cancel() {
     assert_eq!((stored.summary.entry.state, stored.status), (MessageState::Published, Some(200)));
 }
 
+// DRR-8
+#[tokio::test]
+async fn large_messages_delay_neither_small_ones_nor_those_of_other_tenants() {
+    let sink = Sink::start(|_| SinkResponse::status(200)).await;
+    let options = PublishOptions { in_flight_bytes_max: 256 << 20, ..options(64) };
+    let fixture = Fixture::with_destination(destination(&sink), options).await;
+    let mut batch = fixture.emit(10).await;
+    batch[..8].iter_mut().for_each(|message| message.bytes = 16 << 20);
+    (batch[8].tenant, batch[8].bytes) = ("quiet".parse().unwrap(), 1 << 20);
+    let queue = &fixture.publisher.engine.admission_queues[SizeClass::Large as usize];
+    let calls = queue.block_calls().await;
+    let mut settlements = fixture.start_publish(batch.clone());
+    assert_eq!(settlements.recv().await.unwrap().id, batch[9].id);
+    let first_call = queue.pop_batches().remove(0);
+    assert_eq!(Vec::from_iter(first_call.claims.iter().map(|claim| claim.message.id)), [batch[0].id, batch[8].id]);
+    drop(calls);
+}
+
 // TL-5
 #[tokio::test]
 async fn cancelled_or_rescheduled_message_is_not_sent() {
@@ -265,7 +282,7 @@ async fn message_to_unknown_destination_is_recalled() {
 async fn removing_destination_recalls_queued_claims() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let fixture = Fixture::with_destination(destination(&sink), options(64)).await;
-    let calls = fixture.publisher.engine.admission_queue.block_calls().await;
+    let calls = fixture.publisher.engine.admission_queues[SizeClass::Small as usize].block_calls().await;
     let mut settlements = fixture.start_publish(fixture.emit(2).await);
     fixture.publisher.set_destinations(&Destinations::new());
     drop(calls);
@@ -280,7 +297,7 @@ async fn recall_frees_permit_and_leaves_message_unchanged() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     // Block admission so that the claims stay queued.
     let fixture = Fixture::with_destination(destination(&sink), options(64)).await;
-    let calls = fixture.publisher.engine.admission_queue.block_calls().await;
+    let calls = fixture.publisher.engine.admission_queues[SizeClass::Small as usize].block_calls().await;
     let batch = fixture.emit(5).await;
     let mut settlements = fixture.start_publish(batch.clone());
     // A different lease, a false predicate and an unexpired timeout recall nothing.

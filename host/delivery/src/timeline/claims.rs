@@ -19,10 +19,12 @@ use super::clock::Interval;
 use super::database::IndexError;
 use super::index::{Index, IndexBatch};
 use super::keys::{ClaimKey, LaneNumber};
-use super::schedule::{self, Schedule};
+use super::schedule::{self, Choice, Schedule};
 use super::values::{self, Entry};
 use crate::publish::{ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
 
+/// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
+pub(super) const OVERDRAFT_MAX: usize = 4;
 /// Cap on the backoff that a destination can request.
 const LANE_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 /// Backoff after `410 Gone`. Long enough for the shard to observe the paused gate.
@@ -47,8 +49,9 @@ pub(super) struct Claims {
     unresolved: usize,
     /// Last key returned by `next_unresolved`.
     resolve_cursor: Option<ClaimKey>,
+    /// Bound on all claims, including the overdraft.
     max: usize,
-    /// Current limit under backpressure. Never exceeds `max`.
+    /// Number of active claims that the tenants currently share.
     limit: usize,
 }
 
@@ -115,7 +118,7 @@ pub(super) struct SettlementSummary {
 
 impl Claims {
     pub(super) fn new(max: usize) -> Self {
-        Self { claims: HashMap::new(), unresolved: 0, resolve_cursor: None, max, limit: max }
+        Self { claims: HashMap::new(), unresolved: 0, resolve_cursor: None, max: max * OVERDRAFT_MAX, limit: max }
     }
 
     /// Returns the number of claims that the publisher has not settled yet.
@@ -157,14 +160,14 @@ impl Claims {
         self.claims.len()
     }
 
-    /// Sets the limit so that up to `additional` more claims can be made.
-    pub(super) fn set_headroom(&mut self, additional: usize) {
-        self.limit = self.claims.len().saturating_add(additional).min(self.max);
+    /// Sets the number of active claims that the tenants share. The permit allocator enforces it.
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
     }
 
     /// Returns `true` if another claim fits on top of `pending` uncommitted ones.
     pub(super) fn has_capacity(&self, pending: usize) -> bool {
-        self.claims.len() + pending < self.limit
+        self.limit > 0 && self.len() + pending < self.max
     }
 
     /// Loads the claims that previous owners left in the index, as unresolved. Their lanes must be registered.
@@ -439,7 +442,7 @@ impl Claims {
         claim_turn: &mut ClaimTurn<'_, '_>,
         is_timed_out: impl Fn() -> bool,
     ) -> Result<TurnEnd, IndexError> {
-        claim_turn.permits.set_limit(self.limit.saturating_sub(self.unresolved));
+        claim_turn.permits.set_limit(self.limit);
         while self.has_capacity(claim_turn.pending.len()) {
             if let Some(number) = claim_turn.schedule.next(&mut claim_turn.turn) {
                 self.visit(claim_turn, number)?;
@@ -461,15 +464,26 @@ impl Claims {
     }
 
     /// Serves a lane until its visit ends.
-    fn visit(&self, claim_turn: &mut ClaimTurn<'_, '_>, number: LaneNumber) -> Result<(), IndexError> {
+    fn visit(&self, claim_turn: &mut ClaimTurn<'_, '_>, current: LaneNumber) -> Result<(), IndexError> {
         let ClaimTurn { batch, schedule, permits, now, turn, pending } = claim_turn;
-        let mut cursor = batch.cursor(number);
-        batch.mark_dirty(number);
+        let mut cursor = batch.cursor(current);
+        batch.mark_dirty(current);
         while self.has_capacity(pending.len()) {
             let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.earliest) else {
-                schedule.deactivate(number);
+                schedule.deactivate(current);
                 break;
             };
+            let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
+                Choice::Send(entry, pick) => (entry, pick),
+                Choice::Searching => {
+                    if schedule.offer(turn, message_cost(0)) == Offer::Accepted {
+                        schedule.charge(turn, message_cost(0));
+                    }
+                    break;
+                }
+                Choice::Wait => break,
+            };
+            let number = head.lane;
             if !schedule.check_reconciled(number, head.position()) {
                 break;
             }
@@ -488,7 +502,8 @@ impl Claims {
                 continue;
             }
             let queued = batch.lane(number).pending();
-            let Some((permit, in_flight_permit)) = schedule.claim(&head, queued, permits, turn, now.earliest) else {
+            let Some((permit, in_flight_permit)) = schedule.claim(&head, pick, queued, permits, turn, now.earliest)
+            else {
                 break;
             };
             batch.claim(&head)?;

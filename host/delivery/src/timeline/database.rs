@@ -201,6 +201,15 @@ impl Database {
         Scan { iterator, family }
     }
 
+    /// Scans the key range `first..=from` backwards, with [`Scan::retreat`].
+    pub(super) fn scan_back(&self, family: ColumnFamily, from: &[u8], first: Vec<u8>) -> Scan<'_> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(first);
+        let mut iterator = self.db.raw_iterator_cf_opt(self.handle(family), options);
+        iterator.seek_for_prev(from);
+        Scan { iterator, family }
+    }
+
     /// Writes a batch atomically, without syncing.
     pub(super) fn write(&self, batch: WriteBatch) -> Result<(), IndexError> {
         self.write_with(batch, &WriteOptions::default())
@@ -289,5 +298,10 @@ impl Scan<'_> {
     /// Moves to the next key.
     pub(super) fn advance(&mut self) {
         self.iterator.next();
+    }
+
+    /// Moves to the previous key.
+    pub(super) fn retreat(&mut self) {
+        self.iterator.prev();
     }
 }

@@ -14,7 +14,8 @@
 //! - A batch includes the store's witness, so the index is valid for any database that contains that witness.
 //! - A mutation touches a constant number of keys, regardless of queue length.
 //! - A message is either queued (a DUE key, plus an EXPIRY key if it expires), in flight (an IN_FLIGHT key) or expiring
-//!   (an EXPIRY key). Its ENTRY key identifies the lane.
+//!   (an EXPIRY key). Its ENTRY key identifies the lane. In an overflow lane, a queued message has a MEMBER key, and a
+//!   DUE key only while it is next for its ordering key.
 //! - A lane is in the ready set exactly once if it is serviceable and not empty, and absent otherwise. Its ready time
 //!   is a lower bound on its next eligibility, corrected by an early visit. Removing a head therefore never has to look
 //!   up the next one.
@@ -24,7 +25,9 @@
 
 mod batch;
 mod lanes;
+mod overflow;
 mod queue;
+mod untried;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
@@ -33,7 +36,7 @@ use std::sync::Arc;
 
 pub(super) use batch::IndexBatch;
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::destination_lane::Ordering;
+use forebay_core::model::destination_lane::{Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
@@ -42,11 +45,12 @@ pub(super) use lanes::{Lane, RELEASED};
 use rocksdb::WriteBatch;
 use strum::IntoStaticStr;
 use tokio::sync::watch;
+pub(super) use untried::Search;
 
 use self::lanes::Lanes;
 use self::queue::LaneQueue;
 use super::database::{Database, IndexError, MemoryBudget, Scan};
-use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
+use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
 use super::values::{Backlog, Entry, ShardState, StoredLane, decode_lane, decode_order};
 
 /// The lanes of idle ordering keys are recycled only if the shard has more than this many.
@@ -189,7 +193,7 @@ impl Index {
         let expiry_start = Timestamp::from_millis(i64::MIN);
         let mut index = Self { database, state, is_clean: false, lanes: Lanes::new(), expiry_start, witness: None };
         let mut scan = index.database.scan(ColumnFamily::Meta, &keys::lane_start(), keys::lane_end());
-        while let Some((number, StoredLane { name, pending, is_vacant })) =
+        while let Some((number, StoredLane { name, pending, members, is_vacant })) =
             scan.peek(|key, value| Some((keys::decode_lane(key)?, decode_lane(value)?)))?
         {
             if number != index.lanes.lanes.next_number() {
@@ -201,8 +205,11 @@ impl Index {
             } else {
                 index.lanes.numbers.insert(name.clone(), number);
             }
-            let queue = index.load_queue(number, pending)?;
-            index.lanes.lanes.push(Lane { queue, persisted: Some(pending), is_vacant, ..Lane::new(name) });
+            if matches!(name.ordering, OrderingDomain::Key(_)) && name != *RELEASED {
+                index.lanes.key_lanes.take(&name.tenant, 1, 1);
+            }
+            let (queue, persisted) = (index.load_queue(number, pending)?, Some([pending, members]));
+            index.lanes.lanes.push(Lane { queue, members, persisted, is_vacant, ..Lane::new(name) });
             scan.advance();
         }
         drop(scan);
@@ -211,6 +218,14 @@ impl Index {
             scan.peek(|key, value| Some((keys::decode_order(key)?, decode_order(value)?)))?
         {
             index.lanes.orderings.insert(destination, ordering);
+            scan.advance();
+        }
+        drop(scan);
+        let mut scan = index.database.scan(ColumnFamily::InFlight, &keys::in_flight_start(), keys::in_flight_end());
+        while let Some(((_, claim), key)) =
+            scan.peek(|key, value| Some((keys::decode_in_flight(key)?, OverflowKey::decode(value))))?
+        {
+            key.into_iter().for_each(|key| index.lanes.key_claims.insert(claim, key));
             scan.advance();
         }
         drop(scan);
@@ -391,6 +406,41 @@ impl Index {
         Ok(entries)
     }
 
+    /// Returns up to `items_max` members of an overflow lane, starting after the [member position] `after`.
+    ///
+    /// [member position]: Entry::member_position
+    pub(super) fn members_after(
+        &self,
+        number: LaneNumber,
+        after: Option<Position>,
+        items_max: usize,
+    ) -> Result<Vec<Entry>, IndexError> {
+        let from = keys::successor(keys::member(number, after.unwrap_or(Position::FIRST)));
+        let mut scan = self.database.scan(ColumnFamily::Timeline, &from, keys::member_end(number));
+        let mut entries = Vec::new();
+        while entries.len() < items_max
+            && let Some(entry) = scan.peek(|key, value| Entry::decode_member(number, key, value))?
+        {
+            entries.push(entry);
+            scan.advance();
+        }
+        Ok(entries)
+    }
+
+    /// Returns the first of the queued messages that `entry` is ordered with, which may be `entry` itself.
+    ///
+    /// In an overflow lane, there is none while the key has a claim.
+    pub(super) fn head_of(&mut self, entry: &Entry) -> Result<Option<Entry>, IndexError> {
+        match entry.overflow_key() {
+            Some(key) => {
+                let record = overflow::read_record(&self.database, key)?;
+                Ok(record.filter(|record| record.is_offered).map(|record| record.first))
+            }
+            None if entry.is_serial() => self.head(entry.lane),
+            None => Ok(Some(*entry)),
+        }
+    }
+
     /// Returns all persisted claims with their epochs, including those left by previous owners.
     pub(super) fn in_flight(&self) -> Result<Vec<(u64, ClaimKey)>, IndexError> {
         let mut claims = Vec::new();
@@ -405,6 +455,11 @@ impl Index {
     /// Looks up a message by id.
     pub(super) fn entry(&self, id: MessageId) -> Result<Option<Entry>, IndexError> {
         self.database.get(ColumnFamily::Id, &keys::entry(id), |value| Entry::decode(id, value))
+    }
+
+    #[cfg(test)]
+    pub(super) fn set_key_lanes_max(&mut self, lanes: u64) {
+        self.lanes.key_lanes.set_capacity(lanes);
     }
 
     /// Returns a shared handle to the underlying database.
@@ -431,8 +486,8 @@ impl Index {
     /// Returns the number of lanes visited and the lane to resume from, which wraps to 0.
     ///
     /// Without recycling, the first ordering keys would keep their dedicated lanes forever and all later keys would
-    /// share the overflow lanes. A number is reused only within its tenant and destination, so the new key has the
-    /// same limits, weight, gate and circuit.
+    /// use the overflow lanes, which are slower. A number is reused only within its tenant and destination, so the new
+    /// key has the same limits, weight, gate and circuit.
     pub(super) fn vacate(
         &mut self,
         from: LaneNumber,

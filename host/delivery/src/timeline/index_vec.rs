@@ -21,10 +21,6 @@ impl<N: Idx, T> IndexVec<N, T> {
         Self { items: Vec::new(), marker: PhantomData }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.items.len()
-    }
-
     /// Returns the number that the next pushed item will get.
     pub(super) fn next_number(&self) -> N {
         N::from_index(self.items.len())

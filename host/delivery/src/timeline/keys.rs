@@ -6,9 +6,11 @@
 //! |----------|---------------------------------------------|---------------------------------------------|
 //! | timeline | DUE `lane, eligible_at, seq, message`       | fields needed to claim the message          |
 //! | timeline | DUE `lane, MIN, order, message` (ordered)   | fields needed to claim the message          |
+//! | timeline | MEMBER `lane, fingerprint, order, message`  | the same, for a message in an overflow lane |
 //! | timeline | EXPIRY `expire_at, message`                 | empty                                       |
 //! | id       | ENTRY `message`                             | fields needed to derive its other keys      |
-//! | inflight | IN_FLIGHT `epoch, message, generation, seq` | empty                                       |
+//! | id       | KEY `lane, fingerprint`                     | first member and number of members          |
+//! | inflight | IN_FLIGHT `epoch, message, generation, seq` | lane and fingerprint, if it is a member     |
 //! | meta     | STATE                                       | shard, owner epoch, applied sequence number |
 //! | meta     | LANE `lane`                                 | lane name, queue length                     |
 //! | meta     | ORDER `destination`                         | ordering mode                               |
@@ -24,7 +26,7 @@ use super::frame::{FieldReader, encode_time};
 use super::index_vec::Idx;
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
-pub(super) const VERSION: u8 = 7;
+pub(super) const VERSION: u8 = 8;
 
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;
@@ -35,6 +37,8 @@ const LANE: u8 = 7;
 const CLEAN: u8 = 8;
 const ORDER: u8 = 9;
 const WITNESS: u8 = 10;
+const MEMBER: u8 = 11;
+const KEY: u8 = 13;
 
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -76,7 +80,7 @@ impl Idx for LaneNumber {
 /// Sort key of a message within its lane's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// Eligibility time. Constant in an ordered lane.
+    /// Eligibility time. Constant in a serial lane. In a MEMBER key, the fingerprint takes its place.
     pub at: Timestamp,
     /// Sequence number or, in an ordered lane, the message's ordinal.
     pub order: u64,
@@ -101,16 +105,56 @@ pub(super) struct ClaimKey {
     pub seq: u64,
 }
 
+/// Identifies an ordering key within an overflow lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct OverflowKey {
+    pub lane: LaneNumber,
+    pub fingerprint: i64,
+}
+
+impl OverflowKey {
+    pub(super) fn encode(self) -> Vec<u8> {
+        [&self.lane.0.to_be_bytes()[..], &self.fingerprint.to_be_bytes()].concat()
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let mut fields = FieldReader::new(value);
+        let key = Self { lane: LaneNumber(fields.u32()?), fingerprint: i64::from_be_bytes(fields.bytes()?) };
+        fields.finish().map(|()| key)
+    }
+}
+
 pub(super) fn due(lane: LaneNumber, position: Position) -> Vec<u8> {
-    let order = position.order.to_be_bytes();
-    key(DUE, &[&lane.0.to_be_bytes(), &encode_time(position.at), &order, position.id.as_bytes()])
+    positioned(DUE, lane, position)
 }
 
 /// Returns the exclusive upper bound of a lane's DUE keys.
 pub(super) fn due_end(lane: LaneNumber) -> Vec<u8> {
+    positioned_end(DUE, lane)
+}
+
+pub(super) fn member(lane: LaneNumber, position: Position) -> Vec<u8> {
+    positioned(MEMBER, lane, position)
+}
+
+/// Returns the exclusive upper bound of a lane's MEMBER keys.
+pub(super) fn member_end(lane: LaneNumber) -> Vec<u8> {
+    positioned_end(MEMBER, lane)
+}
+
+pub(super) fn key_record(overflow_key: OverflowKey) -> Vec<u8> {
+    key(KEY, &[&overflow_key.encode()])
+}
+
+fn positioned(tag: u8, lane: LaneNumber, position: Position) -> Vec<u8> {
+    let order = position.order.to_be_bytes();
+    key(tag, &[&lane.0.to_be_bytes(), &encode_time(position.at), &order, position.id.as_bytes()])
+}
+
+fn positioned_end(tag: u8, lane: LaneNumber) -> Vec<u8> {
     match lane.0.checked_add(1) {
-        Some(next) => key(DUE, &[&next.to_be_bytes()]),
-        None => key(DUE + 1, &[]),
+        Some(next) => key(tag, &[&next.to_be_bytes()]),
+        None => key(tag + 1, &[]),
     }
 }
 
@@ -121,7 +165,15 @@ pub(super) fn successor(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 pub(super) fn decode_due(key: &[u8]) -> Option<Position> {
-    let mut fields = field_reader(DUE, key)?;
+    decode_positioned(DUE, key)
+}
+
+pub(super) fn decode_member(key: &[u8]) -> Option<Position> {
+    decode_positioned(MEMBER, key)
+}
+
+fn decode_positioned(tag: u8, key: &[u8]) -> Option<Position> {
+    let mut fields = field_reader(tag, key)?;
     fields.u32()?;
     let position = Position { at: fields.time()?, order: fields.u64()?, id: MessageId::from_bytes(fields.bytes()?) };
     fields.finish()?;

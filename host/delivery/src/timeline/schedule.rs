@@ -7,25 +7,29 @@
 //! lanes keep their round robin positions. An endpoint is parked while it waits for an in-flight permit, or is
 //! *suspended* by its circuit or by a backoff that the destination requested.
 
+mod doubt;
 mod endpoints;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, MESSAGE_COST_MAX, Offer, Permit, StreamSpec,
-    Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, MESSAGE_COST_MAX, Offer, Permit, Pick,
+    StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 
 use self::endpoints::{Endpoints, Key};
+use super::database::IndexError;
 use super::gates::Gates;
 use super::index::{Index, IndexBatch, RELEASED};
 use super::index_vec::IndexVec;
@@ -83,6 +87,8 @@ struct ScheduledLane {
     unserved_since: Option<Timestamp>,
     /// Start of the current run of failures within this session.
     failing_since: Option<Timestamp>,
+    /// The head that had to wait, while the lane is deferred.
+    deferred_head: Option<MessageId>,
 }
 
 /// In-memory scheduling state of a shard.
@@ -95,15 +101,15 @@ pub(super) struct Schedule {
     tenants: TenantDirectory,
     /// Revision of `tenants` up to which changes have been queued.
     revision: u64,
-    /// Maximum active claims per destination.
-    destination_max: usize,
+    /// The deferred lanes of each endpoint, by the position of their heads. Some may have been resumed since.
+    deferred: BTreeMap<EndpointNumber, BTreeSet<(Position, LaneNumber)>>,
     /// Position up to which the ready set has been scanned.
     cursor: (Timestamp, LaneNumber),
 }
 
 impl Schedule {
-    /// Creates an empty schedule that allows up to `destination_max` outstanding claims per destination.
-    pub(super) fn new(tenants: TenantDirectory, destination_max: usize) -> Self {
+    /// Creates an empty schedule.
+    pub(super) fn new(tenants: TenantDirectory) -> Self {
         let start = (Timestamp::from_millis(i64::MIN), LaneNumber(0));
         Self {
             lanes: IndexVec::new(),
@@ -112,7 +118,7 @@ impl Schedule {
             gates: Arc::default(),
             revision: tenants.revision(),
             tenants,
-            destination_max,
+            deferred: BTreeMap::new(),
             cursor: start,
         }
     }
@@ -217,12 +223,13 @@ impl Schedule {
         self.endpoints.drr.randomize_cursor(random);
     }
 
-    /// Acquires both permits for the head of the current lane, which has `queued` messages, and charges its cost.
+    /// Acquires both permits for a message whose lane has `queued` of them, and charges its cost to the current lane.
     ///
     /// On failure, deactivates the lane or parks its endpoint.
     pub(super) fn claim(
         &mut self,
         head: &Entry,
+        pick: Pick,
         queued: u64,
         permits: &ShardPermits,
         turn: &mut Turn,
@@ -230,7 +237,7 @@ impl Schedule {
     ) -> Option<(Permit, InFlightPermit)> {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[head.lane];
         let backlog = lane.available().min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
-        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), head.bytes, now) else {
+        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, head.bytes, now) else {
             self.deactivate(head.lane);
             return None;
         };
@@ -269,6 +276,10 @@ impl Schedule {
     pub(super) fn record_attempt(&mut self, number: LaneNumber, failed: bool, now: Timestamp) {
         let since = &mut self.lanes[number].failing_since;
         *since = if failed { since.or(Some(now)) } else { None };
+        if !failed {
+            // In a serial lane, the next message can be sent now.
+            self.mark_recent(number);
+        }
     }
 
     /// Returns the start of the lane's current run of failures.
@@ -299,14 +310,18 @@ impl Schedule {
     }
 
     fn activate(&mut self, number: LaneNumber, now: Timestamp) {
+        if self.lanes[number].deferred_head.is_some() {
+            return;
+        }
         self.lanes[number].unserved_since.get_or_insert(now);
         self.endpoints.drr.activate(Key::Lane(number));
         self.endpoints.sync_parking(self.lane_endpoint(number));
     }
 
-    /// Unparks endpoints whose suspension has ended.
+    /// Unparks endpoints whose suspension has ended, and resumes deferred lanes.
     pub(super) fn wake(&mut self, now: Timestamp) {
         self.endpoints.wake(now);
+        self.resume_deferred(now);
     }
 
     /// Returns the earliest time at which a suspended endpoint resumes.
@@ -351,9 +366,9 @@ impl Schedule {
             return None;
         }
         batch.set_ordering(&row.destination, mode);
-        let is_busy = |number: LaneNumber| self.lanes.get(number).is_some_and(|state| state.lane.is_busy());
-        let number = batch.get_or_create_lane(&LaneName { tenant, destination, ordering }, is_busy);
+        let number = batch.get_or_create_lane(&LaneName { tenant, destination, ordering });
         self.register(number, &batch.lane(number).name, destinations);
+        self.mark_recent(number);
         Some(number)
     }
 
@@ -362,7 +377,7 @@ impl Schedule {
     /// A lane with an unknown destination stays blocked until the destination is defined.
     pub(super) fn register(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
         match self.lanes.get(number) {
-            Some(state) if state.is_released => _ = self.endpoints.remove_lane(state.endpoint, number),
+            Some(state) if state.is_released => _ = self.remove_lane(number),
             Some(_) => return,
             None => {}
         }
@@ -399,7 +414,7 @@ impl Schedule {
             || is_deleted
             || (is_healthy && self.is_transient(&lane.name));
         if is_disposable {
-            if let Some(stream) = self.endpoints.remove_lane(state.endpoint, number) {
+            if let Some(stream) = self.remove_lane(number) {
                 permits.unregister(&stream);
             }
             self.reconciliation.mark_complete(number);
@@ -408,9 +423,15 @@ impl Schedule {
         }
     }
 
+    /// See [`Endpoints::remove_lane`].
+    fn remove_lane(&mut self, number: LaneNumber) -> Option<StreamSpec> {
+        let endpoint = self.lane_endpoint(number);
+        self.endpoints.remove_lane(endpoint, number).inspect(|_| _ = self.deferred.remove(&endpoint))
+    }
+
     fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
         let policy = delivery_policy(destinations, &name.destination);
-        let mut lane = if name.ordering.is_ordered() {
+        let mut lane = if name.ordering.is_serial() {
             DestinationLane::ordered(ZERO_LIMITS)
         } else {
             DestinationLane::new(ZERO_LIMITS)
@@ -428,7 +449,6 @@ impl Schedule {
             tenant_weight,
             destination: name.destination.clone(),
             destination_weight: weight,
-            destination_max: self.destination_max,
         };
         let endpoint = self.endpoints.add_lane(number, spec, circuit_policy(policy.as_ref()));
         let state = ScheduledLane {
@@ -438,6 +458,7 @@ impl Schedule {
             has_messages: false,
             unserved_since: None,
             failing_since: None,
+            deferred_head: None,
         };
         match self.lanes.get_mut(number) {
             Some(slot) => *slot = state,
@@ -446,9 +467,11 @@ impl Schedule {
     }
 
     /// Recomputes the ready time and activation of every lane changed by `batch`.
-    pub(super) fn refresh(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) {
+    pub(super) fn refresh(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) -> Result<(), IndexError> {
+        batch.update_offers()?;
         for number in batch.dirty_lanes() {
-            let ScheduledLane { lane, endpoint, has_messages, .. } = &mut self.lanes[number];
+            let ScheduledLane { lane, endpoint, has_messages, deferred_head, .. } = &mut self.lanes[number];
+            deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
             let has_messages_now = batch.lane(number).pending() > 0 || lane.is_busy();
             if std::mem::replace(has_messages, has_messages_now) != has_messages_now {
                 self.endpoints.track_lane_occupancy(*endpoint, has_messages_now);
@@ -473,6 +496,7 @@ impl Schedule {
                 Some(_) | None => self.deactivate(number),
             }
         }
+        Ok(())
     }
 
     /// Activates lanes whose ready time is at or before `earliest`.
@@ -488,6 +512,9 @@ impl Schedule {
         for (at, number) in &page.items {
             if self.block_reason(*number, earliest).is_none() {
                 record_delay(earliest.since(*at));
+            }
+            if !index.lane(*number).is_head_retried() {
+                self.mark_recent(*number);
             }
             match self.lane_block_reason(*number) {
                 Some(reason) => self.block(*number, reason),

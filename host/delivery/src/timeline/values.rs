@@ -10,11 +10,12 @@ use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
 
 use super::frame::{FieldReader, encode_time};
-use super::keys::{self, ClaimKey, LaneNumber, Position};
+use super::keys::{self, ClaimKey, LaneNumber, OverflowKey, Position};
 
 /// Flag bits of a DUE value.
 const EXPIRES: u8 = 1;
 const RETRIED: u8 = 2;
+const OVERFLOW_MEMBER: u8 = 4;
 
 /// Index entry of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub(super) struct Entry {
     pub expire_at: Option<Timestamp>,
     /// Ordinal within the lane, if the lane is ordered.
     pub order: Option<u64>,
+    /// Fingerprint of the ordering key, in an overflow lane.
+    pub fingerprint: Option<i64>,
     pub state: EntryState,
     /// Whether the message is waiting for a retry.
     pub retried: bool,
@@ -60,6 +63,7 @@ pub(super) fn belongs_in_queue(state: MessageState, is_ordered: bool) -> bool {
 impl Entry {
     /// Creates a queued entry for `message`, regardless of its state.
     pub(super) fn new(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Self {
+        let overflow_key = message.ordering_key.as_deref().filter(|_| name.ordering == OrderingDomain::Overflow);
         Self {
             id: message.id,
             lane,
@@ -69,6 +73,7 @@ impl Entry {
             eligible_at: message.eligible_at,
             expire_at: message.expire_at,
             order: name.ordering.is_ordered().then_some(message.position),
+            fingerprint: overflow_key.map(OrderingDomain::fingerprint),
             state: EntryState::Queued,
             retried: message.state == MessageState::RetryWait,
         }
@@ -84,12 +89,27 @@ impl Entry {
         }
     }
 
-    /// Returns the queue position: by ordinal in an ordered lane, otherwise by eligibility time.
+    /// Returns the queue position: by ordinal in a serial lane, otherwise by eligibility time.
     pub(super) fn position(&self) -> Position {
-        match self.order {
+        match self.order.filter(|_| self.is_serial()) {
             Some(ordinal) => Position { at: Position::FIRST.at, order: ordinal, id: self.id },
             None => Position { at: self.eligible_at, order: self.seq, id: self.id },
         }
+    }
+
+    /// Returns `true` if the message waits for all earlier ones in its lane.
+    pub(super) fn is_serial(&self) -> bool {
+        self.order.is_some() && self.fingerprint.is_none()
+    }
+
+    pub(super) fn overflow_key(&self) -> Option<OverflowKey> {
+        self.fingerprint.map(|fingerprint| OverflowKey { lane: self.lane, fingerprint })
+    }
+
+    /// Returns the position among the members of an overflow lane: by ordering key, and then by ordinal.
+    pub(super) fn member_position(&self) -> Position {
+        let at = Timestamp::from_millis(self.fingerprint.unwrap_or_default());
+        Position { at, order: self.order.unwrap_or_default(), id: self.id }
     }
 
     /// Returns a copy that is never eligible and never expires. It blocks an ordered lane while the outcome is unknown.
@@ -131,12 +151,14 @@ impl Entry {
         let mut value = Vec::with_capacity(47);
         value.extend_from_slice(&self.generation.to_be_bytes());
         value.extend_from_slice(&self.bytes.to_be_bytes());
-        value.push(u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED);
+        let flags = u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED;
+        value.push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER);
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
         value.extend_from_slice(&encode_time(self.eligible_at));
         value.push(u8::from(self.order.is_some()));
         value.extend_from_slice(&self.order.unwrap_or(0).to_be_bytes());
+        value.extend(self.fingerprint.into_iter().flat_map(i64::to_be_bytes));
         value
     }
 
@@ -145,6 +167,7 @@ impl Entry {
         let mut fields = FieldReader::new(value);
         let (generation, bytes, flags, expire_at) = (fields.u32()?, fields.u32()?, fields.u8()?, fields.time()?);
         let (seq, eligible_at, ordered, order) = (fields.u64()?, fields.time()?, fields.u8()?, fields.u64()?);
+        let fingerprint = if flags & OVERFLOW_MEMBER == 0 { None } else { Some(i64::from_be_bytes(fields.bytes()?)) };
         fields.finish()?;
         let (expire_at, retried) = ((flags & EXPIRES != 0).then_some(expire_at), flags & RETRIED != 0);
         let order = (ordered == 1).then_some(order);
@@ -157,9 +180,38 @@ impl Entry {
             eligible_at,
             expire_at,
             order,
+            fingerprint,
             state: EntryState::Queued,
             retried,
         })
+    }
+
+    /// Decodes a MEMBER key and its value. Returns `None` if either is malformed.
+    pub(super) fn decode_member(lane: LaneNumber, key: &[u8], value: &[u8]) -> Option<Self> {
+        Self::decode_due(lane, keys::decode_member(key)?.id, value)
+    }
+}
+
+/// The state of an ordering key that has members in an overflow lane.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct KeyRecord {
+    pub first: Entry,
+    pub members: u64,
+    /// Whether `first` is in the lane's queue.
+    pub is_offered: bool,
+}
+
+impl KeyRecord {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let Self { first, members, is_offered } = self;
+        [&members.to_be_bytes()[..], &[u8::from(*is_offered)], first.id.as_bytes(), &first.encode_due()].concat()
+    }
+
+    /// Decodes a KEY value. Returns `None` if it is malformed.
+    pub(super) fn decode(lane: LaneNumber, value: &[u8]) -> Option<Self> {
+        let mut fields = FieldReader::new(value);
+        let (members, is_offered, id) = (fields.u64()?, fields.u8()? == 1, MessageId::from_bytes(fields.bytes()?));
+        Some(Self { first: Entry::decode_due(lane, id, fields.rest())?, members, is_offered })
     }
 }
 
@@ -167,6 +219,7 @@ const UNORDERED: u8 = 0;
 const HASH: u8 = 1;
 const KEY: u8 = 2;
 const VACANT: u8 = 3;
+const OVERFLOW: u8 = 4;
 
 /// The number and total size of a lane's queued messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -180,26 +233,30 @@ pub(super) struct Backlog {
 pub(super) struct StoredLane {
     pub name: LaneName,
     pub pending: Backlog,
+    /// All messages of an overflow lane, of which `pending` counts only those in its queue.
+    pub members: Backlog,
     /// Whether the lane number is reusable. If so, `name` has an empty ordering key.
     pub is_vacant: bool,
 }
 
 /// Encodes the LANE value of a vacant lane.
 pub(super) fn encode_vacant_lane(name: &LaneName) -> Vec<u8> {
-    let mut value = encode_lane(&LaneName { ordering: OrderingDomain::Unordered, ..name.clone() }, Backlog::default());
+    let name = LaneName { ordering: OrderingDomain::Unordered, ..name.clone() };
+    let mut value = encode_lane(&name, Default::default());
     *value.last_mut().expect("lane value ends with the ordering tag") = VACANT;
     value
 }
 
 /// Encodes a LANE value.
-pub(super) fn encode_lane(name: &LaneName, pending: Backlog) -> Vec<u8> {
-    let mut value = [pending.messages, pending.bytes].map(u64::to_be_bytes).concat();
+pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> Vec<u8> {
+    let mut value = [pending.messages, pending.bytes, members.messages, members.bytes].map(u64::to_be_bytes).concat();
     for component in [name.tenant.as_str(), name.destination.as_str()] {
         value.push(u8::try_from(component.len()).expect("names are at most 63 bytes"));
         value.extend_from_slice(component.as_bytes());
     }
     match &name.ordering {
         OrderingDomain::Unordered => value.push(UNORDERED),
+        OrderingDomain::Overflow => value.push(OVERFLOW),
         OrderingDomain::Hash(number) => {
             value.push(HASH);
             value.extend_from_slice(&number.to_be_bytes());
@@ -216,6 +273,7 @@ pub(super) fn encode_lane(name: &LaneName, pending: Backlog) -> Vec<u8> {
 pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let mut fields = FieldReader::new(value);
     let pending = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
+    let members = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
     let tenant = TenantName::from_str(fields.string()?).ok()?;
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;
@@ -228,6 +286,10 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
             fields.finish()?;
             OrderingDomain::Unordered
         }
+        OVERFLOW => {
+            fields.finish()?;
+            OrderingDomain::Overflow
+        }
         HASH => {
             let number = u16::from_be_bytes(fields.bytes()?);
             fields.finish()?;
@@ -236,7 +298,7 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
         KEY => OrderingDomain::Key(String::from_utf8(fields.rest().to_vec()).ok()?),
         _ => return None,
     };
-    Some(StoredLane { name: LaneName { tenant, destination, ordering }, pending, is_vacant: kind == VACANT })
+    Some(StoredLane { name: LaneName { tenant, destination, ordering }, pending, members, is_vacant: kind == VACANT })
 }
 
 /// Encodes an ORDER value.

@@ -90,15 +90,3 @@ fn attempts_started_before_opening_are_ignored() {
     let half_open = Circuit::HalfOpen { probing: 1, successes: 1, openings: 1 };
     assert_eq!(after(half_open, &[AttemptHealth::Failed, AttemptHealth::Healthy], at(1)), half_open);
 }
-
-// LAN-3
-#[test]
-fn rejections_open_the_circuit_briefly_and_only_slow_a_ramp() {
-    use AttemptHealth::{Healthy, Rejected};
-    let open = after(Circuit::CLOSED, &[Rejected; 3], at(0));
-    assert_eq!(open, Circuit::Open { until: at(1), openings: 1 });
-    assert_eq!(probe(open, Rejected, at(1)), Circuit::Open { until: at(2), openings: 1 });
-    let ramping = Circuit::Ramping { limit: 2, openings: 9 };
-    assert_eq!(after(ramping, &[Healthy, Rejected, Healthy, Healthy], at(0)), Circuit::CLOSED);
-    assert_eq!(after(ramping, &[Rejected; 2], at(0)), open);
-}

@@ -13,7 +13,7 @@ const POLICY: CircuitPolicy = CircuitPolicy {
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
 fn attempt(endpoint: &mut Endpoint, health: AttemptHealth, now: Timestamp) {
-    let ticket = endpoint.begin(now).unwrap();
+    let ticket = endpoint.begin(Pick::Oldest, now).unwrap();
     endpoint.end(&ticket, health, now);
 }
 
@@ -21,7 +21,7 @@ fn attempt(endpoint: &mut Endpoint, health: AttemptHealth, now: Timestamp) {
 #[test]
 fn stale_attempts_do_not_affect_ramp() {
     let mut endpoint = Endpoint::new(POLICY);
-    let slow: Vec<AttemptTicket> = (0..4).map(|_| endpoint.begin(NOW).unwrap()).collect();
+    let slow: Vec<AttemptTicket> = (0..4).map(|_| endpoint.begin(Pick::Oldest, NOW).unwrap()).collect();
     attempt(&mut endpoint, AttemptHealth::Failed, NOW);
     attempt(&mut endpoint, AttemptHealth::Failed, NOW);
     let until = NOW + Duration::from_secs(1);
@@ -55,14 +55,14 @@ fn available_follows_circuit_and_backoff() {
     attempt(&mut endpoint, AttemptHealth::Failed, NOW);
     let until = NOW + Duration::from_secs(1);
     assert_eq!((endpoint.available(NOW), endpoint.available(until)), (0, 1));
-    let probe = endpoint.begin(until).unwrap();
+    let probe = endpoint.begin(Pick::Oldest, until).unwrap();
     assert_eq!(
         (endpoint.available(until), endpoint.block_reason(until), endpoint.reopens_at(until)),
         (0, Some(BlockReason::CircuitOpen), None)
     );
     endpoint.end(&probe, AttemptHealth::Healthy, until);
     assert_eq!(endpoint.available(until), 1);
-    let first = endpoint.begin(until).unwrap();
+    let first = endpoint.begin(Pick::Oldest, until).unwrap();
     assert_eq!((endpoint.available(until), endpoint.block_reason(until)), (0, Some(BlockReason::LaneFull)));
     endpoint.end(&first, AttemptHealth::Healthy, until);
     assert_eq!(endpoint.available(until), 2);
@@ -89,7 +89,7 @@ fn busy_response_is_neither_success_nor_failure() {
 #[test]
 fn reset_clears_state_and_ignores_attempts_in_flight() {
     let mut endpoint = Endpoint::new(POLICY);
-    let stale: Vec<AttemptTicket> = (0..3).map(|_| endpoint.begin(NOW).unwrap()).collect();
+    let stale: Vec<AttemptTicket> = (0..3).map(|_| endpoint.begin(Pick::Oldest, NOW).unwrap()).collect();
     for _ in 0..2 {
         attempt(&mut endpoint, AttemptHealth::Failed, NOW);
     }

@@ -22,7 +22,6 @@ impl Host {
             tenant_weight: tenant.1,
             destination: destination.parse().unwrap(),
             destination_weight: 1,
-            destination_max: usize::MAX,
         };
         self.allocator.register(shard.0, shard.1, &spec)
     }
@@ -44,9 +43,8 @@ impl Host {
     }
 
     /// Keeps the streams backlogged while permits are released in random batches. Returns the bytes sent by each after
-    /// all have started waiting. `size` maps a stream's position and its message count to the size of its next message.
+    /// a warm-up. `size` maps a stream's position and its message count to the size of its next message.
     fn run(&mut self, streams: &[StreamId], rounds: usize, size: impl Fn(usize, usize) -> u32) -> Vec<u64> {
-        const WARMUP: usize = 2;
         let mut rng = StdRng::seed_from_u64(7);
         let (mut sent, mut counts, mut in_flight) = (vec![0; streams.len()], vec![0; streams.len()], Vec::new());
         for round in 0..rounds {
@@ -55,7 +53,7 @@ impl Host {
                     let bytes = size(index, counts[index]);
                     counts[index] += 1;
                     in_flight.push((*id, bytes));
-                    sent[index] += if round < WARMUP { 0 } else { u64::from(bytes) };
+                    sent[index] += if round < rounds / 5 { 0 } else { u64::from(bytes) };
                 }
             }
             for _ in 0..rng.random_range(1..=8) {
@@ -72,11 +70,11 @@ fn assert_ratio(heavy: u64, light: u64, ratio: u64) {
     assert!(light > 0 && heavy.abs_diff(ratio * light) <= heavy / 20, "{heavy} to {light}, expected {ratio} to 1");
 }
 
-// DRR-1: with one destination its share is the bottleneck, and with eight the host is.
+// DRR-1
 #[test]
 fn shards_share_by_weight() {
     for destinations in [1, 8] {
-        let mut host = Host::new(64, 1 << 40);
+        let mut host = Host::new(256, 1 << 40);
         let stream = |n: usize| host.weighted((n, [3, 1][n / 4]), ("acme", 1), &format!("sink-{}", n % destinations));
         let streams: Vec<_> = (0..8).map(stream).collect();
         let sent = host.run(&streams, 1_000, |_, _| 1_024);
@@ -88,12 +86,15 @@ fn shards_share_by_weight() {
 #[test]
 fn tenant_weights_hold_across_shards() {
     for destinations in [1, 4] {
-        let mut host = Host::new(64, 1 << 40);
+        let mut host = Host::new(256, 1 << 40);
         let name = |n: usize| format!("sink-{}", if destinations == 1 { 0 } else { n });
         let mut streams: Vec<_> = (0..4).map(|n| host.weighted((n, 1), ("light", 1), &name(n))).collect();
         streams.extend((0..destinations).map(|n| host.weighted((0, 1), ("heavy", 3), &name(4 + n))));
-        let sent = host.run(&streams, 1_000, |_, _| 1_024);
-        assert_ratio(sent[4..].iter().sum(), sent[..4].iter().sum(), 3);
+        host.run(&streams, 400, |_, _| 1_024);
+        streams.iter().for_each(|id| _ = host.fill(*id, 1_024));
+        let held = |id: StreamId| host.allocator.messages.holders().held(&host.allocator.streams[id.0].part.holder);
+        let (light, heavy) = (held(streams[0]), held(streams[4]));
+        assert!(heavy.abs_diff(3 * light) <= heavy / 10, "{heavy} to {light}");
     }
 }
 
@@ -124,91 +125,84 @@ fn shard_service_stays_within_drr_bound() {
     });
 }
 
-// LAN-2, WRK-3: an oversized message is sent alone.
-#[test]
-fn destination_is_limited_to_half() {
-    for (bytes, expected) in [(100, 32), (2 * MIB, 8), (20 * MIB, 1), (40 * MIB, 1)] {
-        let mut host = Host::new(64, 32 << 20);
-        let [first, second] = [0, 1].map(|shard| host.stream(shard, "tarpit"));
-        assert_eq!((host.fill(first, bytes), host.fill(second, 1)), (expected, 0));
+/// Fills the destinations of hostile tenants one after another, and releases nothing.
+fn attack(host: &mut Host, tenants: usize, destinations: usize, bytes: u32) {
+    for (tenant, destination) in (0..tenants).flat_map(|tenant| (0..destinations).map(move |n| (tenant, n))) {
+        let id = host.weighted((0, 1), (&format!("t{tenant}"), 1), &format!("t{tenant}.slow-{destination}"));
+        while host.allocator.try_acquire(id, bytes, 1) {}
     }
 }
 
-// LAN-2, WRK-3
+// DRR-6, SHR-1, SHR-2
 #[test]
-fn reserve_serves_idle_destinations() {
-    for (tarpits, bytes) in [2, 8].into_iter().flat_map(|tarpits| [100, MIB, 20 * MIB].map(|bytes| (tarpits, bytes))) {
+fn slow_destinations_leave_another_tenant_half_of_its_fair_share() {
+    for (tenants, destinations, bytes) in [1, 5, 50].into_iter().flat_map(|tenants| {
+        [(8, 100), (16, MIB), (16, 16 * MIB)].map(|(destinations, bytes)| (tenants, destinations, bytes))
+    }) {
         let mut host = Host::new(512, 256 << 20);
-        let tarpits: Vec<_> = (0..tarpits).map(|n| host.stream(0, &format!("tarpit-{n}"))).collect();
-        while tarpits.iter().filter(|id| host.acquire(**id, bytes, 1)).count() > 0 {}
-        host.now += STALL_TIMEOUT;
-        let sink = host.stream(1, "sink");
-        for _ in 0..100 {
-            assert_eq!(host.fill(sink, bytes), 1, "{bytes}");
-            host.allocator.release(sink, bytes);
-        }
+        host.allocator.set_shard_limit(0, 1_024);
+        attack(&mut host, tenants, destinations, bytes);
+        let quiet = host.weighted((0, 1), ("quiet", 1), "quiet.hooks");
+        let permits = (0..).take_while(|_| host.allocator.try_acquire(quiet, 32 << 10, 1)).count();
+        assert!(permits >= 256 / (tenants + 1), "{permits} beside {tenants} tenants that send {bytes} bytes");
+        // The bound for 51 holders is 4.26 times the capacity.
+        assert!(host.allocator.in_flight() <= 2_181 && host.allocator.bytes.holders().total() <= 1_090 << 20);
     }
 }
 
-// LAN-2
+// DRR-6
+#[test]
+fn one_tenant_cannot_fill_a_shared_destination_or_a_throttled_shard() {
+    for (shard_limit, expected) in [(1_024, [384, 128]), (256, [192, 64]), (0, [0, 0])] {
+        let mut host = Host::new(512, 256 << 20);
+        host.allocator.set_shard_limit(0, shard_limit);
+        let streams = ["hostile", "quiet"].map(|tenant| host.weighted((0, 1), (tenant, 1), "shared"));
+        assert_eq!(streams.map(|id| host.fill(id, 100)), expected);
+    }
+}
+
+// DRR-6
+#[test]
+fn throttled_shard_does_not_hold_up_its_tenant_elsewhere() {
+    let mut host = Host::new(512, 256 << 20);
+    host.allocator.set_shard_limit(0, 8);
+    let streams = [0, 1].map(|shard| host.stream(shard, "partitioned"));
+    assert_eq!(streams.map(|id| host.fill(id, 100)), [6, 378]);
+}
+
+// LAN-2, DRR-7, WRK-3
+#[test]
+fn hanging_destinations_leave_a_share_to_the_others_of_their_tenant() {
+    for (tarpits, bytes, expected) in [(1, 100, 64), (8, 100, 14), (8, MIB, 14), (16, 16 * MIB, 9)] {
+        let mut host = Host::new(512, 256 << 20);
+        attack(&mut host, 1, tarpits, bytes);
+        let sink = host.weighted((1, 1), ("t0", 1), "sink");
+        let permits = host.fill(sink, 100);
+        assert!(permits >= expected, "{permits} beside {tarpits} of {bytes} bytes");
+        (0..permits).for_each(|_| _ = host.allocator.release(sink, 100));
+        assert_eq!(host.allocator.poll(1, host.now), [sink]);
+    }
+}
+
+// LAN-2, DRR-7
 #[test]
 fn small_messages_do_not_starve_a_large_one() {
-    let mut host = Host::new(64, 64 << 20);
-    let [a, b, large, small] = ["a", "b", "large", "small"].map(|name| host.stream(0, name));
-    assert!(host.acquire(a, 30 * MIB, 1) && host.acquire(b, 25 * MIB, 1) && host.acquire(large, 100, 1));
-    assert!(!host.acquire(large, 8 * MIB, 1));
-    host.now += STALL_TIMEOUT;
-    let same_destination = host.stream(1, "large");
-    assert!(!host.acquire(same_destination, 100, 1), "the stalled destination must drain");
-    assert!(host.acquire(small, 2 * MIB, 1), "other destinations may overtake");
-    host.allocator.release(large, 100);
-    let other = host.stream(1, "other");
-    assert!(!host.acquire(other, 2 * MIB, 1), "the reserve is now earmarked");
-    host.allocator.release(small, 2 * MIB);
-    assert!(host.acquire(large, 8 * MIB, 1));
-}
-
-// LAN-2: the tarpits release permits just often enough that the pool never stalls.
-#[test]
-fn slow_queue_does_not_withhold_the_reserve() {
-    let mut host = Host::new(64, 1 << 40);
-    let tarpits = ["a", "b", "c"].map(|name| host.stream(0, name));
-    let mut in_flight = VecDeque::new();
-    let sink = host.stream(1, "sink");
-    let releases = (0..1_000).position(|_| {
-        while let Some(id) = tarpits.into_iter().find(|id| host.acquire(*id, 100, usize::MAX)) {
-            in_flight.push_back(id);
-        }
-        let is_acquired = host.acquire(sink, 64 << 10, 1);
-        host.now += STALL_TIMEOUT / 5;
-        host.allocator.release(in_flight.pop_front().unwrap(), 100);
-        is_acquired
-    });
-    assert!(matches!(releases, Some(..=10)), "waited for {releases:?} releases");
-}
-
-// LAN-2
-#[test]
-fn message_larger_than_the_reserve_is_not_starved() {
-    let mut host = Host::new(512, 64 << 20);
-    let [a, b, large] = ["a", "b", "large"].map(|name| host.stream(0, name));
-    assert!((0..28).all(|_| host.acquire(a, MIB, 1) && host.acquire(b, MIB, 1)));
-    assert!(!host.acquire(large, 16 * MIB, 1));
-    host.now += STALL_TIMEOUT;
-    for id in [a, b].repeat(4) {
-        host.allocator.release(id, MIB);
-        host.fill(id, MIB);
+    for bytes in [16 * MIB, 60 * MIB, 100 * MIB] {
+        let mut host = Host::new(512, 64 << 20);
+        let [small, large] = ["small", "large"].map(|name| host.stream(0, name));
+        assert!(host.acquire(large, 100, 1) && host.fill(small, MIB) > 40 && !host.acquire(large, bytes, 1));
+        host.allocator.release(large, 100);
+        assert!(host.acquire(large, bytes, 1), "{bytes}");
     }
-    assert!(host.acquire(large, 16 * MIB, 1));
 }
 
 // DRR-3, LAN-2
 #[test]
 fn stopped_shard_does_not_block_others() {
     for is_cancelled in [false, true] {
-        let mut host = Host::new(2, 1 << 20);
+        let mut host = Host::new(4, 1 << 20);
         let [running, stopped] = [0, 1].map(|shard| host.stream(shard, "sink"));
-        assert!(host.acquire(running, 100, 1) && !host.acquire(stopped, 100, 10));
+        assert!((0..3).all(|_| host.acquire(running, 100, 1)) && !host.acquire(stopped, 100, 10));
         assert!(host.allocator.release(running, 100), "a request is waiting");
         assert!(!host.acquire(running, 100, 1));
         assert_eq!(host.allocator.ready_shards().collect::<Vec<_>>(), [1]);
@@ -224,7 +218,7 @@ fn stopped_shard_does_not_block_others() {
 
 // WRK-3
 #[test]
-fn random_operations_neither_exceed_limits_nor_leak() {
+fn random_operations_neither_exceed_the_bound_nor_leak() {
     for_random_configurations(|rng| {
         let mut host = Host::new(8, 8_000);
         host.allocator.set_shard_limit(0, 5);
@@ -234,30 +228,27 @@ fn random_operations_neither_exceed_limits_nor_leak() {
             let (id, bytes) = (streams[rng.random_range(0..streams.len())], rng.random_range(1..=2_500));
             match rng.random_range(0..10) {
                 0 => host.allocator.cancel(id),
-                1 => host.now += 2 * STALL_TIMEOUT,
+                1 => host.now += 2 * POLL_INTERVAL,
                 2..5 => _ = in_flight.pop_front().map(|(id, bytes)| host.allocator.release(id, bytes)),
                 _ => in_flight.extend(host.acquire(id, bytes, 3).then_some((id, bytes))),
             }
-            for (_, pool) in &host.allocator.pools {
-                assert!(pool.messages <= pool.limits.messages && pool.bytes <= pool.limits.bytes);
-            }
+            assert!(host.allocator.in_flight() <= 16 && host.allocator.bytes.holders().total() <= 16_000);
         }
         (0..2).for_each(|shard| host.allocator.cancel_shard(shard));
         assert!(in_flight.into_iter().all(|(id, bytes)| !host.allocator.release(id, bytes)));
-        assert!(
-            host.allocator.pools.iter().all(|(_, pool)| (pool.messages, pool.bytes) == (0, 0) && pool.drr.is_idle())
-        );
+        assert_eq!((host.allocator.in_flight(), host.allocator.bytes.holders().total()), (0, 0));
+        assert!(host.allocator.queues.iter().all(|(_, queue)| queue.is_idle()));
     });
 }
 
 // TEN-7
 #[test]
-fn unregistered_streams_free_their_pools() {
+fn unregistered_streams_free_their_queues() {
     let mut allocator = PermitAllocator::new(InFlightLimits { messages: 2, bytes: 1 << 20 });
     for number in 0..100 {
         let tenant = format!("t{number}").parse().unwrap();
         let destination = format!("{tenant}.hooks").parse().unwrap();
-        let spec = StreamSpec { tenant, tenant_weight: 1, destination, destination_weight: 1, destination_max: 1 };
+        let spec = StreamSpec { tenant, tenant_weight: 1, destination, destination_weight: 1 };
         let [holder, waiter] = [0, 1].map(|shard| allocator.register(shard, 1, &spec));
         assert!(allocator.try_acquire(holder, 1, 1) && !allocator.try_acquire(waiter, 1, 1));
         allocator.unregister(0, &spec);
@@ -267,6 +258,5 @@ fn unregistered_streams_free_their_pools() {
         allocator.unregister_shard(1);
     }
     assert!(allocator.streams.is_empty() && allocator.stream_ids.is_empty() && allocator.tenants.is_empty());
-    assert_eq!((allocator.pools.len(), allocator.pool_ids.len(), allocator.in_flight()), (3, 3, 0));
-    assert!(allocator.pools.iter().all(|(_, pool)| pool.drr.is_empty() && pool.messages_by_destination.is_empty()));
+    assert_eq!((allocator.queues.len(), allocator.in_flight()), (0, 0));
 }

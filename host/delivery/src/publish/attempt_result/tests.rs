@@ -24,13 +24,14 @@ fn classify_with(status: u16, retry_after: Option<&'static str>, permanent_statu
 // TL-6
 #[test]
 fn statuses_map_to_outcome_and_health() {
-    use lanes::AttemptHealth::{Healthy, Inconclusive, Rejected};
+    use lanes::AttemptHealth::{Healthy, Inconclusive, Invalid, Rejected};
     let retriable = Outcome::Retriable { retry_after: None };
     for (statuses, outcome, health) in [
         (vec![200, 201, 202, 204, 299], Outcome::Published, Healthy),
         (vec![410, 429], retriable.clone(), Inconclusive),
         (vec![502, 504], Outcome::Unknown, Rejected),
-        (vec![101, 301, 302, 307, 400, 401, 403, 404, 408, 413, 422, 499, 500, 503, 599, 999], retriable, Rejected),
+        (vec![400, 409, 413, 415, 422], retriable.clone(), Invalid),
+        (vec![101, 301, 302, 307, 401, 403, 404, 408, 499, 500, 503, 599, 999], retriable, Rejected),
     ] {
         for status in statuses {
             let result = classify(status, None);
@@ -78,7 +79,7 @@ fn unsent_is_retriable_and_no_response_is_unknown() {
         assert_eq!((result.health(1), result.consumes_attempt()), (lanes::AttemptHealth::Failed, true));
     }
     let result = AttemptResult::no_response("gone");
-    assert_eq!((result.outcome(), result.health(1)), (Outcome::Unknown, lanes::AttemptHealth::Failed));
+    assert_eq!((result.outcome(), result.health(1)), (Outcome::Unknown, lanes::AttemptHealth::Rejected));
 }
 
 // LAN-3
@@ -111,8 +112,8 @@ fn error_messages_are_truncated() {
 #[test]
 fn repeated_failures_count_only_if_the_message_cannot_be_the_cause() {
     for status in [400, 500, 502, 503, 504] {
-        assert_eq!(classify(status, None).health(2), lanes::AttemptHealth::Inconclusive, "{status}");
+        assert_eq!(classify(status, None).health(2), lanes::AttemptHealth::Repeated, "{status}");
     }
-    assert_eq!(AttemptResult::no_response("timeout").health(2), lanes::AttemptHealth::Inconclusive);
+    assert_eq!(AttemptResult::no_response("timeout").health(2), lanes::AttemptHealth::Repeated);
     assert_eq!(AttemptResult::not_sent("refused").health(2), lanes::AttemptHealth::Failed);
 }

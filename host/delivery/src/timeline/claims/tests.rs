@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use forebay_core::lanes::{InFlightLimits, STALL_TIMEOUT};
+use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations, LaneLimits};
 use forebay_core::model::destination_lane::{Gate, Ordering};
 use forebay_core::model::ids::MessageId;
@@ -20,7 +20,8 @@ use crate::timeline::index::{FeedBounds, Owner};
 use crate::timeline::metrics::ShardMetrics;
 
 const NOW: Timestamp = Timestamp::from_millis(1_700_000_000_000);
-const CLAIMS_MAX: usize = 4;
+/// A lone tenant gets three quarters of these.
+const CLAIMS_MAX: usize = 8;
 /// Time to live of expiring test messages.
 const TTL: Duration = Duration::from_secs(1);
 
@@ -28,6 +29,8 @@ mod fairness;
 mod lanes;
 mod noisy_neighbors;
 mod observability;
+mod overflow;
+mod poison;
 mod reconfigure;
 mod turns;
 
@@ -108,7 +111,7 @@ impl Harness {
         )
         .unwrap();
         let destinations = destinations.into_iter().collect();
-        let (schedule, claims) = (Schedule::new(TenantDirectory::default(), claims_max), Claims::new(claims_max));
+        let (schedule, claims) = (Schedule::new(TenantDirectory::default()), Claims::new(claims_max));
         let clock = Arc::new(ManualClock::at(NOW));
         let limiter = limiter(Arc::clone(&clock), InFlightLimits { messages: usize::MAX / 2, bytes: u64::MAX / 2 });
         Self { _dir: dir, destinations, index, schedule, claims, limiter, clock, permits: HashMap::new() }
@@ -118,18 +121,13 @@ impl Harness {
         self.limiter = limiter(Arc::clone(&self.clock), limits);
     }
 
-    /// Lets enough time pass for blocked permit requests to be overtaken.
-    fn stall(&self) {
-        self.clock.advance(STALL_TIMEOUT);
-    }
-
     fn apply(&mut self, rows: &[MessageEntry]) {
         let mut batch = self.index.begin();
         for row in rows {
             let lane = self.schedule.assign_lane(&mut batch, row, &self.destinations);
             self.claims.apply(&mut batch, &mut self.schedule, row, lane).unwrap();
         }
-        self.schedule.refresh(&mut batch, NOW);
+        self.schedule.refresh(&mut batch, NOW).unwrap();
         batch.commit().unwrap();
     }
 
@@ -154,7 +152,7 @@ impl Harness {
         let mut claim_turn = ClaimTurn::new(&mut batch, &mut self.schedule, &self.limiter, now);
         self.claims.pick(&mut claim_turn, || false).unwrap();
         let pending = claim_turn.pending;
-        self.schedule.refresh(&mut batch, at);
+        self.schedule.refresh(&mut batch, at).unwrap();
         batch.commit().unwrap();
         pending.iter().for_each(observe);
         let mut messages = Vec::new();
@@ -181,7 +179,7 @@ impl Harness {
     fn settle_one(&mut self, settlement: Settlement) -> SettlementSummary {
         let mut batch = self.index.begin();
         let summary = self.claims.settle(&mut batch, &mut self.schedule, &[settlement], NOW);
-        self.schedule.refresh(&mut batch, NOW);
+        self.schedule.refresh(&mut batch, NOW).unwrap();
         batch.commit().unwrap();
         summary
     }
@@ -323,7 +321,7 @@ fn unresolved_claim_follows_store_state() {
         let keys = harness.claims.next_unresolved(10);
         let mut batch = harness.index.begin();
         harness.claims.resolve(&mut batch, &mut harness.schedule, &keys, &[row(1, 10, 1, state)]);
-        harness.schedule.refresh(&mut batch, NOW);
+        harness.schedule.refresh(&mut batch, NOW).unwrap();
         batch.commit().unwrap();
         assert_eq!((harness.claims.unresolved(), harness.pending()), (unresolved, pending), "{state:?}");
     }
@@ -388,12 +386,17 @@ fn terminal_row_for_unknown_lane_keeps_index_valid() {
 fn claim_limit_is_enforced() {
     let mut harness = Harness::new();
     harness.apply(&(1..=9).map(|number| row(number, number.into(), 1, MessageState::Scheduled)).collect::<Vec<_>>());
-    assert_eq!(harness.claim().len(), CLAIMS_MAX);
+    assert_eq!(harness.claim().len(), 6);
     assert_eq!(harness.claim().len(), 0);
-    harness.settle(1, 1, ClaimResult::Unrecorded);
-    assert_eq!(harness.claim().len(), 0, "unresolved claims count towards the limit");
     harness.settle(2, 1, PUBLISHED);
     assert_eq!(harness.claim().len(), 1);
+    // Unresolved claims hold no permits, but count towards the bound on all claims.
+    let mut harness = Harness::with_destinations([destination("sink")], 1);
+    harness.apply(&(1..=9).map(|number| row(number, number.into(), 1, MessageState::Scheduled)).collect::<Vec<_>>());
+    while let [(id, generation)] = harness.claim()[..] {
+        harness.settle_id(id, generation, ClaimResult::Unrecorded);
+    }
+    assert_eq!(harness.claims.unresolved(), OVERDRAFT_MAX);
 }
 
 // TL-3
@@ -435,7 +438,7 @@ fn adopted_admission_is_resolved_like_a_claim() {
     let entry = harness.index.entry(expiring.id).unwrap().unwrap();
     let mut batch = harness.index.begin();
     harness.claims.adopt_admitted(&mut batch, &mut harness.schedule, &entry).unwrap();
-    harness.schedule.refresh(&mut batch, NOW);
+    harness.schedule.refresh(&mut batch, NOW).unwrap();
     batch.commit().unwrap();
     assert_eq!((harness.pending(), harness.claims.unresolved(), harness.claim()), (0, 1, vec![]));
     assert_eq!(harness.index.expiring(NOW + TTL, 10).unwrap().items, []);
@@ -443,7 +446,7 @@ fn adopted_admission_is_resolved_like_a_claim() {
     let mut batch = harness.index.begin();
     let expired = MessageEntry { state: MessageState::Expired, ..expiring };
     harness.claims.resolve(&mut batch, &mut harness.schedule, &keys, &[expired]);
-    harness.schedule.refresh(&mut batch, NOW);
+    harness.schedule.refresh(&mut batch, NOW).unwrap();
     batch.commit().unwrap();
     harness.assert_empty();
 }
@@ -464,7 +467,7 @@ fn resolved_head_is_not_overtaken_before_the_feed_delivers_it() {
     let keys = harness.claims.next_unresolved(10);
     let mut batch = harness.index.begin();
     harness.claims.resolve(&mut batch, &mut harness.schedule, &keys, std::slice::from_ref(&resolved));
-    harness.schedule.refresh(&mut batch, NOW);
+    harness.schedule.refresh(&mut batch, NOW).unwrap();
     batch.commit().unwrap();
     assert_eq!(harness.claim(), []);
     harness.apply(&[MessageEntry { seq: 3, ..resolved.clone() }]);

@@ -1,5 +1,7 @@
 //! Atomic index updates.
 
+use std::collections::{HashMap, HashSet};
+
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
@@ -8,26 +10,30 @@ use forebay_store::Witness;
 use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
-use super::lanes::{Lane, Lanes, OVERFLOW_DOMAINS, RELEASED};
+use super::lanes::{Lane, Lanes, RELEASED};
+use super::overflow::KeyChanges;
 use super::queue::CACHED_MAX;
 use crate::timeline::database::{Database, IndexError, Scan};
-use crate::timeline::keys::{self, ClaimKey, ColumnFamily, LaneNumber, Position};
-use crate::timeline::values::{Backlog, Entry, EntryState, ShardState, encode_lane, encode_order, encode_vacant_lane};
+use crate::timeline::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
+use crate::timeline::values::{Entry, EntryState, ShardState, encode_lane, encode_order, encode_vacant_lane};
 
 /// A set of index changes that commit atomically.
 ///
 /// Database reads do not see uncommitted changes, but in-memory queue state is updated immediately. Dropping a batch
 /// with uncommitted changes leaves the two inconsistent, and the index must not be used afterwards.
 pub(in crate::timeline) struct IndexBatch<'a> {
-    database: &'a Database,
+    pub(super) database: &'a Database,
     state: &'a mut ShardState,
-    lanes: &'a mut Lanes,
+    pub(super) lanes: &'a mut Lanes,
     expiry_start: &'a mut Timestamp,
     witness: Option<&'a mut watch::Receiver<Witness>>,
     dirty_lanes: Vec<LaneNumber>,
     /// Whether this batch has enqueued a message.
     has_enqueued: bool,
-    writes: WriteBatch,
+    /// Messages that this batch took from behind the head of a queue. Scans still see them.
+    pub(super) dequeued_early: HashSet<MessageId>,
+    pub(super) changed_keys: HashMap<OverflowKey, KeyChanges>,
+    pub(super) writes: WriteBatch,
 }
 
 impl<'a> IndexBatch<'a> {
@@ -46,34 +52,33 @@ impl<'a> IndexBatch<'a> {
             witness,
             dirty_lanes: Vec::new(),
             has_enqueued: false,
+            dequeued_early: HashSet::new(),
+            changed_keys: HashMap::new(),
             writes: WriteBatch::new(),
         }
     }
 
     /// Returns the number of the named lane, creating and persisting the lane if necessary.
     ///
-    /// At the lane limit, new ordering keys map to a shared overflow lane. A key stays there while that lane has
-    /// messages or claims (`is_busy`), because splitting a key across two lanes would break its order.
-    pub(in crate::timeline) fn get_or_create_lane(
-        &mut self,
-        name: &LaneName,
-        is_busy: impl Fn(LaneNumber) -> bool,
-    ) -> LaneNumber {
+    /// Beyond its tenant's share of lanes, a new ordering key maps to its endpoint's overflow lane. It stays there
+    /// while it has messages or claims, because splitting a key across two lanes would break its order.
+    pub(in crate::timeline) fn get_or_create_lane(&mut self, name: &LaneName) -> LaneNumber {
         if let Some(number) = self.lanes.numbers.get(name) {
             return *number;
         }
         if let OrderingDomain::Key(key) = &name.ordering {
-            let overflow = LaneName { ordering: OrderingDomain::hashed(key, OVERFLOW_DOMAINS), ..name.clone() };
-            if let Some(number) = self.lanes.numbers.get(&overflow)
-                && (self.lane(*number).pending() > 0 || is_busy(*number))
+            let (tenant, destination) = (name.tenant.clone(), name.destination.clone());
+            let overflow = LaneName { tenant, destination, ordering: OrderingDomain::Overflow };
+            if let Some(&lane) = self.lanes.numbers.get(&overflow)
+                && self.is_in_use(OverflowKey { lane, fingerprint: OrderingDomain::fingerprint(key) })
             {
-                return *number;
+                return lane;
             }
-            if let Some(number) = self.reuse_vacant(name, name).or_else(|| self.reuse_vacant(name, &RELEASED)) {
+            if let Some(number) = self.reuse_vacant(name, name) {
                 return number;
             }
-            if self.lanes.lanes.len() >= self.lanes.exact_max {
-                return self.get_or_create_lane(&overflow, is_busy);
+            if !self.lanes.key_lanes.try_take(&name.tenant, 1, 1) {
+                return self.get_or_create_lane(&overflow);
             }
         }
         if let Some(number) = self.reuse_vacant(name, &RELEASED) {
@@ -101,6 +106,9 @@ impl<'a> IndexBatch<'a> {
         if !self.lane(number).is_vacant {
             self.lanes.numbers.remove(&name);
         }
+        if matches!(name.ordering, OrderingDomain::Key(_)) {
+            self.lanes.key_lanes.release(&name.tenant, 1);
+        }
         let endpoint = (name.tenant, name.destination);
         if let Some(vacant) = self.lanes.vacant.get_mut(&endpoint) {
             vacant.retain(|other| *other != number);
@@ -115,7 +123,7 @@ impl<'a> IndexBatch<'a> {
     pub(super) fn vacate(&mut self, number: LaneNumber) {
         let name = self.lanes.get_mut(number).name.clone();
         *self.lanes.get_mut(number) =
-            Lane { persisted: Some(Backlog::default()), is_vacant: true, ..Lane::new(name.clone()) };
+            Lane { persisted: Some(Default::default()), is_vacant: true, ..Lane::new(name.clone()) };
         self.lanes.numbers.remove(&name);
         let endpoint = (name.tenant.clone(), name.destination.clone());
         self.lanes.vacant.entry(endpoint).or_default().push(number);
@@ -157,8 +165,7 @@ impl<'a> IndexBatch<'a> {
     pub(in crate::timeline) fn claim(&mut self, entry: &Entry) -> Result<(), IndexError> {
         self.dequeue(entry)?;
         self.delete_expiry(entry);
-        let key = keys::in_flight(self.state.epoch, entry.claim_key());
-        self.database.put(&mut self.writes, ColumnFamily::InFlight, &key, &[]);
+        self.put_claim(entry);
         Ok(())
     }
 
@@ -170,8 +177,7 @@ impl<'a> IndexBatch<'a> {
         }
         self.put_entry(&Entry { state: EntryState::Queued, ..*entry });
         self.delete_expiry(entry);
-        let key = keys::in_flight(self.state.epoch, entry.claim_key());
-        self.database.put(&mut self.writes, ColumnFamily::InFlight, &key, &[]);
+        self.put_claim(entry);
         Ok(())
     }
 
@@ -185,6 +191,9 @@ impl<'a> IndexBatch<'a> {
     /// Deletes a superseded claim without touching the message's entry.
     pub(in crate::timeline) fn delete_claim(&mut self, epoch: u64, claim: ClaimKey) {
         self.delete(ColumnFamily::InFlight, &keys::in_flight(epoch, claim));
+        if let Some(key) = self.lanes.key_claims.remove(claim) {
+            self.changed_keys.entry(key).or_default();
+        }
     }
 
     /// Deletes a message's entry without touching its claim.
@@ -276,12 +285,13 @@ impl<'a> IndexBatch<'a> {
 
     /// Writes the batch, with changed queue lengths and the witness. Does nothing if the batch is empty.
     pub(in crate::timeline) fn commit(mut self) -> Result<(), IndexError> {
+        self.update_offers()?;
         for number in std::mem::take(&mut self.dirty_lanes) {
             let lane = self.lanes.get_mut(number);
             lane.is_dirty = false;
-            if lane.persisted != Some(lane.queue.backlog()) {
-                lane.persisted = Some(lane.queue.backlog());
-                let value = encode_lane(&lane.name, lane.queue.backlog());
+            if lane.persisted != Some(lane.backlogs()) {
+                lane.persisted = Some(lane.backlogs());
+                let value = encode_lane(&lane.name, lane.backlogs());
                 self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::lane(number), &value);
             }
         }
@@ -297,21 +307,46 @@ impl<'a> IndexBatch<'a> {
     }
 
     fn enqueue(&mut self, entry: &Entry) {
-        let key = keys::due(entry.lane, entry.position());
-        self.database.put(&mut self.writes, ColumnFamily::Timeline, &key, &entry.encode_due());
+        match entry.overflow_key() {
+            Some(key) => self.add_member(key, entry),
+            None => self.insert_due(entry),
+        }
         self.put_expiry(entry);
-        self.lanes.get_mut(entry.lane).queue.insert(entry);
-        self.has_enqueued = true;
         self.mark_dirty(entry.lane);
     }
 
     fn dequeue(&mut self, entry: &Entry) -> Result<(), IndexError> {
-        self.delete(ColumnFamily::Timeline, &keys::due(entry.lane, entry.position()));
-        if !self.lanes.get_mut(entry.lane).queue.remove(entry) {
-            return Err(IndexError::Corrupt { family: ColumnFamily::Timeline });
-        }
         self.mark_dirty(entry.lane);
-        Ok(())
+        match entry.overflow_key() {
+            Some(key) => self.remove_member(key, entry),
+            None => self.remove_due(entry),
+        }
+    }
+
+    pub(super) fn insert_due(&mut self, entry: &Entry) {
+        let key = keys::due(entry.lane, entry.position());
+        self.database.put(&mut self.writes, ColumnFamily::Timeline, &key, &entry.encode_due());
+        self.lanes.get_mut(entry.lane).queue.insert(entry);
+        self.has_enqueued = true;
+    }
+
+    pub(super) fn remove_due(&mut self, entry: &Entry) -> Result<(), IndexError> {
+        self.delete(ColumnFamily::Timeline, &keys::due(entry.lane, entry.position()));
+        let lane = self.lanes.get_mut(entry.lane);
+        if lane.head_id() != Some(entry.id) {
+            self.dequeued_early.insert(entry.id);
+        }
+        if lane.queue.remove(entry) { Ok(()) } else { Err(IndexError::Corrupt { family: ColumnFamily::Timeline }) }
+    }
+
+    fn put_claim(&mut self, entry: &Entry) {
+        let value = entry.overflow_key().map(OverflowKey::encode).unwrap_or_default();
+        let key = keys::in_flight(self.state.epoch, entry.claim_key());
+        self.database.put(&mut self.writes, ColumnFamily::InFlight, &key, &value);
+        if let Some(key) = entry.overflow_key() {
+            self.lanes.key_claims.insert(entry.claim_key(), key);
+            self.changed_keys.entry(key).or_default();
+        }
     }
 
     fn put_entry(&mut self, entry: &Entry) {
@@ -351,11 +386,9 @@ impl<'a> QueueCursor<'a> {
         let queue = &mut batch.lanes.get_mut(self.number).queue;
         if queue.head().is_none() && !queue.is_empty() {
             let scan = self.scan.get_or_insert_with(|| {
-                let from = match queue.start() {
-                    Some(start) if start.exclusive => keys::successor(keys::due(self.number, start.position)),
-                    Some(start) => keys::due(self.number, start.position),
-                    None => keys::due(self.number, Position::FIRST),
-                };
+                let from = queue
+                    .start()
+                    .map_or_else(|| keys::due(self.number, Position::FIRST), |start| start.key(self.number));
                 self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(self.number))
             });
             let mut entries = Vec::with_capacity(CACHED_MAX);
@@ -363,7 +396,7 @@ impl<'a> QueueCursor<'a> {
                 && let Some(entry) =
                     scan.peek(|key, value| Entry::decode_due(self.number, keys::decode_due(key)?.id, value))?
             {
-                entries.push(entry);
+                entries.extend(Some(entry).filter(|entry| !batch.dequeued_early.contains(&entry.id)));
                 scan.advance();
             }
             if entries.is_empty() {

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_core::share::Ledger;
 
+use super::overflow::KeyClaims;
 use super::queue::LaneQueue;
 use crate::timeline::index_vec::IndexVec;
 use crate::timeline::keys::LaneNumber;
 use crate::timeline::values::{Backlog, Entry};
 
-/// Lane count at which new ordering keys are hashed into [`OVERFLOW_DOMAINS`] shared lanes.
-const EXACT_LANES_MAX: usize = 16_384;
-
-pub(super) const OVERFLOW_DOMAINS: u16 = 64;
+/// Number of per-key lanes that the tenants of a shard share. Further keys go to their endpoint's overflow lane.
+const KEY_LANES_MAX: u64 = 16_384;
 
 /// Name of every released lane. It is vacant, and its number can be reused by any endpoint. No real lane has this name,
 /// because actions have no ordering key.
@@ -30,10 +31,12 @@ pub(in crate::timeline) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| L
 pub(in crate::timeline) struct Lane {
     pub name: LaneName,
     pub(super) queue: LaneQueue,
+    /// All messages of an overflow lane. Its queue has only the first of each ordering key.
+    pub(super) members: Backlog,
     /// The lane's key in the ready set.
     pub(super) ready_at: Option<Timestamp>,
-    /// Backlog stored in the LANE key. `None` if that key is missing or still has a previous name.
-    pub(super) persisted: Option<Backlog>,
+    /// The backlogs stored in the LANE key. `None` if that key is missing or still has a previous name.
+    pub(super) persisted: Option<[Backlog; 2]>,
     pub(super) is_dirty: bool,
     /// Whether the lane number can be reused for another ordering key.
     pub is_vacant: bool,
@@ -41,17 +44,33 @@ pub(in crate::timeline) struct Lane {
 
 impl Lane {
     pub(super) fn new(name: LaneName) -> Self {
-        Self { name, queue: LaneQueue::default(), ready_at: None, persisted: None, is_dirty: false, is_vacant: false }
+        let (queue, members) = Default::default();
+        Self { name, queue, members, ready_at: None, persisted: None, is_dirty: false, is_vacant: false }
+    }
+
+    /// Returns the backlogs of the queue and of the members.
+    pub(super) fn backlogs(&self) -> [Backlog; 2] {
+        [self.queue.backlog(), self.members]
+    }
+
+    /// Returns the first message of the queue, if it is cached.
+    pub(in crate::timeline) fn head_id(&self) -> Option<MessageId> {
+        self.queue.head().map(|head| head.id)
+    }
+
+    /// Returns `true` if the head is cached and has been attempted before.
+    pub(in crate::timeline) fn is_head_retried(&self) -> bool {
+        self.queue.head().is_some_and(|head| head.retried)
     }
 
     /// Returns the number of queued messages.
     pub(in crate::timeline) fn pending(&self) -> u64 {
-        self.queue.backlog().messages
+        self.queue.backlog().messages.max(self.members.messages)
     }
 
     /// Returns the total size of the queued messages.
     pub(in crate::timeline) fn pending_bytes(&self) -> u64 {
-        self.queue.backlog().bytes
+        self.queue.backlog().bytes.max(self.members.bytes)
     }
 
     /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue.
@@ -78,17 +97,16 @@ impl Lane {
 
     /// Returns `true` if the lane has neither queued messages nor pending changes.
     pub(in crate::timeline) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.ready_at.is_none() && !self.is_dirty
+        self.pending() == 0 && self.ready_at.is_none() && !self.is_dirty
     }
 }
 
 /// All lanes of a shard, one per tenant, destination and ordering domain.
-///
-/// At most [`EXACT_LANES_MAX`] lanes are dedicated to a single ordering key.
 #[derive(Debug)]
 pub(super) struct Lanes {
-    /// Lane count at which new ordering keys share overflow lanes.
-    pub(super) exact_max: usize,
+    /// Per-key lanes by tenant, including vacant ones that have not been released.
+    pub(super) key_lanes: Ledger<TenantName>,
+    pub(super) key_claims: KeyClaims,
     pub(super) lanes: IndexVec<LaneNumber, Lane>,
     pub(super) numbers: HashMap<LaneName, LaneNumber>,
     /// The ready set: lanes ordered by the time of their next visit.
@@ -102,7 +120,8 @@ pub(super) struct Lanes {
 impl Lanes {
     pub(super) fn new() -> Self {
         Self {
-            exact_max: EXACT_LANES_MAX,
+            key_lanes: Ledger::new(KEY_LANES_MAX),
+            key_claims: KeyClaims::default(),
             lanes: IndexVec::new(),
             numbers: HashMap::new(),
             ready: BTreeSet::new(),

@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 
 use forebay_core::model::time::Timestamp;
 
-use crate::timeline::keys::Position;
+use super::untried::Cursors;
+use crate::timeline::keys::{self, LaneNumber, Position};
 use crate::timeline::values::{Backlog, Entry};
 
 /// Maximum number of cached entries per queue.
@@ -23,25 +24,33 @@ pub(super) struct LaneQueue {
     /// `None` until the queue has had an entry.
     start: Option<ScanStart>,
     cache: VecDeque<Entry>,
+    /// Where the last search for untried messages stopped.
+    cursors: Option<Box<Cursors>>,
 }
 
 /// Lower bound for scans. All earlier entries are deleted, so seeking here skips their tombstones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ScanStart {
-    pub position: Position,
-    pub exclusive: bool,
-    /// Lower bound on the eligibility of the remaining entries. In an ordered lane it applies only to the head.
+    position: Position,
+    exclusive: bool,
+    /// Lower bound on the eligibility of the remaining entries. In a serial lane it applies only to the head.
     eligible_at: Timestamp,
 }
 
 impl ScanStart {
+    /// Returns the first DUE key that can belong to an entry of the queue.
+    pub(super) fn key(&self, lane: LaneNumber) -> Vec<u8> {
+        let key = keys::due(lane, self.position);
+        if self.exclusive { keys::successor(key) } else { key }
+    }
+
     fn inclusive(entry: &Entry) -> Self {
         Self { position: entry.position(), exclusive: false, eligible_at: entry.eligible_at }
     }
 
     fn exclusive(entry: &Entry) -> Self {
-        // In an ordered lane the next entry may have any eligibility time.
-        let eligible_at = if entry.order.is_some() { Position::FIRST.at } else { entry.eligible_at };
+        // In a serial lane the next entry may have any eligibility time.
+        let eligible_at = if entry.is_serial() { Position::FIRST.at } else { entry.eligible_at };
         Self { position: entry.position(), exclusive: true, eligible_at }
     }
 }
@@ -49,7 +58,13 @@ impl ScanStart {
 impl LaneQueue {
     /// Creates a queue of `len` entries that starts with `head`.
     pub(super) fn new(Backlog { messages: len, bytes }: Backlog, head: Option<Entry>) -> Self {
-        Self { len, bytes, start: head.as_ref().map(ScanStart::inclusive), cache: head.into_iter().collect() }
+        Self {
+            len,
+            bytes,
+            start: head.as_ref().map(ScanStart::inclusive),
+            cache: head.into_iter().collect(),
+            cursors: None,
+        }
     }
 
     pub(super) fn backlog(&self) -> Backlog {
@@ -79,6 +94,14 @@ impl LaneQueue {
         self.start
     }
 
+    pub(super) fn cursors(&self) -> Option<Cursors> {
+        self.cursors.as_deref().copied()
+    }
+
+    pub(super) fn set_cursors(&mut self, cursors: Cursors) {
+        self.cursors = Some(Box::new(cursors));
+    }
+
     /// Fills the empty cache with up to [`CACHED_MAX`] entries scanned from the start of the queue.
     pub(super) fn fill_cache(&mut self, entries: impl IntoIterator<Item = Entry>) {
         debug_assert!(self.cache.is_empty(), "cache must be empty before it is refilled");
@@ -99,6 +122,9 @@ impl LaneQueue {
         if is_fully_cached || index < self.cache.len() {
             self.cache.insert(index, *entry);
             self.cache.truncate(CACHED_MAX);
+        }
+        if let Some(cursors) = self.cursors.as_mut().filter(|_| !entry.retried) {
+            cursors.include(entry.position());
         }
         self.len += 1;
         self.bytes += u64::from(entry.bytes);

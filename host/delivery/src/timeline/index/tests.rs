@@ -53,6 +53,7 @@ fn entry(lane: LaneNumber, number: u64) -> Entry {
         eligible_at: DUE_AT + Duration::from_millis(number),
         expire_at: Some(DUE_AT + Duration::from_secs(number)),
         order: None,
+        fingerprint: None,
         state: EntryState::Queued,
         retried: false,
     }
@@ -61,7 +62,7 @@ fn entry(lane: LaneNumber, number: u64) -> Entry {
 /// Queues the given messages in lane `sink` and updates its ready time.
 fn schedule(index: &mut Index, numbers: impl Iterator<Item = u64>) -> LaneNumber {
     let mut batch = index.begin();
-    let lane = batch.get_or_create_lane(&name("sink"), |_| false);
+    let lane = batch.get_or_create_lane(&name("sink"));
     for number in numbers {
         batch.schedule(&entry(lane, number));
     }
@@ -217,17 +218,13 @@ fn empty_lanes_keep_their_numbers_after_reopen() {
     let dir = TempDir::new().unwrap();
     let mut index = create_index(&dir);
     let mut batch = index.begin();
-    let numbers =
-        ["first", "second", "third"].map(|destination| batch.get_or_create_lane(&name(destination), |_| false));
+    let numbers = ["first", "second", "third"].map(|destination| batch.get_or_create_lane(&name(destination)));
     batch.schedule(&entry(numbers[2], 1));
     commit(batch);
     drop(index);
     let mut index = reopen(&dir, 2, 100).unwrap();
     let mut batch = index.begin();
-    assert_eq!(
-        ["first", "second", "third"].map(|destination| batch.get_or_create_lane(&name(destination), |_| false)),
-        numbers
-    );
+    assert_eq!(["first", "second", "third"].map(|destination| batch.get_or_create_lane(&name(destination))), numbers);
     drop(batch);
     assert_eq!(queued_seqs(&index, numbers[2]), [1]);
 }
@@ -358,7 +355,7 @@ fn vacant_lane_is_reused_within_its_destination() {
         |destination: &str, key: &str| LaneName { ordering: OrderingDomain::Key(key.to_owned()), ..name(destination) };
     let number = |index: &mut Index, name: &LaneName| {
         let mut batch = index.begin();
-        let number = batch.get_or_create_lane(name, |_| false);
+        let number = batch.get_or_create_lane(name);
         commit(batch);
         number
     };
@@ -387,42 +384,6 @@ fn vacant_lane_is_reused_within_its_destination() {
     let mut index = reopen(&dir, 3, 100).unwrap();
     assert_eq!(number(&mut index, &key("sink", "d")), reused);
     assert_eq!((queued_seqs(&index, busy), queued_seqs(&index, reused)), (vec![7], vec![8]));
-}
-
-// LAN-4
-#[test]
-fn overflow_key_stays_until_shared_lane_drains() {
-    let dir = TempDir::new().unwrap();
-    let mut index = create_index(&dir);
-    index.lanes.exact_max = 2;
-    let key = |key: &str| LaneName { ordering: OrderingDomain::Key(key.to_owned()), ..name("sink") };
-    let number = |index: &mut Index, key: &LaneName, is_busy: bool| {
-        let mut batch = index.begin();
-        let number = batch.get_or_create_lane(key, |_| is_busy);
-        commit(batch);
-        number
-    };
-    let exact = [number(&mut index, &key("a"), false), number(&mut index, &key("b"), false)];
-    let shared = number(&mut index, &key("c"), false);
-    assert!(!exact.contains(&shared));
-    assert!(matches!(index.lanes()[shared.0 as usize].name.ordering, OrderingDomain::Hash(_)));
-    let mut batch = index.begin();
-    batch.schedule(&Entry { order: Some(1), ..entry(shared, 1) });
-    commit(batch);
-    // Free the dedicated lanes, then check `c` while its message is queued, in flight and finished.
-    assert_eq!(index.vacate(LaneNumber(0), 2, |_| true).unwrap().0, 2);
-    assert_eq!(number(&mut index, &key("c"), false), shared);
-    drop(index);
-    let mut index = reopen(&dir, 2, 100).unwrap();
-    index.lanes.exact_max = 2;
-    assert_eq!(number(&mut index, &key("c"), false), shared, "the mapping should survive a restart");
-    let mut batch = index.begin();
-    batch.claim(&Entry { order: Some(1), ..entry(shared, 1) }).unwrap();
-    commit(batch);
-    assert_eq!(number(&mut index, &key("c"), true), shared);
-    let dedicated = number(&mut index, &key("c"), false);
-    assert!(exact.contains(&dedicated));
-    assert_eq!(number(&mut index, &key("c"), true), dedicated);
 }
 
 /// Checks the head cache against a model under random inserts, removals and restarts, in ordered and unordered lanes.

@@ -3,7 +3,7 @@
 //! Invariant: an endpoint is parked if and only if it is suspended, its destination is closed, or it is waiting for an
 //! in-flight permit.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -14,7 +14,7 @@ use slab::Slab;
 use crate::publish::{InFlightPermit, ShardPermits};
 use crate::timeline::keys::LaneNumber;
 
-/// Number of idle endpoints that may keep their streams. A stream takes several kilobytes in the permit allocator.
+/// Number of idle endpoints that may keep their streams. Each takes memory in the permit allocator.
 const IDLE_STREAMS_MAX: usize = 128;
 
 /// Shard-local endpoint identifier.
@@ -43,6 +43,8 @@ struct ScheduledEndpoint {
     /// End of the last suspension.
     resumed_at: Timestamp,
     lanes: Vec<LaneNumber>,
+    /// Lanes that have lately received a message, latest last.
+    recent_lanes: VecDeque<LaneNumber>,
     /// Number of lanes with queued or in-flight messages.
     nonempty_lanes: usize,
 }
@@ -112,6 +114,7 @@ impl Endpoints {
                 is_suspended: false,
                 resumed_at: Timestamp::from_millis(i64::MIN),
                 lanes: Vec::new(),
+                recent_lanes: VecDeque::new(),
                 nonempty_lanes: 0,
             });
         }
@@ -156,6 +159,10 @@ impl Endpoints {
     /// Returns an endpoint's lanes, or none if it has been removed.
     pub(super) fn lanes(&self, number: EndpointNumber) -> &[LaneNumber] {
         self.endpoints.get(number.0).map_or(&[], |state| &state.lanes)
+    }
+
+    pub(super) fn recent_lanes(&mut self, number: EndpointNumber) -> &mut VecDeque<LaneNumber> {
+        &mut self.endpoints[number.0].recent_lanes
     }
 
     /// Records that one of the endpoint's lanes gained its first message or lost its last one.

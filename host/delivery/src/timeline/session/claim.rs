@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::lanes::{Amount, ResourcePressure, STALL_TIMEOUT, WorkClass};
+use forebay_core::lanes::{Amount, POLL_INTERVAL, ResourcePressure, WorkClass};
 use forebay_core::model::retry::Backoff;
 use forebay_store::{ShardId, ShardLease};
 use tokio::sync::mpsc;
@@ -68,8 +68,7 @@ impl<'s> Claimer<'s> {
         now: Interval,
     ) -> Result<Amount, IndexError> {
         self.activate_due_lanes(queues, now);
-        let headroom = self.headroom(queues.claims(), pressure);
-        queues.set_claim_headroom(headroom);
+        queues.set_claim_limit(self.limit(queues.claims(), pressure));
         if queues.schedule().is_idle() && !queues.schedule().has_waiters() {
             return Ok(Amount::default());
         }
@@ -91,8 +90,8 @@ impl<'s> Claimer<'s> {
         }
         self.has_waiters = queues.schedule().has_waiters();
         if self.has_waiters {
-            // Releases notify the shard, but stalled requests and expired grants are only detected by polling.
-            self.timer.wake_by(now.earliest + STALL_TIMEOUT);
+            // Releases notify the shard, but cancelled requests and expired grants are only detected by polling.
+            self.timer.wake_by(now.earliest + POLL_INTERVAL);
         }
         let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
         let claimed = Amount { records: pending.len(), bytes };
@@ -143,18 +142,14 @@ impl<'s> Claimer<'s> {
 
     /// Returns `true` if the shard, the host or the store cannot accept another claim.
     pub(super) fn is_at_capacity(&self, claims: &Claims, pressure: &ResourcePressure, monotonic: Duration) -> bool {
-        let can_claim = claims.has_capacity(0) && self.backpressure_headroom(claims, pressure) > 0;
+        let can_claim = claims.has_capacity(0) && self.limit(claims, pressure) > 0;
         !can_claim || (self.has_waiters && self.permits.is_saturated()) || self.timer.is_deferred(monotonic)
     }
 
-    /// Returns the number of additional claims allowed by the work plan and by backpressure.
-    fn headroom(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
-        let used = Amount::from_records(claims.len(), CLAIM_BYTES);
-        let headroom = self.ctx.work.available(WorkClass::DueScheduler, used);
-        headroom.records.min(headroom.bytes / CLAIM_BYTES).min(self.backpressure_headroom(claims, pressure))
-    }
-
-    fn backpressure_headroom(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
-        pressure.claims_max(self.ctx.options.claimed_max).saturating_sub(claims.active_count())
+    /// Returns the number of active claims that the work plan and backpressure allow.
+    fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
+        let unresolved = Amount::from_records(claims.unresolved(), CLAIM_BYTES);
+        let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);
+        available.records.min(available.bytes / CLAIM_BYTES).min(pressure.claims_max(self.ctx.options.claimed_max))
     }
 }

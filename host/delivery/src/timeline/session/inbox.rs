@@ -3,6 +3,7 @@
 use tokio::sync::mpsc;
 
 use crate::publish::Settlement;
+use crate::timeline::claims::OVERDRAFT_MAX;
 use crate::timeline::feed::{PAGES_MAX, Page};
 use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
 
@@ -28,7 +29,7 @@ impl Inbox {
     pub(in crate::timeline) fn new(claimed_max: usize) -> (Self, mpsc::Sender<Page>, mpsc::Sender<ShardRequest>) {
         let (page_tx, page_rx) = mpsc::channel(PAGES_MAX);
         let (request_tx, request_rx) = mpsc::channel(REQUESTS_MAX);
-        let (settlement_tx, settlement_rx) = mpsc::channel(claimed_max);
+        let (settlement_tx, settlement_rx) = mpsc::channel(claimed_max * OVERDRAFT_MAX);
         let inbox = Self {
             page_rx,
             buffered_page: None,

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use forebay_core::model::destination::{DESTINATION_SHARE_DIVISOR, Destinations};
+use forebay_core::model::destination::Destinations;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
@@ -16,6 +16,7 @@ use crate::timeline::index::{Index, IndexBatch, ScanPage, VACATE_THRESHOLD};
 use crate::timeline::keys::{ClaimKey, LaneNumber};
 use crate::timeline::metrics::ShardMetrics;
 use crate::timeline::schedule::{Discovery, Schedule};
+use crate::timeline::values::Entry;
 
 /// A shard's queued and claimed messages, and the schedule derived from them.
 ///
@@ -34,17 +35,16 @@ impl Queues {
         destinations: &Destinations,
         now: Timestamp,
     ) -> Result<Self, IndexError> {
-        let schedule = Schedule::new(options.tenants.clone(), options.claimed_max / DESTINATION_SHARE_DIVISOR);
-        let numbers = index.lane_numbers();
+        let (schedule, numbers) = (Schedule::new(options.tenants.clone()), index.lane_numbers());
         let mut queues = Self { index, schedule, claims: Claims::new(options.claimed_max) };
-        queues.update(now, |batch, schedule, _| {
-            for number in numbers {
-                schedule.register(number, &batch.lane(number).name, destinations);
-                batch.mark_dirty(number);
-            }
+        for &number in &numbers {
+            queues.schedule.register(number, &queues.index.lane(number).name, destinations);
+        }
+        queues.claims.inherit(&mut queues.index, &mut queues.schedule)?;
+        queues.update(now, |batch, _, _| {
+            numbers.into_iter().for_each(|number| batch.mark_dirty(number));
             Ok(())
         })?;
-        queues.claims.inherit(&mut queues.index, &mut queues.schedule)?;
         Ok(queues)
     }
 
@@ -73,7 +73,7 @@ impl Queues {
     ) -> Result<T, IndexError> {
         let mut batch = self.index.begin();
         let value = change(&mut batch, &mut self.schedule, &mut self.claims)?;
-        self.schedule.refresh(&mut batch, now);
+        self.schedule.refresh(&mut batch, now)?;
         batch.commit()?;
         Ok(value)
     }
@@ -110,8 +110,9 @@ impl Queues {
         self.schedule.discover(&self.index, now, |delay| metrics.record_discovery(delay))
     }
 
-    pub(super) fn set_claim_headroom(&mut self, headroom: usize) {
-        self.claims.set_headroom(headroom);
+    /// See [`Claims::set_limit`].
+    pub(super) fn set_claim_limit(&mut self, limit: usize) {
+        self.claims.set_limit(limit);
     }
 
     /// Activates claims whose batch has committed, and returns them for the publisher.
@@ -133,9 +134,9 @@ impl Queues {
         self.index.expiring(until, items_max)
     }
 
-    /// Returns the first message in a lane's queue.
-    pub(super) fn head_id(&mut self, lane: LaneNumber) -> Result<Option<MessageId>, IndexError> {
-        Ok(self.index.head(lane)?.map(|head| head.id))
+    /// See [`Index::head_of`].
+    pub(super) fn head_id(&mut self, entry: &Entry) -> Result<Option<MessageId>, IndexError> {
+        Ok(self.index.head_of(entry)?.map(|head| head.id))
     }
 
     /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].

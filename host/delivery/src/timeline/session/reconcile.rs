@@ -8,6 +8,7 @@
 //! Only due messages are attempted, so only a prefix of each queue can be stale. In an unordered lane, that is the
 //! messages that are already eligible. In an ordered lane, it ends at the first entry that matches its row. The prefix
 //! is reconciled in pages when the lane is about to be served (see `reconcile_progress`), and the rest is never read.
+//! An overflow lane has a prefix for each key, so all of its eligible members are reconciled before it is served.
 //!
 //! A stale entry for a terminal message is harmless, because its admission is rejected. The entries that matter are
 //! those of messages waiting for a retry or for an operator.
@@ -19,6 +20,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
+use forebay_core::model::destination_lane::OrderingDomain;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -45,6 +47,8 @@ struct QueuePage {
     number: LaneNumber,
     ordered: bool,
     entries: Vec<Entry>,
+    /// In an overflow lane, the position of the last member that was scanned.
+    last_member: Option<Position>,
     /// Whether this page reaches the end of the possibly stale prefix.
     is_last: bool,
 }
@@ -104,7 +108,8 @@ impl<'s> Reconciler<'s> {
         {
             let page = read_queue_page(queues, number, after, budget)?;
             // Charge at least one unit per lane, so that empty pages are bounded too.
-            budget -= page.entries.len().clamp(1, budget);
+            let is_full = page.last_member.is_some() && !page.is_last;
+            budget -= if is_full { budget } else { page.entries.len().clamp(1, budget) };
             pages.push(page);
         }
         let ids: Vec<MessageId> = pages.iter().flat_map(|page| &page.entries).map(|entry| entry.id).collect();
@@ -143,15 +148,21 @@ fn read_queue_page(
     after: Option<Position>,
     budget: usize,
 ) -> Result<QueuePage, IndexError> {
-    let ordered = queues.index().lane(number).name.ordering.is_ordered();
+    let (ordering, horizon) = (&queues.index().lane(number).name.ordering, queues.schedule().reconciliation.horizon());
+    if *ordering == OrderingDomain::Overflow {
+        let mut entries = queues.index().members_after(number, after, budget)?;
+        let (last_member, is_last) = (entries.last().map(Entry::member_position), entries.len() < budget);
+        entries.retain(|entry| entry.eligible_at <= horizon || *entry == entry.as_unresolved());
+        return Ok(QueuePage { number, ordered: true, entries, last_member, is_last });
+    }
+    let ordered = ordering.is_ordered();
     let rows_max = if ordered { budget.min(ORDERED_ROWS_MAX) } else { budget };
     let mut entries = queues.index().entries_after(number, after, rows_max)?;
     if !ordered {
-        let horizon = queues.schedule().reconciliation.horizon();
         let eligible = entries.iter().take_while(|entry| entry.eligible_at <= horizon).count();
         entries.truncate(eligible);
     }
-    Ok(QueuePage { number, ordered, is_last: entries.len() < rows_max, entries })
+    Ok(QueuePage { number, ordered, is_last: entries.len() < rows_max, entries, last_member: None })
 }
 
 /// Compares a page with its rows, adds the corrections to `diff` and advances the lane's progress.
@@ -169,6 +180,9 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
         }
     }
     let progress = &mut queues.schedule_mut().reconciliation;
+    if let Some(position) = page.last_member.filter(|_| !page.is_last) {
+        return progress.resume_after(page.number, position);
+    }
     match page.entries.last().map(Entry::position) {
         Some(position) if page.ordered && all_differ && !page.is_last => progress.resume_after(page.number, position),
         Some(position) if !page.ordered && !page.is_last => progress.mark_through(page.number, position),

@@ -191,7 +191,7 @@ pub(super) fn block_reason(
         return Ok(blocked.unwrap_or(BlockReason::Capacity));
     }
     let lane_reason = queues.schedule().block_reason(entry.lane, now);
-    let is_behind_head = entry.order.is_some() && queues.head_id(entry.lane)? != Some(message.id);
+    let is_behind_head = queues.head_id(&entry)? != Some(message.id);
     let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
     let reasons = [
         lane_reason,

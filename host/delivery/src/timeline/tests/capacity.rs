@@ -78,14 +78,14 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
 async fn low_descriptors_reduce_concurrency_to_a_quarter() {
     let mut harness = Harness::new().await;
     harness.floors = descriptor_floor(2);
-    let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
+    let host = harness.start_with("timeline", Arc::clone(&harness.clock), 16).await;
     host.wait_until_active().await;
     let mut sent = harness.emit((0..CLAIMED_MAX * 2).map(|_| harness.message("hold", harness.now())).collect()).await;
     wait_for_view(&host, |view| view.in_flight > 0 && view.blocked_by == Some(BlockReason::Capacity)).await;
     let view = view(&host).await;
-    assert_eq!(view.in_flight, (CLAIMED_MAX / 4) as u64, "{view:?}");
+    assert_eq!(view.in_flight, 3, "a lone tenant's share of four claims: {view:?}");
     assert_eq!(view.pressure, [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Tight }]);
-    harness.receiver.wait_for_hanging(2).await;
+    harness.receiver.wait_for_hanging(3).await;
     harness.receiver.release();
     sent.sort_unstable();
     assert_eq!(harness.receiver.next_sorted(sent.len()).await, sent);

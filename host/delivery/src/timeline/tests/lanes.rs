@@ -53,7 +53,7 @@ async fn tarpit_does_not_block_other_destinations() {
 
 // LAN-2
 #[tokio::test(flavor = "multi_thread")]
-async fn tarpit_with_many_keys_gets_half_of_the_claims() {
+async fn tarpit_with_many_keys_gets_three_quarters_of_the_claims() {
     const CLAIMED_MAX: usize = 64;
     const MESSAGES_PER_DESTINATION: usize = 400;
     let mut harness = Harness::new().await;
@@ -62,12 +62,12 @@ async fn tarpit_with_many_keys_gets_half_of_the_claims() {
     host.wait_until_active().await;
     let keyed = (0..MESSAGES_PER_DESTINATION).map(|key| harness.ordered(&format!("key-{key}"), "tarpit")).collect();
     harness.emit(keyed).await;
-    harness.receiver.wait_for_hanging(u32::try_from(CLAIMED_MAX / 2).unwrap()).await;
+    harness.receiver.wait_for_hanging(u32::try_from(CLAIMED_MAX * 3 / 4).unwrap()).await;
     // Other messages are delivered while the tarpit holds its full share.
     for _ in 0..20 {
         harness.barrier().await;
     }
-    assert_eq!(harness.receiver.hanging(), Some(u32::try_from(CLAIMED_MAX / 2).unwrap()));
+    assert_eq!(harness.receiver.hanging(), Some(u32::try_from(CLAIMED_MAX * 3 / 4).unwrap()));
     harness.receiver.release();
     harness.receiver.next_sorted(MESSAGES_PER_DESTINATION).await;
     host.stop().await;

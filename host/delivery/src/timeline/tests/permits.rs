@@ -28,8 +28,8 @@ impl TestHost {
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_stops_messages_waiting_for_permits() {
     let mut harness = Harness::new().await;
-    // One destination may hold half of the permits.
-    harness.in_flight_max = 8;
+    // A lone tenant may hold three quarters of the permits.
+    harness.in_flight_max = 6;
     harness.add_destination("slow", "hold", |destination| destination.ordering = Ordering::Exact);
     let host = harness.start().await;
     let expire_at = Some(harness.now() + 5 * SECOND);
@@ -57,7 +57,7 @@ async fn pause_stops_messages_waiting_for_permits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_circuit_stops_messages_waiting_for_permits() {
     let mut harness = Harness::new().await;
-    harness.in_flight_max = 16;
+    harness.in_flight_max = 11;
     harness.add_destination("fails", "fail", |destination| {
         destination.ordering = Ordering::Exact;
         destination.limits.messages = 8;

@@ -9,6 +9,8 @@ use super::*;
 struct Simulation {
     harness: Harness,
     rng: StdRng,
+    /// Whether all attempts take equally long, so that they settle in order.
+    is_in_order: bool,
     /// Owner of each message, indexed by the number in its id.
     owners: Vec<usize>,
     in_flight: Vec<(MessageId, usize)>,
@@ -23,6 +25,7 @@ impl Simulation {
         Self {
             harness,
             rng: StdRng::seed_from_u64(7),
+            is_in_order: false,
             owners: Vec::new(),
             in_flight: Vec::new(),
             served: vec![0; owners],
@@ -77,11 +80,11 @@ impl Simulation {
         claimed.len()
     }
 
-    /// Settles up to `count` randomly chosen in-flight messages.
+    /// Settles up to `count` in-flight messages.
     fn settle_some(&mut self, count: usize) {
         for _ in 0..count.min(self.in_flight.len()) {
-            let index = self.rng.random_range(0..self.in_flight.len());
-            let (id, _) = self.in_flight.swap_remove(index);
+            let index = if self.is_in_order { 0 } else { self.rng.random_range(0..self.in_flight.len()) };
+            let (id, _) = self.in_flight.remove(index);
             self.harness.settle_id(id, 1, PUBLISHED);
         }
     }
@@ -96,11 +99,12 @@ impl Simulation {
     }
 }
 
-/// Creates a harness with one destination, limited to `destination_limit` outstanding claims.
-fn capped(destination: Destination, destination_limit: usize, weights: &[(&str, u32)]) -> Harness {
-    let mut harness = Harness::with_destinations([destination], 4 * destination_limit);
+/// Creates a harness with one destination and `permits` in-flight permits.
+fn capped(destination: Destination, permits: usize, weights: &[(&str, u32)]) -> Harness {
+    let mut harness = Harness::with_destinations([destination], 4 * permits);
+    harness.set_limits(InFlightLimits { messages: permits, bytes: 1 << 30 });
     let weights = weights.iter().map(|(name, weight)| (name.parse().unwrap(), *weight)).collect();
-    harness.schedule = Schedule::new(weights, destination_limit);
+    harness.schedule = Schedule::new(weights);
     harness
 }
 
@@ -110,16 +114,20 @@ fn saturated_destination_serves_every_tenant() {
     const TENANTS: usize = 20;
     const LIMIT: usize = 4;
     for settled_max in [1, 3, 64] {
-        // The destination has capacity for 16 of the 20 tenants.
+        // The host has capacity for 16 of the 20 tenants.
         let sink = Destination { limits: LaneLimits { messages: 4, bytes: 1 << 20 }, ..destination("sink") };
-        let mut sim = Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS);
+        let mut sim = Simulation { is_in_order: true, ..Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS) };
         for tenant in 0..TENANTS {
             sim.emit(tenant, &format!("tenant-{tenant}"), "sink", None, 200, 100);
         }
         sim.run(2_000, LIMIT, settled_max);
         let skips_max = sim.skips_max.iter().max().unwrap();
-        // Each tenant may go first twice in the wait queue, and once more in the round robin when capacity frees up.
-        assert!(*skips_max <= 3 * TENANTS, "{settled_max}: skipped {skips_max} times; {:?}", sim.skips_max);
+        // A tenant that holds its share waits for its own attempts to settle, and then for one round.
+        assert!(
+            *skips_max <= 16 * LIMIT + 3 * TENANTS,
+            "{settled_max}: skipped {skips_max} times; {:?}",
+            sim.skips_max
+        );
         let (min, max) = (sim.served.iter().min().unwrap(), sim.served.iter().max().unwrap());
         assert!(*max <= *min + *min / 2, "{settled_max}: {:?}", sim.served);
     }
@@ -166,21 +174,24 @@ fn weights_apply_when_permits_are_scarce() {
         for bytes in [256, 1 << 10, 64 << 10] {
             let make_destination = |number: usize| {
                 let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
-                let limits = LaneLimits { messages: 32, bytes: 64 << 20 };
+                let limits = LaneLimits { messages: 64, bytes: 64 << 20 };
                 Destination { limits, weight, ..destination(&format!("sink-{number}")) }
             };
             let mut harness = Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
             let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
-            harness.schedule = Schedule::new(weights.into_iter().collect(), 512);
-            // The lane limits add up to ten times the available permits.
-            harness.set_limits(InFlightLimits { messages: 64, bytes: 64 << 20 });
+            harness.schedule = Schedule::new(weights.into_iter().collect());
+            // The lane limits add up to five times the available permits.
+            harness.set_limits(InFlightLimits { messages: 256, bytes: 64 << 20 });
             let mut sim = Simulation::new(harness, 2);
             for number in 0..2 * DESTINATIONS_PER_GROUP {
                 let (owner, tenant) = if number < DESTINATIONS_PER_GROUP { (0, "heavy") } else { (1, "light") };
                 let tenant = if by_tenant { tenant } else { "acme" };
-                sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 200 } else { 40 }, bytes);
+                sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 400 } else { 80 }, bytes);
             }
-            sim.run(1_500, usize::MAX, 8);
+            // The first permits go to whoever asks while there is no contention.
+            sim.run(1_000, usize::MAX, 8);
+            sim.served.fill(0);
+            sim.run(2_000, usize::MAX, 8);
             let (heavy, light) = (sim.served[0], sim.served[1]);
             assert!(heavy.abs_diff(8 * light) <= heavy / 8, "{bytes}, by tenant {by_tenant}: {heavy} to {light}");
         }
@@ -198,7 +209,6 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
             let names = (0..tarpits).map(|number| format!("tarpit-{number}")).chain(["sink".to_owned()]);
             let destinations = names.map(|name| Destination { limits, ..destination(&name) });
             let mut harness = Harness::with_destinations(destinations, claims_max);
-            harness.schedule = Schedule::new(TenantDirectory::default(), claims_max / 2);
             harness.set_limits(permits);
             let mut sim = Simulation::new(harness, 2);
             for number in 0..tarpits {
@@ -206,9 +216,8 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
             }
             while sim.turn(usize::MAX) > 0 {}
             let hanging = sim.in_flight.len();
-            assert!(hanging <= 56 + tarpits, "{tarpits} of {bytes}: {hanging}");
+            assert!(hanging <= 2 * 64, "{tarpits} of {bytes}: {hanging}");
             // The tarpits' attempts never finish.
-            sim.harness.stall();
             sim.emit(1, "acme", "sink", None, 50, bytes);
             for _ in 0..50 {
                 sim.turn(usize::MAX);
@@ -223,34 +232,4 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
             assert_eq!((sim.served[1], sim.in_flight.len()), (50, hanging), "{tarpits} of {bytes}");
         }
     }
-}
-
-// LAN-2, WRK-3
-#[test]
-fn byte_waiter_blocks_only_its_own_destination() {
-    let limits = LaneLimits { messages: 100, bytes: 1 << 30 };
-    let names = ["tarpit", "other", "large", "small"];
-    let mut harness = Harness::with_destinations(names.map(|name| Destination { limits, ..destination(name) }), 1_024);
-    harness.schedule = Schedule::new(TenantDirectory::default(), 512);
-    harness.set_limits(InFlightLimits { messages: 400, bytes: 80 << 20 });
-    let mut sim = Simulation::new(harness, 3);
-    sim.emit(0, "acme", "tarpit", None, 40, 1 << 20);
-    sim.emit(0, "acme", "other", None, 8, 1 << 20);
-    assert_eq!(sim.turn(usize::MAX), 48);
-    sim.emit(1, "acme", "large", None, 2, 18 << 20);
-    sim.emit(2, "acme", "small", None, 40, 1 << 10);
-    while sim.turn(usize::MAX) > 0 {}
-    // The second large message exceeds the available bytes.
-    assert_eq!((sim.served[1], sim.served[2]), (1, 40));
-    sim.harness.stall();
-    // It is sent once bytes are released. Later messages to the same destination wait behind it.
-    sim.emit(1, "acme", "large", None, 1, 100);
-    sim.emit(2, "acme", "small", None, 10, 1 << 10);
-    while sim.turn(usize::MAX) > 0 {}
-    assert_eq!((sim.served[1], sim.served[2]), (1, 50));
-    let first = sim.in_flight.iter().position(|(_, owner)| *owner == 1).unwrap();
-    let (id, _) = sim.in_flight.swap_remove(first);
-    sim.harness.settle_id(id, 1, PUBLISHED);
-    while sim.turn(usize::MAX) > 0 {}
-    assert_eq!((sim.served[1], sim.served[2]), (3, 50));
 }

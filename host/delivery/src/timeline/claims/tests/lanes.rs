@@ -1,4 +1,4 @@
-//! Tests for per-destination claim limits, circuits and gates.
+//! Tests for claim limits, circuits and gates.
 
 use forebay_api::GateStatus;
 use forebay_core::model::tenant::{Tenant, TenantState};
@@ -8,15 +8,13 @@ use crate::timeline::schedule::PendingChanges;
 
 // LAN-2
 #[test]
-fn destination_limit_spans_lanes_and_spares_others() {
+fn claim_limit_spans_lanes_and_spares_others() {
     const CLAIM_LIMIT: usize = 64;
     let ordered = Destination { ordering: Ordering::Exact, ..destination("tarpit") };
     let mut harness = Harness::with_destinations([ordered, destination("sink")], CLAIM_LIMIT);
-    harness.schedule = Schedule::new(TenantDirectory::default(), CLAIM_LIMIT / 2);
     let rows: Vec<MessageEntry> = (1..=200)
         .map(|number| MessageEntry {
             destination: "tarpit".parse().unwrap(),
-            tenant: if number % 2 == 0 { "acme" } else { "globex" }.parse().unwrap(),
             ordering_key: Some(number.to_string()),
             ..row(number, number.into(), 1, MessageState::Scheduled)
         })
@@ -26,10 +24,11 @@ fn destination_limit_spans_lanes_and_spares_others() {
     for _ in 0..10 {
         claimed.extend(harness.claim());
     }
-    assert_eq!(claimed.len(), CLAIM_LIMIT / 2);
+    assert_eq!(claimed.len(), CLAIM_LIMIT * 3 / 4);
     assert_eq!(harness.schedule.block_reason(LaneNumber(150), NOW), Some(forebay_core::lanes::BlockReason::Capacity));
     harness.apply(&[row(201, 201, 1, MessageState::Scheduled)]);
     assert_eq!(harness.claim(), [(MessageId::from_bytes([201; 16]), 1)], "other destinations should not wait");
+    harness.settle(201, 1, PUBLISHED);
     // Each settlement frees capacity for one more claim, until all lanes are drained.
     while let Some((id, generation)) = claimed.pop() {
         harness.settle_id(id, generation, PUBLISHED);
@@ -37,7 +36,6 @@ fn destination_limit_spans_lanes_and_spares_others() {
         assert!(next.len() <= 1);
         claimed.extend(next);
     }
-    harness.settle(201, 1, PUBLISHED);
     harness.assert_empty();
 }
 
@@ -57,8 +55,8 @@ fn circuit_limits_attempts_across_ordered_lanes() {
         health: AttemptHealth::Failed,
         gone: false,
     };
-    // One destination may hold half of the permits, so eight.
-    harness.set_limits(InFlightLimits { messages: 16, bytes: 1 << 20 });
+    // A lone tenant may hold three quarters of the permits, so eight.
+    harness.set_limits(InFlightLimits { messages: 11, bytes: 1 << 20 });
     let mut attempts = 0;
     loop {
         let claimed = harness.claim();
@@ -180,7 +178,7 @@ fn gates_apply_incrementally_and_to_new_lanes() {
         assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 2, NOW), 2);
         assert_eq!(batch.dirty_lanes(), dirty);
     }
-    harness.schedule.refresh(&mut batch, NOW);
+    harness.schedule.refresh(&mut batch, NOW).unwrap();
     batch.commit().unwrap();
     assert_eq!((gates(&harness), harness.claim()), (vec![Gate::Paused; 3], vec![]));
     assert!(changes.is_empty(), "an unchanged lane should not be visited");
@@ -195,7 +193,7 @@ fn tenant_row(number: u8) -> MessageEntry {
 #[test]
 fn suspension_visits_only_the_lanes_of_its_tenant() {
     let (mut harness, tenants, mut changes) = (Harness::new(), TenantDirectory::default(), PendingChanges::default());
-    harness.schedule = Schedule::new(tenants.clone(), CLAIMS_MAX);
+    harness.schedule = Schedule::new(tenants.clone());
     harness.apply(&Vec::from_iter((1..=100).map(tenant_row)));
     tenants.set(&tenant_row(8).tenant, Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None }));
     harness.schedule.set_gates(&mut changes, Arc::default());

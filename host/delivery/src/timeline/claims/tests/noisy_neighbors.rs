@@ -154,7 +154,7 @@ fn lane_count_does_not_increase_tenant_share() {
 fn tenant_weight_is_independent_of_lane_count() {
     let mut sim = Simulation::new();
     let weights = HashMap::from([("umbrella".parse().unwrap(), 3)]).into_iter().collect();
-    sim.harness.schedule = Schedule::new(weights, usize::MAX);
+    sim.harness.schedule = Schedule::new(weights);
     // Raise the lane limit so that only the weight constrains the tenant.
     sim.harness.destinations.get_mut(&"flood".parse().unwrap()).unwrap().limits.messages = 10_000;
     for number in 0..QUIET_LANES {

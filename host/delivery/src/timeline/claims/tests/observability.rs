@@ -20,7 +20,7 @@ impl Harness {
 
     /// Claims up to `limit` messages and returns the count.
     fn serve(&mut self, limit: usize, at: Timestamp, metrics: &ShardMetrics) -> usize {
-        self.claims.set_headroom(limit);
+        self.claims.max = self.claims.claims.len() + limit;
         self.pick_and_observe(at, |pending| metrics.record_claim(pending, at)).len()
     }
 
@@ -249,7 +249,6 @@ fn reset_clears_all_shard_gauges() {
 #[test]
 fn records_lateness_discovery_and_service_gap() {
     let mut harness = Harness::with_destinations([destination("sink")], 1);
-    harness.schedule = Schedule::new(TenantDirectory::default(), 2);
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
     let output = render(|metrics| {

@@ -39,7 +39,7 @@ impl Harness {
     fn apply_changes(&mut self, changes: &mut PendingChanges) -> usize {
         let mut batch = self.index.begin();
         let updates = self.schedule.apply_changes(&mut batch, changes, &self.destinations, UPDATES_MAX, NOW);
-        self.schedule.refresh(&mut batch, NOW);
+        self.schedule.refresh(&mut batch, NOW).unwrap();
         batch.commit().unwrap();
         updates
     }
@@ -90,7 +90,7 @@ fn changes_reach_affected_lanes_in_batches() {
     while !changes.is_empty() {
         harness.apply_changes(&mut changes);
     }
-    assert_eq!(harness.claim().len(), 16 - 16 / 8, "one claim per key, up to the unreserved claim limit");
+    assert_eq!(harness.claim().len(), 12, "one claim per key, up to the tenant's share of the claim limit");
 }
 
 // LAN-6, LAN-4

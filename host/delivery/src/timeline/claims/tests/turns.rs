@@ -40,26 +40,20 @@ impl Harness {
 #[test]
 fn byte_waiters_share_the_turn_budget() {
     const ENDPOINTS: u64 = 300;
-    let large = ["large-0".to_owned(), "large-1".to_owned()];
-    let names: Vec<String> = (0..ENDPOINTS).map(|number| format!("sink-{number}")).chain(large.clone()).collect();
+    let names: Vec<String> = (0..=ENDPOINTS).map(|number| format!("sink-{number}")).collect();
     let mut harness = harness(&names, 8_192, InFlightLimits { messages: 8_192, bytes: 8 << 20 });
-    // Use up the unreserved seven eighths of the bytes, so that each destination can claim only one message.
-    let rows = [row_to(&large[0], 1, 3_700 << 10), row_to(&large[1], 2, 3_700 << 10)];
-    harness.apply(&rows);
-    assert_eq!(harness.run_turns(), [2]);
-    let small = (0..4 * ENDPOINTS).map(|number| row_to(&names[(number % ENDPOINTS) as usize], 10 + number, SMALL));
+    // Exceed the tenant's share of the bytes, so that each destination gets only its guarantee.
+    let large = row_to(&names[ENDPOINTS as usize], 1, 7 << 20);
+    harness.apply(std::slice::from_ref(&large));
+    assert_eq!(harness.run_turns(), [1]);
+    let small = (0..4 * ENDPOINTS).map(|number| row_to(&names[(number % ENDPOINTS) as usize], 10 + number, 4 << 10));
     harness.apply(&small.collect::<Vec<_>>());
     let mut turns = harness.run_turns();
-    harness.stall();
+    assert!(harness.waiting_lanes() > TURN_MESSAGES_MAX as usize / 2);
+    harness.settle_id(large.id, 1, PUBLISHED);
     turns.extend(harness.run_turns());
-    assert_eq!(turns.iter().sum::<usize>() as u64, ENDPOINTS, "one message per endpoint");
-    assert_eq!(harness.waiting_lanes() as u64, ENDPOINTS);
-    for row in &rows {
-        harness.settle_id(row.id, 1, PUBLISHED);
-    }
-    let turns = harness.run_turns();
     assert!(turns.iter().all(|claimed| *claimed <= TURN_MESSAGES_MAX as usize), "{turns:?}");
-    assert_eq!(turns.iter().sum::<usize>() as u64, 3 * ENDPOINTS, "no waiter should be skipped");
+    assert_eq!(turns.iter().sum::<usize>() as u64, 4 * ENDPOINTS, "no waiter should be skipped");
 }
 
 // WRK-1
@@ -88,11 +82,10 @@ fn idle_destinations_share_the_turn_budget() {
     harness.apply(&flood.collect::<Vec<_>>());
     assert_eq!(
         harness.run_turns().into_iter().sum::<usize>(),
-        4_096 - 4_096 / 8,
-        "floods should take all unreserved permits"
+        4_096 * 3 / 4,
+        "floods should take their tenant's whole share"
     );
     // The floods' attempts never finish.
-    harness.stall();
     harness.apply(
         &(0..IDLE_DESTINATIONS)
             .map(|number| row_to(&names[2 + number as usize], 10_000 + number, SMALL))
@@ -108,7 +101,7 @@ fn idle_destinations_share_the_turn_budget() {
 fn turn_byte_budget_covers_granted_permits() {
     let large = ["large-0", "large-1", "large-2", "large-3"].map(str::to_owned);
     let names: Vec<String> = large.iter().cloned().chain(["fill-0", "fill-1"].map(str::to_owned)).collect();
-    let mut harness = harness(&names, 64, InFlightLimits { messages: 64, bytes: 400 << 20 });
+    let mut harness = harness(&names, 64, InFlightLimits { messages: 64, bytes: 480 << 20 });
     let fill = [
         row_to("fill-0", 1, 60 << 20),
         row_to("fill-1", 2, 60 << 20),
