@@ -4,6 +4,8 @@
 -- - A partial index is emulated with a generated column that is NULL for excluded rows.
 -- - Columns that are updated for every event are not TEXT or BLOB, for which MariaDB creates an on-disk temporary
 --   table in each batched update. Their lengths are `FAILURE_MESSAGE_BYTES_MAX` and `AttemptTrace::RESPONSE_BYTES_MAX`.
+-- - Arbitrary text that is compared or sorted is VARBINARY or BLOB. `utf8mb4_bin` pads the shorter operand with spaces,
+--   and the servers have no NO PAD collation in common. Names cannot contain spaces or control characters.
 -- - Nothing relies on CHECK constraints, which TiDB ignores by default.
 -- - Only TiDB reads the comments that start with `T!`. They scatter the rows of tables with a rising primary key over
 --   16 regions, where they would otherwise all be written to the last one.
@@ -75,9 +77,9 @@ CREATE TABLE event (
     receipt        BIGINT NOT NULL,
     tenant         VARCHAR(63) NOT NULL,
     route          VARCHAR(63) NOT NULL,
-    dedup_key      VARCHAR(512) NOT NULL,
-    source_key     VARCHAR(512),
-    event_type     VARCHAR(128),
+    dedup_key      VARBINARY(512) NOT NULL,
+    source_key     VARBINARY(512),
+    event_type     VARBINARY(128),
     anomalies      BIGINT NOT NULL DEFAULT 0,
     replayed_at    BIGINT,
     payload_digest BINARY(32) NOT NULL,
@@ -93,7 +95,7 @@ CREATE TABLE event_duplicate (
     part        BIGINT NOT NULL,
     count       BIGINT NOT NULL,
     received_at BIGINT NOT NULL,
-    event_type  VARCHAR(128),
+    event_type  VARBINARY(128),
     body_bytes  BIGINT NOT NULL,
     codec       BIGINT,
     bytes       LONGBLOB,
@@ -111,7 +113,7 @@ CREATE TABLE lane (
     tenant       VARCHAR(63) NOT NULL,
     pack         VARCHAR(63) NOT NULL,
     kind         BIGINT NOT NULL,
-    `key`        VARCHAR(576) NOT NULL,
+    `key`        VARBINARY(576) NOT NULL,
     head         BIGINT,
     last_ordinal BIGINT NOT NULL,
     UNIQUE KEY lane_key (tenant, pack, kind, `key`)
@@ -149,8 +151,8 @@ CREATE TABLE work_item (
     replay_of             BINARY(16),
     replay_event          BIGINT,
     coalesces             VARCHAR(63),
-    projection_key        VARCHAR(512),
-    projection_active_key VARCHAR(512),
+    projection_key        VARBINARY(512),
+    projection_active_key VARBINARY(512),
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     pending_steps         BIGINT NOT NULL DEFAULT 0,
@@ -220,7 +222,7 @@ CREATE TABLE flow_input (
 CREATE TABLE source_state (
     tenant     VARCHAR(63) NOT NULL,
     pack       VARCHAR(63) NOT NULL,
-    source_key VARCHAR(512) NOT NULL,
+    source_key VARBINARY(512) NOT NULL,
     updated_at BIGINT NOT NULL,
     expire_at  BIGINT,
     document   LONGBLOB NOT NULL,
@@ -267,10 +269,10 @@ CREATE TABLE message (
     lane_seq            BIGINT,
     event_id            BINARY(16),
     work_item_id        BINARY(16),
-    event_type          VARCHAR(128),
+    event_type          VARBINARY(128),
     tenant              VARCHAR(63) NOT NULL,
     destination         VARCHAR(127) NOT NULL,
-    ordering_key        TEXT,
+    ordering_key        BLOB,
     state               BIGINT NOT NULL,
     generation          BIGINT NOT NULL,
     attempt             BIGINT NOT NULL,
@@ -322,7 +324,7 @@ CREATE TABLE message_attempt (
 
 CREATE TABLE message_payload (
     ordinal         BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
-    idempotency_key TEXT NOT NULL,
+    idempotency_key BLOB NOT NULL,
     method          TEXT,
     path            TEXT,
     response_max    BIGINT,
@@ -513,7 +515,7 @@ CREATE TABLE legacy_event (
     tenant          VARCHAR(63) NOT NULL,
     route           VARCHAR(63) NOT NULL,
     dedup_key       VARCHAR(512) NOT NULL,
-    source_key      VARCHAR(512),
+    source_key      VARBINARY(512),
     event_type      VARCHAR(128),
     received_at     BIGINT NOT NULL,
     status          VARCHAR(16) NOT NULL DEFAULT 'pending',
@@ -527,7 +529,7 @@ CREATE TABLE legacy_event (
     queue_class     BIGINT NOT NULL,
     in_route_lane   BIGINT NOT NULL,
     coalesces       VARCHAR(63),
-    projection_lane VARCHAR(576),
+    projection_lane VARBINARY(576),
     content_type    MEDIUMTEXT NOT NULL,
     headers         MEDIUMTEXT NOT NULL,
     body            LONGBLOB NOT NULL,
@@ -549,9 +551,9 @@ CREATE TABLE scheduler_lease (
 CREATE TABLE audit_entry (
     id         BINARY(16) NOT NULL PRIMARY KEY,
     created_at BIGINT NOT NULL,
-    actor      VARCHAR(255) NOT NULL,
+    actor      VARBINARY(255) NOT NULL,
     address    VARCHAR(255) NOT NULL,
-    operation  VARCHAR(255) NOT NULL,
+    operation  VARBINARY(255) NOT NULL,
     path       MEDIUMTEXT NOT NULL,
     tenant     VARCHAR(63),
     details    MEDIUMTEXT NOT NULL,

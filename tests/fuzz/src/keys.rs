@@ -75,7 +75,7 @@ fn events(route: &Route, body: &[u8]) -> Vec<Event> {
 }
 
 fn is_storable(key: &str) -> bool {
-    (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.ends_with(' ')
+    (1..=KEY_BYTES_MAX).contains(&key.len())
 }
 
 fn assert_key(key: Option<&str>, expected: Option<&Value>) {

@@ -4,8 +4,7 @@
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
 //! - If the body is a form whose only field is `payload`, pointers refer to that field's JSON.
-//! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash. So is a key that ends in a space, because MySQL and
-//!   MariaDB ignore trailing spaces in comparisons.
+//! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash.
 
 use std::collections::BTreeMap;
 
@@ -171,11 +170,11 @@ fn header_value(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     std::str::from_utf8(value.as_bytes()).ok().map(str::to_owned)
 }
 
-/// Hashes a key that is too long or ends in a space. Returns `None` for an empty key.
+/// Hashes a key that is too long. Returns `None` for an empty key.
 fn normalize(key: String) -> Option<String> {
     match key.len() {
         0 => None,
-        1..=KEY_BYTES_MAX if !key.ends_with(' ') => Some(key),
+        1..=KEY_BYTES_MAX => Some(key),
         _ => Some(hash_key(key.as_bytes())),
     }
 }

@@ -30,7 +30,8 @@ pub(super) fn push_mysql(sql: &mut String, value: &Value) {
         Value::Integer(number @ 0..) => sql.push_str(&number.to_string()),
         Value::Integer(number) => sql.extend(["(", &number.to_string(), ")"]),
         Value::Text(text) if text.bytes().all(is_plain) => sql.extend(["'", text, "'"]),
-        Value::Text(text) => push_hex(sql, "_utf8mb4 X'", text.as_bytes(), "' COLLATE utf8mb4_bin"),
+        // An explicit collation would override that of a binary column, and ignore trailing spaces.
+        Value::Text(text) => push_hex(sql, "_binary X'", text.as_bytes(), "'"),
         Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, "_binary X'", bytes, "'"),
         Value::Blob(bytes) => push_base64(sql, "FROM_BASE64('", bytes, "')"),
     }

@@ -58,12 +58,11 @@ pub struct NewEvent {
     pub id: EventId,
     /// Id to assign to the WorkItem if the Event is new.
     pub work_item_id: WorkItemId,
-    /// Deduplication key, unique per tenant and route. Neither this nor `source_key` may end in a space, because
-    /// some databases ignore trailing spaces in comparisons.
+    /// Deduplication key, unique per tenant and route.
     pub dedup_key: String,
     /// Key of the source lane, if the route orders by source.
     pub source_key: Option<String>,
-    /// The provider's name for this kind of event: at most 128 bytes, with no trailing space.
+    /// The provider's name for this kind of event: at most 128 bytes.
     pub event_type: Option<String>,
     /// Anomalies that intake found.
     pub anomalies: Anomalies,

@@ -112,21 +112,6 @@ fn long_keys_are_hashed_and_stay_distinct() {
     assert!(first.starts_with("sha256:") && first.len() == 71 && first != second);
 }
 
-// ADM-5: Some databases ignore trailing spaces when comparing strings.
-#[test]
-fn keys_with_trailing_spaces_stay_distinct() {
-    let rule = route(pointer("/id"), None);
-    let key_for = |id: &str| {
-        let body = serde_json::json!({ "id": id }).to_string();
-        extract(&rule, &HeaderMap::new(), body.as_bytes()).webhook.unwrap()
-    };
-    assert_eq!((key_for("a"), key_for(" a")), ("a".to_owned(), " a".to_owned()));
-    let mut keys: Vec<String> = ["a ", "a  ", " ", "  "].map(key_for).to_vec();
-    assert!(keys.iter().all(|key| key.starts_with("sha256:")), "{keys:?}");
-    keys.dedup();
-    assert_eq!(keys.len(), 4);
-}
-
 // QCL-1: The manifest determines the class at admission.
 #[test]
 fn queue_class_is_fixed_or_selected_by_value() {

@@ -24,6 +24,7 @@ mod generations;
 mod history;
 mod hosts;
 mod incidents;
+mod keys;
 mod lanes;
 mod listing;
 mod materializing;

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use crate::{InstallMode, Resolution};
 
 /// Keys that a collation might conflate: they differ by case, accents, whitespace or `LIKE` wildcards.
-const KEYS: [&str; 12] = ["a", "A", "\u{e1}", "a\u{301}", "a b", " a", "a\t", "a%", "a_", "\u{df}", "ss", "\u{1f600}"];
+const KEYS: [&str; 12] = ["a", "A", "\u{e1}", "a\u{301}", "a ", " a", "a\t", "a%", "a_", "\u{df}", "ss", "\u{1f600}"];
 
 /// One event of a webhook.
 #[derive(Debug, Clone)]
