@@ -1,6 +1,6 @@
 //! Layout, creation and checks of the data directory. New directories are private to the host's user.
 
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -14,6 +14,9 @@ const NAME: &str = "data directory";
 
 /// Size of the temporary file that probes for free disk space, about as much as the host's files grow at once.
 const PROBE_BYTES: usize = 1024 * 1024;
+
+/// Levels below a subdirectory whose permissions are checked: the shards and their files.
+const DEPTH_MAX: usize = 2;
 
 /// Owner-only permissions.
 const MODE: u32 = 0o700;
@@ -61,8 +64,31 @@ impl Directories {
                 findings.push(Finding::critical(NAME, reason).with_remedy(remedy));
             }
         }
+        findings.extend(self.check_contents().err());
         findings
     }
+
+    /// Finds what another user has left among the indexes and checkpoints. A shard would only fail on it later.
+    fn check_contents(&self) -> Result<(), Finding> {
+        let Some(path) = [&self.timeline, &self.checkpoints].into_iter().find_map(|path| find_denied(path, DEPTH_MAX))
+        else {
+            return Ok(());
+        };
+        Err(Finding::critical(NAME, format_args!("cannot access {}: permission denied", path.display()))
+            .with_remedy(format_args!("give it to the host's user: chown -R USER {}", self.data.display())))
+    }
+}
+
+/// Returns a file that this user may not read, or a directory that it may not write to, at or below `path`.
+fn find_denied(path: &Path, depth: usize) -> Option<PathBuf> {
+    let opened = if path.is_dir() { tempfile::tempfile_in(path) } else { File::open(path) };
+    if opened.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+        return Some(path.to_owned());
+    }
+    let depth = depth.checked_sub(1)?;
+    // The root of a mounted file system has `lost+found`, which only root may enter.
+    let mut entries = std::fs::read_dir(path).ok()?.flatten().filter(|entry| entry.file_name() != "lost+found");
+    entries.find_map(|entry| find_denied(&entry.path(), depth))
 }
 
 /// Creates missing directories and verifies that the data directory is writable.
@@ -72,9 +98,13 @@ pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, Finding> {
     for path in [data, timeline, checkpoints, cache].into_iter().chain(launch.secrets.is_none().then_some(secrets)) {
         DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(|error| {
             Finding::critical(NAME, format_args!("{}: failed to create directory: {error}", path.display()))
+                .with_remedy(
+                    "create it or its parent for the host's user (chown), or pass another directory with --data",
+                )
         })?;
     }
     probe_write(data, 0)?;
+    directories.check_contents()?;
     Ok(directories)
 }
 

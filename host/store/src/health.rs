@@ -46,6 +46,11 @@ impl Store {
         Err(critical(format!("store probe failed: {reason}")))
     }
 
+    /// Reports an SQLite WAL that a long read keeps from shrinking.
+    pub fn check_wal(&self) -> Option<Finding> {
+        self.writer.wal_alarm.finding()
+    }
+
     /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
     pub fn failing_operations(&self) -> Vec<Finding> {
         self.writer.health.failing()

@@ -12,6 +12,7 @@ mod console;
 mod crash;
 mod credentials;
 mod cutover;
+mod data_directory;
 mod deploy;
 mod destinations;
 mod dev;

@@ -1,7 +1,7 @@
 //! SQLite setup: the data directory lock, connection options and migrations.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::StoreError;
 pub(crate) const DATABASE_FILE: &str = "forebay.sqlite";
 
 /// The lock uses a separate file, because closing any descriptor of the database file would release SQLite's locks.
-pub(crate) const LOCK_FILE: &str = "forebay.lock";
+const LOCK_FILE: &str = "forebay.lock";
 
 /// Permissions of a new data directory: owner only.
 const DIRECTORY_MODE: u32 = 0o700;
@@ -36,6 +36,10 @@ const READER_BUSY_MAX: Duration = Duration::from_secs(1);
 /// Page size of a new database. A body of a few kilobytes fits without the overflow pages that 4 KiB would need.
 const PAGE_BYTES: u32 = 8 * 1024;
 
+/// Size to which a larger WAL is cut back when it restarts. It is several times the usual length, because syncing a file
+/// that grows is slower.
+pub(crate) const WAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
 /// Statement cache capacity per connection. Exceeds the number of distinct statements.
 const STATEMENTS_MAX: usize = 512;
 
@@ -53,6 +57,21 @@ pub fn is_missing(data: &Path) -> bool {
     let is_absent = |name: &str| !data.join(name).exists();
     let wal = format!("{DATABASE_FILE}-wal");
     is_absent(DATABASE_FILE) || is_empty(DATABASE_FILE) && (is_absent(&wal) || is_empty(&wal))
+}
+
+/// Returns the path of the WAL of `database`.
+pub(crate) fn wal_path(database: &Path) -> PathBuf {
+    let mut path = database.as_os_str().to_owned();
+    path.push("-wal");
+    path.into()
+}
+
+/// Gives the new `path` to the owner of `directory`, so that the host can use what a command has created as root.
+///
+/// SQLite does the same for the journals of a database.
+pub(crate) fn inherit_owner(path: &Path, directory: &Path) {
+    // Only root may change an owner, and nobody else needs to.
+    let _ = std::fs::metadata(directory).and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid())));
 }
 
 /// Applies pending migrations to the SQLite database in `data`.
@@ -89,11 +108,13 @@ impl DataDir {
 
     /// Locks the directory, creating it if necessary. Returns `None` if another process holds the lock.
     pub(crate) fn try_lock(path: &Path) -> Result<Option<Self>, StoreError> {
-        let to_error = |error: std::io::Error| {
-            StoreError::InvalidState(format!("the data directory {} cannot be used: {error}", path.display()))
-        };
-        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path).map_err(to_error)?;
+        let created = DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path);
+        created.map_err(|error| access_error(path, &error))?;
         let file = path.join(LOCK_FILE);
+        let to_error = |error: std::io::Error| access_error(&file, &error);
+        if File::create_new(&file).is_ok() {
+            inherit_owner(&file, path);
+        }
         let lock = File::options().create(true).truncate(false).write(true).open(&file).map_err(to_error)?;
         match lock.try_lock() {
             Ok(()) => Ok(Some(Self { path: path.to_owned(), _lock: lock })),
@@ -180,6 +201,7 @@ pub(crate) fn writer_options(path: &Path) -> SqliteConnectOptions {
         .synchronous(SqliteSynchronous::Full)
         .busy_timeout(WRITER_BUSY_MAX)
         .pragma("wal_autocheckpoint", "0")
+        .pragma("journal_size_limit", WAL_BYTES_MAX.to_string())
         // 32 MiB holds the upper levels and the rightmost pages of every index.
         .pragma("cache_size", "-32768")
 }

@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use tempfile::{Builder, NamedTempFile};
 use crate::StoreError;
 use crate::engine::Connection;
 use crate::engine::migrations::{self, MIGRATIONS};
-use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, LOCK_FILE};
+use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inherit_owner};
 
 /// Subdirectory of the data directory in which [`restore`] prepares the new database.
 pub const RESTORE_DIRECTORY: &str = "partial-restore";
@@ -81,11 +80,11 @@ pub async fn restore(
 ) -> Result<Option<PathBuf>, StoreError> {
     let io_error = |error: io::Error| failure(data, error);
     let dir = DataDir::lock(data)?;
-    inherit_owner(&data.join(LOCK_FILE), data);
     if data.join(RESTORE_DIRECTORY).exists() {
         fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
     }
     let staging = Builder::new().prefix(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
+    inherit_owner(staging.path(), data);
 
     let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
     // SQLite notices missing pages, but pads a partial one with zeros.
@@ -188,12 +187,6 @@ fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, StoreErro
     sync_directory(&replaced).and_then(|()| sync_directory(data)).map_err(io_error)?;
     let was_empty = fs::remove_dir(&replaced).is_ok();
     Ok((!was_empty).then_some(replaced))
-}
-
-/// Gives `path` to the owner of `directory`, so that the host can use what root has restored.
-fn inherit_owner(path: &Path, directory: &Path) {
-    // Only root may change an owner, and nobody else needs to.
-    let _ = fs::metadata(directory).and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid())));
 }
 
 fn sync_directory(path: &Path) -> io::Result<()> {

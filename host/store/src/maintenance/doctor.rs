@@ -58,7 +58,8 @@ pub async fn inspect(options: &StoreOptions, env: &Env) -> Inspection {
 impl Inspection {
     async fn check_file(&mut self, options: &StoreOptions) -> Result<(), StoreError> {
         let missing = Finding::ok("database", "does not exist yet; will be created at startup");
-        if !options.data.exists() {
+        // Before the first start, the directory may not have its final owner yet, so no lock file must be left in it.
+        if !options.data.join(schema::DATABASE_FILE).exists() {
             self.findings.push(missing);
             return Ok(());
         }

@@ -26,6 +26,7 @@ use super::faults::FaultInjector;
 use super::group::Group;
 use crate::engine::file_identity::FileIdentity;
 use crate::engine::witness::PendingCommit;
+use crate::engine::schema;
 use crate::error::StoreError;
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
@@ -116,9 +117,7 @@ impl WalFile {
     /// Opens the WAL of an open database. A second descriptor is safe, because SQLite locks the database file and not
     /// the WAL.
     pub(crate) fn open(database: &Path) -> io::Result<Self> {
-        let mut path = database.as_os_str().to_owned();
-        path.push("-wal");
-        let path = PathBuf::from(path);
+        let path = schema::wal_path(database);
         let file = File::options().read(true).write(true).open(&path)?;
         let identity = FileIdentity::from_path(&path)?;
         Ok(Self { path, file, identity })

@@ -63,6 +63,7 @@ pub(super) struct Writer {
     pub(super) notifiers: Notifiers,
     pub(super) partitions: watch::Sender<Partitions>,
     pub(super) health: Health,
+    pub(super) wal_alarm: wal_checkpoint::Alarm,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
     #[cfg(any(test, feature = "test-util"))]
@@ -152,6 +153,7 @@ impl Writer {
             notifiers: Notifiers::new(deps.shards),
             health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),
+            wal_alarm: wal_checkpoint::Alarm::default(),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
             faults: FaultInjector::default(),
@@ -169,6 +171,7 @@ impl Writer {
             partitions: self.partitions.subscribe(),
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
+            wal_alarm: self.wal_alarm.clone(),
             env: deps.env,
             #[cfg(any(test, feature = "test-util"))]
             faults: self.faults.clone(),

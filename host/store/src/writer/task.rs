@@ -56,6 +56,7 @@ pub(crate) struct TaskDeps {
     pub(crate) partitions: watch::Receiver<Partitions>,
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
+    pub(crate) wal_alarm: wal_checkpoint::Alarm,
     pub(crate) env: Env,
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) faults: FaultInjector,
@@ -99,7 +100,7 @@ impl Task {
     /// Serves `inbox` until `closing` is set and the inbox is empty.
     async fn run(mut self, inbox: Arc<Mutex<Inbox>>, mut closing: watch::Receiver<bool>) {
         let mut checkpointer = match &self.deps.connector {
-            Connector::File(path) => Some(wal_checkpoint::start(path.clone())),
+            Connector::File(path) => Some(wal_checkpoint::start(path.clone(), self.deps.wal_alarm.clone())),
             Connector::Server(..) => None,
         };
         loop {

@@ -3,16 +3,23 @@
 //! Commits never checkpoint. A separate task runs `PASSIVE` checkpoints on its own connection while writes continue.
 //! Under steady load it never quite catches up, so the WAL would grow without bound. Once few frames remain, the task
 //! asks the writer to copy the rest. That takes no longer than a large commit and lets the next commit restart the WAL.
+//!
+//! An open read, by this or any other process, keeps the WAL from restarting. The task therefore also watches the size
+//! of the file. While that exceeds [`schema::WAL_BYTES_MAX`], it keeps checkpointing even if little is written, and
+//! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size (SQL-9).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
-use forebay_platform::env::spawn;
+use forebay_core::health::Finding;
+use forebay_platform::env::{self, spawn};
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Row};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
 use crate::engine::schema;
 
@@ -30,6 +37,35 @@ const RESTART_REMAINING_MAX: i64 = 512;
 
 /// WAL length at which a restart is forced, however long it stalls the writer.
 const WAL_FRAMES_MAX: i64 = 65_536;
+
+/// Longest time between two looks at the size of the WAL.
+const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which the WAL may be oversized without an alarm. A burst of writes can cause that too.
+const ALARM_AFTER: Duration = Duration::from_secs(3);
+
+/// The size in bytes of a WAL that has been oversized for too long, or zero. Clones share state.
+#[derive(Clone, Default)]
+pub(crate) struct Alarm(Arc<AtomicU64>);
+
+impl Alarm {
+    pub(crate) fn finding(&self) -> Option<Finding> {
+        let mib = self.0.load(Ordering::Relaxed) >> 20;
+        let detail =
+            format!("{}-wal has grown to {mib} MiB, because a long read keeps the WAL in use", schema::DATABASE_FILE);
+        let remedy = "wait for a running backup, or close the program that has the database open; the WAL then shrinks";
+        (mib > 0).then(|| Finding::warning("database WAL", detail).with_remedy(remedy))
+    }
+
+    /// Sets the size, and logs the start and the end of an alarm.
+    fn set(&self, bytes: u64) {
+        match (self.0.swap(bytes, Ordering::Relaxed), self.finding()) {
+            (0, Some(finding)) => tracing::warn!(check = finding.name, "{finding}"),
+            (1.., None) => tracing::info!("the WAL has shrunk to its normal size"),
+            _ => {}
+        }
+    }
+}
 
 /// The writer's handle to the checkpoint task.
 pub(crate) struct Checkpointer {
@@ -63,16 +99,23 @@ impl Checkpointer {
 }
 
 /// Spawns the checkpoint task.
-pub(crate) fn start(path: PathBuf) -> Checkpointer {
+pub(crate) fn start(path: PathBuf, alarm: Alarm) -> Checkpointer {
     let trigger = Arc::new(Notify::new());
     let restart = Arc::new(AtomicBool::new(false));
-    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart)));
+    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart), alarm));
     Checkpointer { trigger, restart, bytes_written: 0, task }
 }
 
-async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>) {
+async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm) {
+    let (wal, mut alarm_at) = (schema::wal_path(&path), None::<Instant>);
     loop {
-        trigger.notified().await;
+        let is_triggered = timeout_at(env::deadline(SIZE_CHECK_INTERVAL), trigger.notified()).await.is_ok();
+        let bytes = std::fs::metadata(&wal).map_or(0, |metadata| metadata.len());
+        alarm_at = (bytes > schema::WAL_BYTES_MAX).then(|| alarm_at.unwrap_or_else(|| env::deadline(ALARM_AFTER)));
+        alarm.set(if alarm_at.is_some_and(env::has_passed) { bytes } else { 0 });
+        if !is_triggered && alarm_at.is_none() {
+            continue;
+        }
         match run_passive(&path).await {
             Ok(status) => restart.store(status.should_restart(), Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
@@ -81,7 +124,7 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>) {
 }
 
 /// Runs a passive checkpoint on a new connection. Connecting is comparatively cheap and picks up a replaced file.
-async fn run_passive(path: &std::path::Path) -> Result<WalStatus, sqlx::Error> {
+async fn run_passive(path: &Path) -> Result<WalStatus, sqlx::Error> {
     let mut connection = schema::checkpoint_options(path).connect().await?;
     let status = checkpoint(&mut connection, "PRAGMA wal_checkpoint(PASSIVE)").await?;
     sqlx::Connection::close(connection).await?;
