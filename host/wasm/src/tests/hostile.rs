@@ -86,6 +86,7 @@ impl WatGuest {
         manifest.imports = ImportName::ALL.to_vec();
         // Enough for a few milliseconds.
         manifest.limits.fuel = 10_000_000;
+        manifest.limits.deadline = LONG_TIMEOUT;
         engine.host.load(GenerationNumber(1), Arc::new(manifest), self.component()).await
     }
 
