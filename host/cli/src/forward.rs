@@ -5,7 +5,7 @@ use std::fs::DirBuilder;
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
@@ -72,20 +72,20 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let (provider, data) = (&args.provider, &args.host.data);
     // A running host would pick up the new secrets, and reject its webhooks.
     forebay_store::check_unlocked(data)?;
-    let secrets = data.join("secrets");
+    let mut secrets = ImportedSecrets { directory: data.join("secrets"), replaced: Vec::new() };
     let signing = "forward-signing";
-    let signing = import_secret(&secrets, signing, "FOREBAY_FORWARD_SIGNING_SECRET")?.then_some(signing);
+    let signing = secrets.import(signing, "FOREBAY_FORWARD_SIGNING_SECRET")?.then_some(signing);
     let document = args.to_document(&targets, signing);
     let text = format!("{FILE_HEADER}{}", to_toml(&document));
     let config = serve::load_config(Sources { document: Some(document), ..args.host.sources() })?;
     for route in config.forwards.iter().flat_map(|pack| &pack.manifest.routes) {
         if let Some(name) = route.verification.secret() {
-            require_secret(&secrets, name.as_str(), SECRET_ENV_VAR)?;
+            secrets.require(name.as_str(), SECRET_ENV_VAR)?;
         } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
             eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
         }
         if let Some(name) = route.handshake.as_ref().and_then(Handshake::secret) {
-            require_secret(&secrets, name.as_str(), "FOREBAY_FORWARD_VERIFY_TOKEN")?;
+            secrets.require(name.as_str(), "FOREBAY_FORWARD_VERIFY_TOKEN")?;
         }
     }
     write_private(data, "forward.toml", text.as_bytes())?;
@@ -94,6 +94,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         .map(|file| if file.is_some() { "https" } else { "http" });
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
     serve::serve(config, launch, |running| {
+        secrets.keep();
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
         let urls = tenants.iter().map(|tenant| format!("Webhook URL: {base}/in/{tenant}/{provider}\n"));
         // A closed stdout must not stop the host.
@@ -160,20 +161,49 @@ impl Target {
     }
 }
 
-fn require_secret(directory: &Path, name: &str, variable: &str) -> Result<(), CliError> {
-    if import_secret(directory, name, variable)? {
-        return Ok(());
-    }
-    let file = directory.join(name);
-    Err(CliError::Usage(format!("missing secret: set {variable}, or write it to {}", file.display())))
+/// Secrets from the environment. Unless they are kept, dropping this restores the files that they replaced, so that a
+/// command which fails to start has no effect on the next one.
+struct ImportedSecrets {
+    directory: PathBuf,
+    /// The name of each imported secret, and its earlier content.
+    replaced: Vec<(String, Option<Vec<u8>>)>,
 }
 
-/// Stores the value of `variable`, if it is set, as the secret `name`. Returns whether that secret exists.
-fn import_secret(directory: &Path, name: &str, variable: &str) -> Result<bool, CliError> {
-    if let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) {
-        write_private(directory, name, value.as_encoded_bytes())?;
+impl ImportedSecrets {
+    fn require(&mut self, name: &str, variable: &str) -> Result<(), CliError> {
+        if self.import(name, variable)? {
+            return Ok(());
+        }
+        let file = self.directory.join(name);
+        Err(CliError::Usage(format!("missing secret: set {variable}, or write it to {}", file.display())))
     }
-    Ok(directory.join(name).exists())
+
+    /// Stores the value of `variable`, if it is set, as the secret `name`. Returns whether that secret exists.
+    fn import(&mut self, name: &str, variable: &str) -> Result<bool, CliError> {
+        let file = self.directory.join(name);
+        if let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) {
+            let earlier = std::fs::read(&file).ok();
+            write_private(&self.directory, name, value.as_encoded_bytes())?;
+            self.replaced.push((name.to_owned(), earlier));
+        }
+        Ok(file.exists())
+    }
+
+    fn keep(mut self) {
+        self.replaced.clear();
+    }
+}
+
+impl Drop for ImportedSecrets {
+    fn drop(&mut self) {
+        for (name, earlier) in self.replaced.iter().rev() {
+            // The command is already failing, with an error that says more.
+            match earlier {
+                Some(content) => _ = write_private(&self.directory, name, content),
+                None => _ = std::fs::remove_file(self.directory.join(name)),
+            }
+        }
+    }
 }
 
 /// Atomically replaces a file that only its owner can read.

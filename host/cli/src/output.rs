@@ -64,13 +64,15 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
     }
 }
 
-/// Formats aligned name-value pairs, one per line, skipping those without a value.
+/// Formats aligned name-value pairs, skipping those without a value.
 pub(super) fn format_fields(pairs: &[(&str, Option<&dyn Display>)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let mut text = String::new();
     for (name, value) in pairs {
         if let Some(value) = value {
-            let _ = writeln!(text, "{name:<width$}  {}", sanitize(&value.to_string()));
+            // Further lines are indented, so that they cannot pass for another field.
+            let lines = Vec::from_iter(value.to_string().lines().map(sanitize));
+            let _ = writeln!(text, "{name:<width$}  {}", lines.join(&format!("\n{:width$}  ", "")));
         }
     }
     text

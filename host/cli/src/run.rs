@@ -67,7 +67,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show(_) => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
         Command::Skip { id, host } => {
             let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
-            response.print(&host, |run| format_run(&run))
+            response.print(&host, |run: api::Run| format!("skipped {}: it no longer blocks its lane\n", run.id))
         }
     }
 }
@@ -91,7 +91,7 @@ fn format_queue(pack: &PackName, queue: &api::Queue) -> String {
 /// Formats the records that a run read, with their sizes.
 fn format_reads(reads: &api::Reads) -> String {
     if !reads.recorded {
-        return format!("{} records, too large to store", reads.count);
+        return format!("{} records, too large to store or hidden from this token", reads.count);
     }
     let record = |record: &api::ReadRecord| match &record.value {
         Some(value) => format!("{} {} ({} bytes)", record.reader, record.key, value.bytes),

@@ -220,6 +220,7 @@ fn output_is_aligned_and_sanitized() {
         run    a�b
     "#]]
     .assert_eq(&format_fields(&[("event", Some(&"evt_1")), ("note", None), ("run", Some(&"a\tb"))]));
+    assert_eq!(format_fields(&[("why", Some(&"Error\nat run\n"))]), "why  Error\n     at run\n");
     assert_eq!(sanitize_multiline("a\n\tb\u{7}"), "a\n\tb\u{fffd}");
 }
 

@@ -168,9 +168,11 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
     );
     let mut command = Command::new(paths::binary());
     command.args(line.split(' ')).env("PATH", "").current_dir(&directory).kill_on_drop(true);
+    command.env("FOREBAY_FORWARD_SIGNING_SECRET", DESTINATION_SECRET);
     assert!(String::from_utf8(command.output().await?.stderr)?.contains("set FOREBAY_FORWARD_SECRET"));
+    assert!(!directory.path().join("forebay-data/secrets/forward-signing").exists(), "a failed command keeps nothing");
 
-    command.env("FOREBAY_FORWARD_SECRET", GITHUB_SECRET).env("FOREBAY_FORWARD_SIGNING_SECRET", DESTINATION_SECRET);
+    command.env("FOREBAY_FORWARD_SECRET", GITHUB_SECRET);
     let mut host = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let line = BufReader::new(host.stdout.take().unwrap()).lines().next_line().await?.unwrap();
     let url: http::Uri = line.trim_start_matches("Webhook URL: ").parse()?;
