@@ -14,17 +14,16 @@ use forebay_tenants::PresentedToken;
 use http::{HeaderMap, HeaderValue, header};
 use metrics::counter;
 use subtle::ConstantTimeEq;
-use tokio::sync::Semaphore;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::Class;
 use crate::scope::Caller;
+use crate::throttle::Throttle;
 
 /// Fetch metadata header that gives the relation between a request's initiator and its target.
 const FETCH_SITE: &str = "sec-fetch-site";
-/// Bounds on looking for unknown tokens in the store, which anonymous clients can trigger.
-const LOOKUPS_MAX: usize = 8;
+/// Bound on looking for an unknown token in the store, which anonymous clients can trigger.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const DENIED: &str = "forebay_admin_denied_total";
@@ -33,7 +32,7 @@ pub(crate) const DENIED: &str = "forebay_admin_denied_total";
 pub(crate) struct AccessControl {
     admin_token: Option<Secret>,
     deps: AdminDeps,
-    lookups: Semaphore,
+    throttle: Throttle,
     admin_connections: Arc<Quota>,
     /// Connections whose first authenticated request was a send. They are apart so that they cannot lock out operators.
     send_connections: Arc<Quota>,
@@ -43,8 +42,8 @@ impl AccessControl {
     pub(crate) fn new(admin_token: Option<Secret>, connections_max: usize, deps: AdminDeps) -> Self {
         Self {
             admin_token,
+            throttle: Throttle::new(Arc::clone(&deps.env.clock)),
             deps,
-            lookups: Semaphore::new(LOOKUPS_MAX),
             admin_connections: Quota::with_reserve(connections_max),
             send_connections: Quota::with_reserve(connections_max),
         }
@@ -66,8 +65,8 @@ impl AccessControl {
         let token = match resources.verify_token(presented) {
             Some(token) => token,
             None => {
-                // Another host may have created it since the last poll. Store errors are not for anonymous clients.
-                let _permit = self.lookups.try_acquire().map_err(|_| ApiError::Busy)?;
+                // Another host may have created it since the last poll. Concurrent lookups share one query, so guesses
+                // take nothing from a new token. Store errors are not for anonymous clients.
                 let synced = tokio::time::timeout(LOOKUP_TIMEOUT, resources.sync()).await;
                 synced.ok().and_then(Result::ok).ok_or(ApiError::Timeout)?;
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
@@ -105,7 +104,12 @@ pub(crate) async fn guard(
         check_local(request.headers(), is_public)?;
     }
     let quota = if class == Class::Send { &access.send_connections } else { &access.admin_connections };
-    match access.authenticate(request.headers()).await {
+    let authenticated = match access.authenticate(request.headers()).await {
+        Err(error) if bearer(request.headers()).is_some() => Err(access.throttle.refuse(error, &connection).await),
+        result => result,
+    };
+    let is_tenant = authenticated.as_ref().is_ok_and(|caller| caller.tenant.is_some());
+    match authenticated {
         Ok(caller) if is_public || connection.transfer(quota, caller.tenant.as_ref()).is_ok() => {
             request.extensions_mut().insert(caller);
         }
@@ -113,7 +117,8 @@ pub(crate) async fn guard(
         Err(_) if is_public => {}
         Err(error) => return Err(denied(error)),
     }
-    Ok(next.run(request).await)
+    let response = next.run(request).await;
+    Ok(if is_tenant { ApiError::hide_store_details(response) } else { response })
 }
 
 /// Counts a request that is refused before it reaches its handler.

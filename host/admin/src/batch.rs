@@ -14,7 +14,7 @@ use utoipa::PartialSchema;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::{Content, JsonContent};
-use crate::scope::Caller;
+use crate::scope::{Caller, check_packs};
 
 /// The request body of a batch operation.
 #[derive(Deserialize)]
@@ -64,6 +64,23 @@ impl<Id: Display + Copy> Batch<Id> {
             }
         }
         Ok(batch)
+    }
+
+    /// Also sets aside the IDs that belong to a pack which the caller's tenant no longer has.
+    pub(crate) async fn require_packs(
+        mut self,
+        deps: &AdminDeps,
+        caller: &Caller,
+        row: fn(Id) -> RowId,
+    ) -> Result<Self, ApiError> {
+        let rows: Vec<_> = self.ids.iter().copied().map(row).collect();
+        for (result, id) in check_packs(deps, caller, &rows).await?.into_iter().zip(std::mem::take(&mut self.ids)) {
+            match result {
+                Ok(()) => self.ids.push(id),
+                Err(error) => self.skipped.push(skipped(id, &error)),
+            }
+        }
+        Ok(self)
     }
 
     /// Returns the result of the batch. `check` turns an item's outcome into the reason why it was skipped.

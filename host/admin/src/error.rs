@@ -31,6 +31,9 @@ pub(crate) enum ApiError {
     /// The bearer token is genuine, but past its expiry.
     #[error("the token has expired: create a new one with `forebay token create`")]
     TokenExpired,
+    /// The bearer token is invalid or expired, and many others have been too.
+    #[error("the token is unknown, revoked or expired, and too many requests have had such a token: use a valid one")]
+    TooManyFailures,
     /// No token is configured, and the request is cross-origin or not addressed to a loopback name.
     #[error(
         "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed"
@@ -153,6 +156,7 @@ impl ApiError {
         match self {
             ApiError::Invalid(_) => error_codes::INVALID,
             ApiError::Unauthorized | ApiError::TokenExpired => error_codes::UNAUTHORIZED,
+            ApiError::TooManyFailures => error_codes::TOO_MANY_FAILURES,
             ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
             ApiError::Forbidden(_) => error_codes::FORBIDDEN,
             ApiError::NotFound(_) | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
@@ -192,6 +196,18 @@ impl ApiError {
             ApiError::Timeout => error_codes::TIMEOUT,
             ApiError::Store(error) | ApiError::Rollout(RolloutError::Store(error)) => store_code(error),
         }
+    }
+
+    /// Replaces the message of a failure of the store, which can name the database's address and user (ACC-11).
+    pub(crate) fn hide_store_details(response: Response) -> Response {
+        let hidden = [error_codes::STORE_UNAVAILABLE, error_codes::STORE_UNKNOWN, error_codes::STORE_UNUSABLE];
+        let Some(code) = response.extensions().get::<Code>().copied().filter(|code| hidden.contains(code)) else {
+            return response;
+        };
+        let error = ErrorDetail { code: code.name.to_owned(), message: code.description.to_owned(), state: None };
+        let (mut parts, _) = response.into_parts();
+        parts.headers.remove(header::CONTENT_LENGTH);
+        (parts, Json(ErrorBody { error })).into_response()
     }
 
     /// Returns the error's JSON form.
@@ -245,8 +261,9 @@ impl IntoResponse for ApiError {
         let status = self.code().status_code();
         let body = ErrorBody { error: self.detail() };
         let mut response = (status, Json(body)).into_response();
+        response.extensions_mut().insert(self.code());
         let headers = response.headers_mut();
-        if status == StatusCode::SERVICE_UNAVAILABLE {
+        if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         if status == StatusCode::UNAUTHORIZED {

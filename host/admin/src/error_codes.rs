@@ -61,6 +61,8 @@ codes! {
     UNPROCESSABLE = 422 "unprocessable": "A value, or a combination of values, is not allowed. See `message`.";
     PACK_REJECTED = 422 "pack_rejected": "The pack is invalid or cannot be served. Nothing changed. See `message`.";
 
+    TOO_MANY_FAILURES = 429 "too_many_failures":
+        "Like `unauthorized`, after many requests with such tokens. A valid token never gets this error.";
     TENANT_BUSY = 429 "tenant_busy": "The tenant has too many sends in progress. Retry after `Retry-After`.";
     BACKLOG_FULL = 429 "backlog_full": "Too many messages are unfinished. Retry after `Retry-After`.";
 
@@ -77,6 +79,7 @@ codes! {
 /// Errors that any authenticated operation can return.
 pub(crate) const COMMON_ERRORS: &[Code] = &[
     UNAUTHORIZED,
+    TOO_MANY_FAILURES,
     FORBIDDEN,
     FORBIDDEN_ORIGIN,
     INVALID,

@@ -36,9 +36,11 @@ mod intake_routes;
 mod listener;
 mod openapi;
 mod operation;
+mod redact;
 mod scope;
 #[cfg(test)]
 mod tests;
+mod throttle;
 
 use std::sync::Arc;
 

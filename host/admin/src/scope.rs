@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use forebay_api::Token;
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
@@ -135,6 +135,27 @@ pub(crate) async fn confine(
     };
     let owner = deps.store.owners(&[row]).await?.pop().flatten();
     if caller.tenant.is_none() || caller.tenant == owner { Ok(owner) } else { Err(deps.not_found(row)) }
+}
+
+/// Returns, for each row, why the caller may not put it to work again (ACC-10).
+///
+/// A pack reaches the operator's destinations, so a tenant that has lost one must not run it or resend its messages.
+pub(crate) async fn check_packs(
+    deps: &AdminDeps,
+    caller: &Caller,
+    rows: &[RowId],
+) -> Result<Vec<Result<(), ApiError>>, ApiError> {
+    let Some(tenant) = &caller.tenant else { return Ok(rows.iter().map(|_| Ok(())).collect()) };
+    let services = deps.services()?;
+    let check = |pack: Option<PackName>| match pack {
+        Some(pack)
+            if !services.resources().tenants().grants(tenant, &pack, services.intake.table.is_forward(&pack)) =>
+        {
+            caller.require_host(&format!("repeat work of pack `{pack}`, which the tenant no longer has"))
+        }
+        _ => Ok(()),
+    };
+    Ok(deps.store.required_packs(rows).await?.into_iter().map(check).collect())
 }
 
 fn parse_first<T: FromStr<Err: Display>>(path: &RawPathParams) -> Result<T, ApiError> {

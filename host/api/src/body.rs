@@ -53,6 +53,11 @@ impl Body {
         Self::truncated(bytes, BODY_DISPLAY_BYTES_MAX)
     }
 
+    /// Removes the content, and keeps the size.
+    pub fn withhold(&mut self) {
+        *self = Self { encoding: Encoding::Utf8, data: String::new(), bytes: self.bytes, truncated: self.bytes > 0 };
+    }
+
     pub(super) fn complete(bytes: &[u8]) -> Self {
         Self::truncated(bytes, usize::MAX)
     }

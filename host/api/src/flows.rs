@@ -85,7 +85,7 @@ pub struct JournalStep {
     pub finished_at: Option<Timestamp>,
 }
 
-/// The response to a step.
+/// The response to a step. Of a shared destination, a tenant's token gets only the status and the size.
 #[apply(response!)]
 pub struct StepResponse {
     /// HTTP status.

@@ -84,7 +84,7 @@ pub enum RunComparison {
 pub struct Reads {
     /// Number of keys read.
     pub count: u32,
-    /// Whether the reads were recorded. False if they were too large.
+    /// Whether `records` has the reads. False if they were too large to record, and for a tenant's token.
     pub recorded: bool,
     /// Recorded reads, in execution order.
     pub records: Vec<ReadRecord>,

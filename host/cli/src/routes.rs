@@ -22,7 +22,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Filter by tenant; the URLs are otherwise those of `default`
+    /// Filter by tenant; the URLs are otherwise those of the token's tenant, or of `default`
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
     /// List recently rejected webhooks and their likely cause
@@ -45,8 +45,7 @@ pub(super) async fn run(Arguments { tenant, rejections, route, limit, host }: Ar
         let query = Query::new("/api/v1/rejections").param("tenant", tenant).param("route", route);
         return client.get(query.param("limit", Some(limit)).as_str()).await?.print(&host, format_rejections);
     }
-    let query =
-        Query::new("/api/v1/routes").param("tenant", Some(tenant.as_ref().map_or("default", TenantName::as_str)));
+    let query = Query::new("/api/v1/routes").param("tenant", tenant);
     client.get(query.as_str()).await?.print(&host, format_routes)
 }
 

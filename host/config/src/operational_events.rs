@@ -13,8 +13,7 @@ section! {
         /// Name of the shared destination that receives them. If unset, this host sends none.
         #[schemars(length(min = 1))]
         destination: Option<String> = None,
-        /// Tenant that sends them, which must be listed in `tenants`. Required if several are listed. Its API
-        /// tokens can read the events, which name other tenants.
+        /// Tenant that sends them, which must be listed in `tenants`. Required if several are listed.
         #[schemars(length(min = 1))]
         tenant: Option<String> = None,
         /// Minimum time between two events of one type, across all hosts. Each sums up the problems since the last.

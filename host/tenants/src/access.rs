@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::destination::Destination;
+use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{DestinationName, TenantName};
 use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, HeaderValue, Uri};
@@ -113,11 +114,12 @@ impl Tenants {
             None => (None, None, None),
         };
         let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
+        // A binding must neither choose among the shared credentials nor redirect one to its own server.
+        let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
+        let url = url.or_else(|| Some(destination.url.clone()));
         let Some(name) = bound_name.or(policy.credential.as_ref()) else {
             return Ok((Access { url, is_bound: binding.is_some(), ..Access::default() }, limits));
         };
-        // A binding must neither choose among the shared credentials nor redirect one to its own server.
-        let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
         let [own, shared] = [Some(tenant.clone()), None].map(|tenant| CredentialId { tenant, name: name.clone() });
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         let credential = self.credentials.try_use(if is_shared { &shared } else { &own })?;
@@ -153,10 +155,8 @@ impl Access {
         let Some((name, value)) = self.credential.as_ref().and_then(|credential| credential.header.as_ref()) else {
             return Ok(());
         };
-        // CGI-style servers treat `x_api_key` as `x-api-key`.
-        let normalize = |name: &str| name.replace('_', "-");
-        let reserved = [normalize(name.as_str()), "authorization".to_owned()];
-        if let Some(name) = headers.keys().find(|name| reserved.contains(&normalize(name.as_str()))) {
+        let reserved = [fold_header(name.as_str()), "authorization".into()];
+        if let Some(name) = headers.keys().find(|name| reserved.contains(&fold_header(name.as_str()))) {
             return Err(format!("header `{name}` is reserved for the destination's credential"));
         }
         headers.remove(ACCEPT_ENCODING);
@@ -172,7 +172,7 @@ impl Access {
         self.is_renewable
     }
 
-    /// Overwrites verbatim copies of the credential in a response body with asterisks.
+    /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
     pub fn mask(&self, mut body: Bytes) -> Bytes {
         for secret in self.secrets() {
             // String search takes linear time, even if the server chooses both the token and the body.
@@ -205,14 +205,17 @@ impl Access {
         masked.into()
     }
 
+    /// Returns the credential, and each `name=value` of the base URL's query. A bare value or the path is not masked,
+    /// because these often hold an account ID that responses rightly contain.
     fn secrets(&self) -> impl Iterator<Item = &str> {
         let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
-        secrets.map(String::as_str).filter(|secret| secret.len() >= MASKED_BYTES_MIN)
+        let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
+        secrets.map(String::as_str).chain(parameters).filter(|secret| secret.len() >= MASKED_BYTES_MIN)
     }
 
     /// Like [`Access::mask`], for response headers.
     pub fn mask_headers(&self, headers: &mut HeaderMap) {
-        if self.credential.is_some() {
+        if self.secrets().next().is_some() {
             for value in headers.values_mut() {
                 let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));
                 *value = HeaderValue::from_maybe_shared(masked).unwrap_or(HeaderValue::from_static("*"));

@@ -72,10 +72,10 @@ impl Tenants {
     /// tokio runtime.
     pub fn new(store: Store, tenants: TenantDirectory, files: Secrets, clients: TokenClients, env: Env) -> Self {
         let keyring = Arc::new(Keyring::new(files, &store, env.clone()));
-        let resources = Arc::new(ResourceCache::new(store.clone(), tenants, env.clone()));
+        let resources = Arc::new(ResourceCache::new(store.clone(), tenants.clone(), env.clone()));
         let credentials =
             Arc::new(Credentials::new(Arc::clone(&resources), Arc::clone(&keyring), clients, env.clone()));
-        Self { resources, credentials, limiter: Arc::new(RateLimiter::new(store, env)), keyring }
+        Self { resources, credentials, limiter: Arc::new(RateLimiter::new(store, tenants, env)), keyring }
     }
 
     /// Returns the copy of the store's resources.

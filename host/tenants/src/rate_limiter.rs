@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_store::{RateReservation, Store};
 use parking_lot::Mutex;
@@ -47,7 +48,8 @@ pub(crate) struct Limits {
     pub(crate) total: Option<RateLimit>,
 }
 
-type Consumer = (TenantName, DestinationName, Traffic);
+/// Includes the ID of the tenant, so that a new one of the same name does not wait for an old reservation (TEN-6).
+type Consumer = (TenantName, Option<u64>, DestinationName, Traffic);
 
 struct Block {
     limits: Limits,
@@ -83,14 +85,15 @@ struct State {
 
 pub(crate) struct RateLimiter {
     store: Store,
+    tenants: TenantDirectory,
     env: Env,
     runtime: Handle,
     state: Mutex<State>,
 }
 
 impl RateLimiter {
-    pub(crate) fn new(store: Store, env: Env) -> Self {
-        Self { store, env, runtime: Handle::current(), state: Mutex::default() }
+    pub(crate) fn new(store: Store, tenants: TenantDirectory, env: Env) -> Self {
+        Self { store, tenants, env, runtime: Handle::current(), state: Mutex::default() }
     }
 
     /// Takes one request from the consumer's block, or returns the time after which to try again.
@@ -104,7 +107,7 @@ impl RateLimiter {
         if limits == Limits::default() {
             return Ok(());
         }
-        let consumer = (tenant.clone(), destination.clone(), traffic);
+        let consumer = (tenant.clone(), self.tenants.id(tenant), destination.clone(), traffic);
         let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
@@ -18,19 +19,12 @@ use http::{Method, header};
 use super::contract::{GuestResult, types};
 use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
-/// Headers that a guest may not set. The destination supplies the origin and the credential.
-const RESERVED_HEADERS: [HeaderName; 10] = [
-    header::HOST,
-    header::AUTHORIZATION,
-    header::CONTENT_LENGTH,
-    header::TRANSFER_ENCODING,
-    header::CONNECTION,
-    header::UPGRADE,
-    header::TE,
-    header::TRAILER,
-    header::EXPECT,
-    header::PROXY_AUTHORIZATION,
-];
+/// Returns `true` for a header that a guest may not set. The destination supplies the credential, and unlike a message,
+/// a read has no other way to state its content type or user agent.
+fn is_reserved(name: &HeaderName) -> bool {
+    name == header::AUTHORIZATION
+        || (is_reserved_header(name.as_str()) && name != header::CONTENT_TYPE && name != header::USER_AGENT)
+}
 
 /// The context available to a guest while it encodes or decodes a batch read.
 #[derive(Debug, Clone)]
@@ -96,7 +90,7 @@ pub(super) fn validate_request(
             HeaderName::from_bytes(guest_header.name.as_bytes()).map_err(|_| invalid("has an invalid header name"))?;
         let value = HeaderValue::from_bytes(&guest_header.value)
             .map_err(|_| invalid(&format!("has an invalid value for header `{name}`")))?;
-        if RESERVED_HEADERS.contains(&name) {
+        if is_reserved(&name) {
             return Err(invalid(&format!("sets the reserved header `{name}`")));
         }
         headers.append(name, value);

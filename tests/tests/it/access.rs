@@ -1,5 +1,6 @@
 //! API tokens and the audit log.
 
+mod leaks;
 mod matrix;
 
 use std::io::{BufRead, BufReader, Write};
@@ -258,13 +259,20 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
     Ok(())
 }
 
-// ACC-3
+// ACC-3, ACC-12
 #[tokio::test(flavor = "multi_thread")]
 async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    for (status, name) in [(202, "x_custom"), (422, "forebay_tenant"), (422, "X-HTTP-Method-Override")] {
+    let reserved =
+        ["forebay.tenant", "forebay_event_type", "Webhook~Signature", "content.type", "X.HTTP-Method_Override"];
+    for name in reserved.into_iter().chain(["forebay-event-type", "x_custom"]) {
+        let status = |allowed| if name == "x_custom" { allowed } else { 422 };
         let message = json!({"destination": "sink", "body": 1, "headers": {name: "DELETE"}});
-        root.expect(status, "POST messages?tenant=demo", message).await;
+        root.expect(status(202), "POST messages?tenant=demo", message).await;
+        let credential = json!({"type": "api_key", "header": name, "key": "other"});
+        root.expect(status(200), "PUT credentials/crm?tenant=demo", credential).await;
+        let destination = json!({"url": "https://example.com", "idempotency_header": name});
+        root.expect(status(200), "PUT destinations/demo.crm", destination).await;
     }
     Ok(())
 }

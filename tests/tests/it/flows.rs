@@ -489,3 +489,12 @@ async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
     assert_eq!(browser.take_errors().await?, [""; 0]);
     browser.close().await
 }
+
+// ACC-12
+#[tokio::test(flavor = "multi_thread")]
+async fn flow_cannot_set_another_spelling_of_a_reserved_header() -> anyhow::Result<()> {
+    let env = TestEnv::start("").await?;
+    let event = env.send("k", json!([{"call": {"path": "/a", "headers": {"forebay.tenant": "other"}}}])).await?;
+    assert_eq!(env.finished(&event, 0).await?["failure"]["class"], "bad_output");
+    Ok(())
+}

@@ -180,7 +180,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     }
     script(&host, "acme", json!([{"emit": "type:x"}])).await?;
     host.admin().wait_for_metric("forebay_publish_denied_total{destination=\"tenant\"}", 1.0).await?;
-    let is_denied = |credential: &Value| credential["error"].to_string().contains("not a public network");
+    let is_denied = |credential: &Value| credential["error"].to_string().contains("is not allowed");
     wait::until("the token request is denied", async || run(&host, "credential show oauth --tenant acme"), is_denied)
         .await?;
     let held = host.admin().get("/api/v1/messages?destination=acme.borrowed").await?;

@@ -78,11 +78,13 @@ async function request(method, path, body, signal, timeout, isResult = (_) => fa
   syncClock(response.headers.get("date"));
   const json = await readJson(response, signal);
   if (response.ok || (json && isResult(json))) return json;
-  if (response.status === 401) clearToken();
   /** @type {Schema<"ErrorDetail">} */
   const detail = json?.error;
+  // While the host throttles wrong tokens, it reports them with 429.
+  const status = detail?.code === "too_many_failures" ? 401 : response.status;
+  if (status === 401) clearToken();
   throw new ApiError(
-    response.status,
+    status,
     detail?.code ?? "unknown",
     detail?.message ?? `Request failed with status ${response.status}.`,
   );

@@ -66,6 +66,18 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             ..diagnose_blocked(BlockReason::LanePaused, entry)
         });
     }
+    if let Ok(services) = deps.services()
+        && services.resources().tenants().holds_timers(tenant, &entry.destination)
+    {
+        return Ok(Diagnosis {
+            explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
+            advice: Some(format!("Cancel the timer, or list the pack again in: forebay tenant set {tenant} --packs")),
+            ..diagnose_blocked(BlockReason::LanePaused, entry)
+        });
+    }
+    if let Some(diagnosis) = diagnose_gates(deps, entry).await? {
+        return Ok(diagnosis);
+    }
     let block_reason = match deps.services() {
         Ok(services) => services.timeline.block_reason(shard, entry.clone()).await,
         Err(_) => None,
@@ -92,16 +104,7 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             None => diagnosis,
         });
     }
-    // This host does not own the shard, so only the gates and ownership in the store are available.
-    let gates = deps.store.gates().await?;
-    let gate = gates.iter().filter(|gate| {
-        gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
-    });
-    match gate.map(|gate| gate.gate).max().unwrap_or(Gate::Open) {
-        Gate::Closed => return Ok(diagnose_blocked(BlockReason::LaneClosed, entry)),
-        Gate::Paused => return Ok(diagnose_blocked(BlockReason::LanePaused, entry)),
-        Gate::Open => {}
-    }
+    // This host does not own the shard, so only its ownership in the store is available.
     let row = deps.store.shards().await?.into_iter().find(|row| row.shard == shard);
     let owner = row.and_then(|row| row.owner);
     Ok(match owner {
@@ -115,6 +118,27 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         },
         None => diagnose_blocked(BlockReason::Recovering, entry),
     })
+}
+
+/// Diagnoses a gate that is not open. One for the whole destination comes first, since opening the lane would not help.
+async fn diagnose_gates(deps: &AdminDeps, entry: &MessageEntry) -> Result<Option<Diagnosis>, ApiError> {
+    let mut gates = deps.store.gates().await?;
+    gates.retain(|gate| {
+        gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
+    });
+    let diagnosis = match gates.iter().map(|gate| gate.gate).max().unwrap_or(Gate::Open) {
+        Gate::Closed => diagnose_blocked(BlockReason::LaneClosed, entry),
+        Gate::Paused => diagnose_blocked(BlockReason::LanePaused, entry),
+        Gate::Open => return Ok(None),
+    };
+    Ok(Some(match gates.iter().find(|gate| gate.tenant.is_none()) {
+        Some(api::GateStatus { destination, gate, .. }) => Diagnosis {
+            explanation: format!("The destination is {gate} for all tenants."),
+            advice: Some(format!("To open it, with a token for all tenants: forebay lane set {destination} open")),
+            ..diagnosis
+        },
+        None => diagnosis,
+    }))
 }
 
 /// Returns a local problem, such as a missing secret, that prevents sending. Failures that it causes must not be

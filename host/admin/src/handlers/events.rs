@@ -20,7 +20,8 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Content, Operation, get, post};
-use crate::scope::{Role, Scope};
+use crate::redact;
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -77,8 +78,10 @@ async fn list(
     Ok(Paged(deps.store.list_events(&filter, page.into()).await?.into()))
 }
 
-async fn show(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::EventDetail> {
-    Ok(Json(find(&deps, id).await?.into()))
+async fn show(State(deps): Deps, caller: Caller, Path(id): Path<EventId>) -> Reply<api::EventDetail> {
+    let mut detail = find(&deps, id).await?;
+    detail.work_items.iter_mut().for_each(|run| redact::run(&deps, &caller, run));
+    Ok(Json(detail.into()))
 }
 
 async fn find(deps: &AdminDeps, id: EventId) -> Result<EventDetail, ApiError> {
@@ -94,6 +97,7 @@ struct FixtureOptions {
 
 async fn export_fixture(
     State(deps): Deps,
+    caller: Caller,
     Path(id): Path<EventId>,
     Query(options): Query<FixtureOptions>,
 ) -> Result<Response, ApiError> {
@@ -105,7 +109,9 @@ async fn export_fixture(
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
-    Ok(Json(api::fixture::Scenario::from(recording.ok_or_else(no_run)?)).into_response())
+    let recording = recording.ok_or_else(no_run)?;
+    redact::check_fixture(&caller, &recording)?;
+    Ok(Json(api::fixture::Scenario::from(recording)).into_response())
 }
 
 async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {

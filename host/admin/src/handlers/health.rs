@@ -15,6 +15,7 @@ use crate::checks::{Checks, Disclosure};
 use crate::extract::Deps;
 use crate::operation::{Content, JsonContent, Operation, get};
 use crate::scope::{Caller, Role, Scope};
+use crate::throttle::TOKEN_FAILURES;
 
 /// Timeout for the store queries that these endpoints make.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,6 +37,7 @@ pub(crate) fn describe() {
         "Age of the oldest uncertain message awaiting manual resolution, or 0 if there is none"
     );
     describe_counter!(DENIED, "API requests refused before they reached their handler, by error code");
+    describe_counter!(TOKEN_FAILURES, "Requests with an invalid or expired API token, by reason");
     describe_counter!(STATS_FAILURES, "Failed store queries for statistics during metrics scrapes");
 }
 

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageState, Resolution};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
@@ -23,7 +23,8 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Class, Operation, get, post};
-use crate::scope::{Caller, Role, Scope};
+use crate::redact;
+use crate::scope::{Caller, Role, Scope, check_packs};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
@@ -62,7 +63,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .audit_values(&["ids"])
             .summary("Redrives dead messages in lane order, with their original idempotency keys")
             .description("To keep the order across batches, sort the messages of a search by `position`.")
-            .skips(&[codes::NOT_FOUND, codes::NOT_DEAD, codes::EXPIRED]),
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_DEAD, codes::EXPIRED]),
         post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
             .requires(Role::Operate, Scope::Message)
             .audit_values(&["as"])
@@ -122,13 +123,13 @@ async fn show(
 ) -> Reply<api::DiagnosedMessage> {
     let message = find(&deps, id).await?;
     let diagnosis = if options.why { Some(diagnose(&deps, &message).await?) } else { None };
-    Ok(Json(api::DiagnosedMessage { message: redact(&caller, message), diagnosis }))
+    Ok(Json(api::DiagnosedMessage { message: redact::message(&caller, message), diagnosis }))
 }
 
 async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
-    Ok(Json(redact(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
 }
 
 async fn cancel_batch(
@@ -156,6 +157,7 @@ async fn reschedule(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Reschedule>,
 ) -> Reply<api::MessageDetail> {
+    check_pack(&deps, &caller, id).await?;
     let now = deps.env.now();
     let api::Reschedule { due_at, delay_ms } = request;
     let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
@@ -168,7 +170,7 @@ async fn reschedule(
         RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
         RescheduleOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    Ok(Json(redact(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
 }
 
 async fn redrive(
@@ -177,6 +179,7 @@ async fn redrive(
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
+    let batch = batch.require_packs(&deps, &caller, RowId::Message).await?;
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
@@ -192,12 +195,16 @@ async fn resolve(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Resolve>,
 ) -> Reply<api::MessageDetail> {
+    // A message that is resolved as dead cannot be redriven either.
+    if request.resolution == Resolution::Retry {
+        check_pack(&deps, &caller, id).await?;
+    }
     match deps.store.resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
         ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    Ok(Json(redact(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
 }
 
 /// Requested due time of a message.
@@ -230,16 +237,8 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, S
     }
 }
 
-/// Returns a message as the caller may see it.
-///
-/// A tenant gets no response excerpts from a shared destination. Their masking would confirm guesses at its credential.
-fn redact(caller: &Caller, message: MessageDetail) -> api::MessageDetail {
-    let is_hidden = !caller.manages(&message.summary.entry.destination);
-    let mut detail = api::MessageDetail::from(message);
-    if is_hidden {
-        detail.attempts.iter_mut().for_each(|attempt| attempt.response.clear());
-    }
-    detail
+async fn check_pack(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Result<(), ApiError> {
+    check_packs(deps, caller, &[RowId::Message(id)]).await?.into_iter().collect()
 }
 
 async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {

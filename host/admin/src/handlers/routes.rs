@@ -28,11 +28,12 @@ pub(super) fn operations() -> Vec<Operation> {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct Owner {
-    /// Tenant name.
-    tenant: TenantName,
+    /// Tenant name. Defaults to the token's, or else to `default`.
+    tenant: Option<TenantName>,
 }
 
 async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Routes> {
+    let tenant = tenant.unwrap_or_else(|| "default".parse().expect("the name is valid"));
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     let intake = &services.intake;

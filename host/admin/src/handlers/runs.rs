@@ -15,6 +15,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Operation, get, post};
+use crate::redact;
 use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -29,7 +30,13 @@ pub(super) fn operations() -> Vec<Operation> {
             .audit_values(&["ids", "generation", "from_start"])
             .summary("Replays finished runs as new runs, in the given order and each at most once")
             .description("For source order, sort the events of a search by `position` and send their `run_ids`.")
-            .skips(&[codes::NOT_FOUND, codes::NOT_FINISHED, codes::LEGACY_REPLAY, codes::NO_GENERATION]),
+            .skips(&[
+                codes::NOT_FOUND,
+                codes::FORBIDDEN,
+                codes::NOT_FINISHED,
+                codes::LEGACY_REPLAY,
+                codes::NO_GENERATION,
+            ]),
     ]
 }
 
@@ -43,20 +50,24 @@ struct ShowOptions {
 
 async fn show(
     State(deps): Deps,
+    caller: Caller,
     Path(id): Path<WorkItemId>,
     Query(options): Query<ShowOptions>,
 ) -> Reply<api::RunDetail> {
-    let run = find(&deps, id).await?;
-    let journal = if options.journal { Some(deps.store.journal(id).await?.into()) } else { None };
+    let mut run = find(&deps, id).await?;
+    let mut journal = if options.journal { Some(deps.store.journal(id).await?.into()) } else { None };
+    redact::run(&deps, &caller, &mut run);
+    journal.iter_mut().for_each(|journal| redact::journal(&caller, journal));
     Ok(Json(api::RunDetail { run, journal }))
 }
 
-async fn skip(State(deps): Deps, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
+async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
     let skipped = deps.store.skip_dead(id).await?;
-    let item = find(&deps, id).await?;
+    let mut item = find(&deps, id).await?;
     if !skipped {
         return Err(ApiError::NotSkippable(item.state));
     }
+    redact::run(&deps, &caller, &mut item);
     Ok(Json(item))
 }
 
@@ -80,6 +91,7 @@ async fn replay(
         caller.require_host("choose the generation")?;
     }
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
+    let batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
     let outcomes = submit_replays(&deps, &batch.ids, generation, from_start).await?;
     let mut replays = Vec::new();
     let result = batch.summarize(outcomes, |id, outcome| match outcome {

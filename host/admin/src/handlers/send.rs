@@ -17,7 +17,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
     check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
-use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_reserved_header, type_header};
+use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_privileged_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::retry_after;
@@ -248,14 +248,10 @@ impl Sender {
 
 fn custom_header((name, value): (String, String)) -> Result<Header, String> {
     let header = check_header(&name, value.into())?;
-    // CGI-style servers treat `_` as `-`.
-    match header.name.replace('_', "-").as_str() {
+    match header.name.as_str() {
         "authorization" => Err("give the destination a credential instead of setting `authorization`".to_owned()),
         TYPE_HEADER => Err(format!("use `type` instead of setting `{TYPE_HEADER}`")),
-        "x-http-method" | "x-http-method-override" | "x-method-override" => {
-            Err(format!("`{name}` would change the request's method"))
-        }
-        normalized if is_reserved_header(normalized) => Err(format!("header `{name}` is reserved")),
+        lowercase if is_privileged_header(lowercase) => Err(format!("header `{name}` is reserved")),
         _ => Ok(header),
     }
 }

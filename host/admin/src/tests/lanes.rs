@@ -72,10 +72,7 @@ async fn gate_is_listed_and_reported_as_block_reason() {
     assert_eq!(server.post("/api/v1/lanes/gate", &pause.to_string()).await.status, 200);
     let diagnosis = server.diagnosis(id).await;
     assert_eq!(diagnosis["reason"], json!("lane_paused"));
-    assert!(
-        diagnosis["advice"].as_str().unwrap().contains(&format!("forebay lane set {tenant}/crm open")),
-        "{diagnosis}"
-    );
+    assert!(diagnosis["advice"].as_str().unwrap().contains("forebay lane set crm open"), "{diagnosis}");
     let close = json!({"destination": "crm", "tenant": tenant.as_str(), "gate": "closed"});
     assert_eq!(server.post("/api/v1/lanes/gate", &close.to_string()).await.status, 200);
     assert_eq!(server.diagnosis(id).await["reason"], json!("lane_closed"), "the stricter gate takes precedence");

@@ -105,7 +105,7 @@ impl Endpoint {
         self.policy = policy;
     }
 
-    /// Resets the circuit and backoff after a URL change. Results of attempts in flight will be ignored.
+    /// Resets the circuit and backoff after a change of URL or tenant. Results of attempts in flight will be ignored.
     pub fn reset(&mut self) {
         *self = Self { epoch: self.epoch + 1, in_flight: self.in_flight, ..Self::new(self.policy) };
     }

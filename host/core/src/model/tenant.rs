@@ -8,7 +8,7 @@ use macro_rules_attribute::apply;
 use parking_lot::RwLock;
 
 use super::change_log::ChangeLog;
-use super::names::{PackName, TenantName};
+use super::names::{DestinationName, PackName, TenantName};
 use crate::named_enum;
 
 /// Lifecycle state of a tenant.
@@ -31,7 +31,7 @@ pub struct Tenant {
     pub state: TenantState,
     /// Scheduling weight, from 1 to [`WEIGHT_MAX`](crate::lanes::WEIGHT_MAX).
     pub weight: u32,
-    /// The packs whose routes and schedules apply to the tenant, or `None` for all.
+    /// The packs whose routes, schedules and timers apply to the tenant, or `None` for all.
     pub packs: Option<Arc<BTreeSet<PackName>>>,
 }
 
@@ -79,6 +79,25 @@ impl TenantDirectory {
     /// Returns `true` if the tenant exists and is not being deleted.
     pub fn serves(&self, tenant: &TenantName) -> bool {
         self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Deleting)
+    }
+
+    /// Returns the tenant's [`Tenant::id`]. State that is kept by name must be dropped when it changes.
+    pub fn id(&self, tenant: &TenantName) -> Option<u64> {
+        self.0.read().tenants.get(tenant).map(|tenant| tenant.id)
+    }
+
+    /// Returns `true` if the tenant may give new work to `pack`.
+    ///
+    /// A tenant chooses its own verification secret, so a forward would let it send anything to the operator's
+    /// destinations, under the operator's signature. That needs an explicit grant (FWD-3).
+    pub fn grants(&self, tenant: &TenantName, pack: &PackName, is_forward: bool) -> bool {
+        let needs_grant = is_forward && !self.is_configured(tenant);
+        self.get(tenant).is_some_and(|tenant| tenant.uses(pack) && (!needs_grant || tenant.packs.is_some()))
+    }
+
+    /// Returns `true` if `destination` holds the timers of a pack that the tenant no longer uses (ACC-10).
+    pub fn holds_timers(&self, tenant: &TenantName, destination: &DestinationName) -> bool {
+        destination.pack().is_some_and(|pack| self.get(tenant).is_some_and(|tenant| !tenant.uses(&pack)))
     }
 
     /// Returns `true` if the tenant is suspended or being deleted. An unknown one may be configured on another host.

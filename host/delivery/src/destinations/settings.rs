@@ -12,7 +12,7 @@ use forebay_core::model::destination::{
     Destination, LaneLimits, OWNED_ORDERING,
 };
 use forebay_core::model::destination_lane::Ordering;
-use forebay_core::model::message::{UncertainPolicy, is_reserved_header};
+use forebay_core::model::message::{UncertainPolicy, is_privileged_header};
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retry::RetryPolicy;
@@ -161,8 +161,11 @@ impl RawDestination {
                 format_args!("contains `{}`: expected a status from 300 to 599", quotable(&text)),
             )
         });
-        let idempotency_header =
-            self.idempotency_header.parse::<http::HeaderName>().ok().filter(|name| !is_reserved_header(name.as_str()));
+        let idempotency_header = self
+            .idempotency_header
+            .parse::<http::HeaderName>()
+            .ok()
+            .filter(|name| !is_privileged_header(name.as_str()));
         if idempotency_header.is_none() {
             report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
         }

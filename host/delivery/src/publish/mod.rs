@@ -173,12 +173,12 @@ impl Publisher {
 
     /// Checks a URL against the address guard, without resolving DNS names.
     pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
-        self.http.check(url).map_err(|error| error.to_string())
+        self.http.check(url).map_err(|error| error.explain())
     }
 
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
     pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
-        self.tenant_http.check(url).map_err(|error| error.to_string())
+        self.tenant_http.check(url).map_err(|error| error.explain())
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.

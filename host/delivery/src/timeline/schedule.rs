@@ -17,8 +17,8 @@ use std::time::Duration;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, MESSAGE_COST_MAX, Offer, Permit, Pick,
-    StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, Endpoint, MESSAGE_COST_MAX, Offer, Permit,
+    Pick, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -89,6 +89,8 @@ struct ScheduledLane {
     failing_since: Option<Timestamp>,
     /// The head that had to wait, while the lane is deferred.
     deferred_head: Option<MessageId>,
+    /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
+    tenant_id: Option<u64>,
 }
 
 /// In-memory scheduling state of a shard.
@@ -459,6 +461,7 @@ impl Schedule {
             unserved_since: None,
             failing_since: None,
             deferred_head: None,
+            tenant_id: self.tenants.id(&name.tenant),
         };
         match self.lanes.get_mut(number) {
             Some(slot) => *slot = state,
@@ -529,9 +532,10 @@ impl Schedule {
     }
 }
 
-/// Returns a lane's gate, which is at least paused while its tenant is not active.
+/// Returns a lane's gate, which is at least paused while its tenant is not active, or does not use its pack.
 fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
-    gates.for_lane(name).max(if tenants.is_held(&name.tenant) { Gate::Paused } else { Gate::Open })
+    let is_held = tenants.is_held(&name.tenant) || tenants.holds_timers(&name.tenant, &name.destination);
+    gates.for_lane(name).max(if is_held { Gate::Paused } else { Gate::Open })
 }
 
 /// Placeholder weight for an unknown destination, whose lanes are never served.
@@ -621,12 +625,14 @@ impl Schedule {
                 delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
             let lanes = self.endpoints.lanes(endpoint);
             let end = lanes.len().min(from + (updates_max - updates));
-            let mut is_newly_gated = false;
+            let (mut is_newly_gated, mut is_new_tenant) = (false, false);
             for &number in &lanes[from..end] {
-                let (lane, gate) = (
-                    &mut self.lanes[number].lane,
-                    effective_gate(&self.gates, &self.tenants, &batch.lane(number).name),
-                );
+                let ScheduledLane { lane, tenant_id, failing_since, .. } = &mut self.lanes[number];
+                let name = &batch.lane(number).name;
+                let (gate, id) = (effective_gate(&self.gates, &self.tenants, name), self.tenants.id(&name.tenant));
+                if std::mem::replace(tenant_id, id) != id {
+                    (is_new_tenant, *failing_since) = (true, None);
+                }
                 is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
                 lane.set_gate(gate);
                 lane.set_limits(limits);
@@ -636,6 +642,9 @@ impl Schedule {
             changes.cursor = (end < lanes.len()).then_some((endpoint, end));
             if is_newly_gated {
                 self.endpoints.request_recall(endpoint);
+            }
+            if is_new_tenant {
+                self.endpoints.update(endpoint, now, Endpoint::reset);
             }
         }
         updates

@@ -6,13 +6,14 @@
 //! - Paths match exactly, with no decoding, trimming, slash merging or redirects.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use forebay_core::health::{self, Finding};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{PackName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
-use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::verification::Verification;
 use forebay_platform::secrets::Secrets;
 use parking_lot::RwLock;
@@ -21,6 +22,8 @@ use super::verify;
 
 /// Prefix of every intake path.
 const PREFIX: &str = "/in/";
+/// Maximum number of tenants created at runtime that [`RouteTable::check_secrets`] looks at.
+const CHECKED_TENANTS_MAX: usize = 100;
 
 /// The active routes. Clones share state.
 #[derive(Clone)]
@@ -45,11 +48,7 @@ struct PackRoute {
 impl RouteMap {
     fn entry(&self, tenant: TenantName, path: &str) -> Option<RouteEntry> {
         let PackRoute { pack, generation, route, is_forward } = self.by_path.get(path)?;
-        let settings = self.tenants.get(&tenant)?;
-        // A tenant chooses its own verification secret, so a forward would let it send anything to the operator's
-        // destinations, under the operator's signature. That needs an explicit grant (FWD-3).
-        let needs_grant = *is_forward && !self.tenants.is_configured(&tenant);
-        let is_served = settings.uses(pack) && (!needs_grant || settings.packs.is_some());
+        let is_served = self.tenants.grants(&tenant, pack, *is_forward);
         is_served.then(|| RouteEntry { tenant, pack: pack.clone(), generation: *generation, route: Arc::clone(route) })
     }
 
@@ -179,15 +178,25 @@ impl RouteTable {
     }
 
     pub(super) fn tenant_id(&self, tenant: &TenantName) -> Option<u64> {
-        Some(self.entries.read().tenants.get(tenant)?.id)
+        self.entries.read().tenants.id(tenant)
+    }
+
+    /// Returns `true` if `pack` is active, and a forward.
+    pub fn is_forward(&self, pack: &PackName) -> bool {
+        self.entries.read().by_path.values().any(|route| route.pack == *pack && route.is_forward)
     }
 
     /// Checks each secret that a route needs, in all configured tenants.
+    ///
+    /// If none has it, the route may be meant for tenants created at runtime, so some of those are asked too.
     pub fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<Finding> {
         let mut by_consumer: BTreeMap<String, Vec<RouteSecret>> = BTreeMap::new();
         let map = self.entries.read();
-        for tenant in map.tenants.configured() {
-            for entry in map.entries(&tenant) {
+        let tenants = map.tenants.clone();
+        let mut sample = tenants.page(Some(TenantState::Active), Bound::Unbounded, CHECKED_TENANTS_MAX);
+        sample.retain(|tenant| !tenants.is_configured(tenant));
+        for tenant in tenants.configured().iter().chain(&sample) {
+            for entry in map.entries(tenant) {
                 for secret in RouteSecret::for_route(&entry) {
                     by_consumer.entry(secret.consumer()).or_default().push(secret);
                 }
@@ -197,6 +206,7 @@ impl RouteTable {
         drop(map);
         let check = |(consumer, references): (String, Vec<RouteSecret>)| {
             let lookups = references.iter().map(|secret| (&secret.tenant, secret.check(secrets, public_url)));
+            let lookups = lookups.filter(|(tenant, result)| result.is_ok() || tenants.is_configured(tenant));
             health::check_secret(consumer, lookups)
         };
         by_consumer.into_iter().map(check).collect()

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use forebay_core::model::hash::fnv1a;
 use forebay_core::model::url::{Host, UrlError, port_or_default};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -26,7 +27,7 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
 use super::channel::{ChannelIo, Channels};
@@ -34,6 +35,7 @@ use super::guard::{AddressDenied, Guard, canonical};
 use super::proxy::Proxy;
 use super::{find_cause, root_cause};
 use crate::env;
+use crate::rate_limited_log::RateLimitedLog;
 
 /// Total timeout for DNS, TCP and TLS. Request deadlines are usually shorter; this bounds the pool's background
 /// connects.
@@ -49,11 +51,20 @@ const LOOKUPS_PER_NAME_MAX: usize = 2;
 /// Maximum number of distinct names that a dialer resolves concurrently.
 const NAMES_MAX: usize = 256;
 
+/// Number of hosts whose [hidden causes](ConnectError::detail) can be logged in one interval.
+const LOGGED_HOSTS_MAX: usize = 32;
+
+/// Describes a denied address and an unknown name alike. Telling them apart would let a tenant probe internal names.
+const NO_ALLOWED_ADDRESS: &str = "the URL's host does not resolve, or its address is not allowed (the log says which): check \
+    the name, and allow a private address with `publish.allow_networks` (for a tenant's own URL, `publish.tenant_networks`)";
+
 /// Failure to establish a connection. No part of the request was sent.
+///
+/// The message is stored where tenants can read it, so it names no address (ACC-11).
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The guard denied the address.
-    #[error(transparent)]
+    #[error("{NO_ALLOWED_ADDRESS}")]
     Denied(#[from] AddressDenied),
     /// The URL's host or port is invalid.
     #[error("the URL {0}")]
@@ -62,10 +73,10 @@ pub enum ConnectError {
     #[error("too many concurrent DNS lookups (limit: {NAMES_MAX} names)")]
     TooManyNames,
     /// DNS resolution failed.
-    #[error("DNS lookup failed: {0}")]
+    #[error("{NO_ALLOWED_ADDRESS}")]
     Lookup(io::Error),
     /// DNS resolution returned no addresses.
-    #[error("DNS lookup returned no addresses")]
+    #[error("{NO_ALLOWED_ADDRESS}")]
     NoAddress,
     /// No address accepted the connection. Contains the last error.
     #[error("failed to connect: {0}")]
@@ -79,6 +90,23 @@ pub enum ConnectError {
     /// The overall connect timeout elapsed.
     #[error("connection timed out after {} s", CONNECT_TIMEOUT.as_secs())]
     TimedOut,
+}
+
+impl ConnectError {
+    /// Returns the cause that the message hides, if any. It is for operators, or for whoever wrote the address.
+    pub fn detail(&self) -> Option<String> {
+        match self {
+            Self::Denied(denied) => Some(denied.to_string()),
+            Self::Lookup(error) => Some(format!("DNS lookup failed: {error}")),
+            Self::NoAddress => Some("DNS lookup returned no addresses".to_owned()),
+            _ => None,
+        }
+    }
+
+    /// Returns the [detail](Self::detail), or else the message.
+    pub fn explain(&self) -> String {
+        self.detail().unwrap_or_else(|| self.to_string())
+    }
 }
 
 /// Describes a TLS error for operators. rustls prints only variant names for certificate errors.
@@ -113,6 +141,9 @@ pub struct Dialer {
     /// Limits the concurrent lookups of each name. Has at most [`NAMES_MAX`] entries.
     lookups: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
     channels: Channels,
+    /// Indexed by a hash of the host, so that one failing URL does not keep the others out of the log.
+    logs: Arc<[RateLimitedLog; LOGGED_HOSTS_MAX]>,
+    created_at: Instant,
 }
 
 impl Dialer {
@@ -123,6 +154,8 @@ impl Dialer {
             proxy: proxy.map(Arc::new),
             lookups: Arc::default(),
             channels: Channels::default(),
+            logs: Arc::default(),
+            created_at: env::deadline(Duration::ZERO),
         }
     }
 
@@ -141,7 +174,16 @@ impl Dialer {
     }
 
     async fn connect(self, url: Uri) -> Result<TcpStream, ConnectError> {
-        self.dial(self.resolve(&url).await?).await
+        let connected = async { self.dial(self.resolve(&url).await?).await }.await;
+        connected.inspect_err(|error| self.log_detail(&url, error))
+    }
+
+    fn log_detail(&self, url: &Uri, error: &ConnectError) {
+        let (Some(host), Some(error)) = (url.host(), error.detail()) else { return };
+        let log = &self.logs[fnv1a(host.bytes()) as usize % LOGGED_HOSTS_MAX];
+        if log.should_log(env::deadline(Duration::ZERO) - self.created_at) {
+            tracing::warn!(host, error, "cannot connect to a destination");
+        }
     }
 
     /// Checks all `addresses`, then connects to one of them.
@@ -159,7 +201,7 @@ impl Dialer {
         };
         // The operator chose the proxy, so its own address may be private.
         let connecting = async { race(self.resolve(&proxy.url).await?, connect_tcp).await };
-        let mut stream = connecting.await.map_err(|error| ConnectError::Proxy(error.to_string()))?;
+        let mut stream = connecting.await.map_err(|error| ConnectError::Proxy(error.explain()))?;
         proxy.tunnel(&mut stream, address).await.map_err(|error| ConnectError::Proxy(error.to_string()))?;
         Ok(stream)
     }

@@ -104,17 +104,16 @@ impl Guard {
     /// Checks whether `address` may be dialled. IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn check(&self, address: SocketAddr) -> Result<(), AddressDenied> {
         let address = canonical(address);
+        let ip = address.ip();
+        let is_allowed = self.allowed.iter().any(|network| network.contains(&ip));
+        // The network comes first, so that trying private addresses does not reveal which of them is this host.
+        if let Some(network) = self.denied.iter().find(|network| !is_allowed && network.contains(&ip)) {
+            return Err(AddressDenied::Network { address: ip, network: *network });
+        }
         if self.own_listeners.iter().any(|listener| reaches(address, *listener)) {
             return Err(AddressDenied::OwnListener(address));
         }
-        let ip = address.ip();
-        if self.allowed.iter().any(|network| network.contains(&ip)) {
-            return Ok(());
-        }
-        match self.denied.iter().find(|network| network.contains(&ip)) {
-            Some(network) => Err(AddressDenied::Network { address: ip, network: *network }),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 

@@ -68,7 +68,7 @@ impl Proxy {
         Err(io::Error::other(match status {
             Some(200..=299) => return Ok(()),
             Some(407) => "HTTP 407: check the credentials in `proxy.url`".to_owned(),
-            Some(status) => format!("HTTP {status}: check that the proxy allows and can reach {target}"),
+            Some(status) => format!("HTTP {status}: check that the proxy allows and can reach the destination"),
             None => "response is not HTTP: check `proxy.url`".to_owned(),
         }))
     }

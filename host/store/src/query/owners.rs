@@ -1,10 +1,19 @@
-//! Looks up the tenants of rows, for authorization.
+//! Looks up the tenants and packs of rows, for authorization.
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{PackName, TenantName};
 
 use crate::engine::{ReadBatch, query};
 use crate::{Store, StoreError};
+
+const EVENT_PACK: &str =
+    "SELECT pack FROM event {join} receipt ON receipt.ordinal = event.receipt WHERE event.id = :id";
+
+const MESSAGE_PACK: &str = "
+    SELECT receipt.pack FROM message
+    {join} event ON event.id = message.event_id
+    {join} receipt ON receipt.ordinal = event.receipt
+    WHERE message.id = :id AND message.destination NOT LIKE '%.%'";
 
 /// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +38,20 @@ impl Store {
             RowId::Message(id) => reads.add(query!("SELECT tenant FROM message WHERE id = :id", id)),
         }));
         let results = reads.fetch(&mut connection).await?;
+        handles.into_iter().map(|handle| Ok(results.read(handle)?.pop())).collect()
+    }
+
+    /// Returns the pack that acting on each row would put to work: that of an Event or a WorkItem, or the one that emitted
+    /// a message. A message to the tenant's own destination, whose name has a dot, needs none.
+    pub async fn required_packs(&self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
+        let mut pooled = self.read_connection().await?;
+        let mut reads = ReadBatch::default();
+        let handles = Vec::from_iter(rows.iter().map(|row| match *row {
+            RowId::Event(id) => reads.add(query!(EVENT_PACK, id)),
+            RowId::WorkItem(id) => reads.add(query!("SELECT pack FROM work_item WHERE id = :id", id)),
+            RowId::Message(id) => reads.add(query!(MESSAGE_PACK, id)),
+        }));
+        let results = reads.fetch(&mut pooled.connection()).await?;
         handles.into_iter().map(|handle| Ok(results.read(handle)?.pop())).collect()
     }
 }

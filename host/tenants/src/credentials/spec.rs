@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64;
 use forebay_api::{CredentialSpec, OAuth2Spec};
-use forebay_core::model::message::is_reserved_header;
+use forebay_core::model::message::is_privileged_header;
 use forebay_core::model::url;
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue};
@@ -36,7 +36,7 @@ pub(super) fn render(spec: &CredentialSpec, access_token: Option<&str>) -> Resul
             Ok(Some((header, secrets)))
         }
         CredentialSpec::ApiKey { header, prefix, key } => {
-            let is_allowed = |name: &HeaderName| name == AUTHORIZATION || !is_reserved_header(name.as_str());
+            let is_allowed = |name: &HeaderName| !is_privileged_header(name.as_str());
             let name = header.parse().ok().filter(is_allowed);
             render_header(name.ok_or_else(|| invalid("`header` is not a valid name, or is reserved"))?, prefix, key)
                 .map(Some)

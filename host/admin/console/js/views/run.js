@@ -85,7 +85,7 @@ export function failureNotice({ failure, state }) {
 
 /** @param {Schema<"Reads">} reads */
 function reads({ count, recorded, records }) {
-  if (!recorded) return emptyState(`${count} reads were too large to record.`);
+  if (!recorded) return emptyState(`${count} reads were too large to record, or are hidden from this token.`);
   return records.map((record) =>
     h(
       "details",

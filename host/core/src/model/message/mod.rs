@@ -20,6 +20,7 @@
 mod lifecycle;
 pub mod limits;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
@@ -63,11 +64,35 @@ pub const RESERVED_HEADERS: [&str; 13] = [
 /// Header name prefixes reserved in addition to [`RESERVED_HEADERS`].
 const RESERVED_HEADER_PREFIXES: [&str; 2] = ["proxy-", "webhook-"];
 
+/// Prefix of the headers that Forebay defines, such as [`TYPE_HEADER`].
+const OWN_HEADER_PREFIX: &str = "forebay-";
+/// Headers that make many servers disregard the method of a request.
+const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
+
+/// Returns the name that a receiver may take the lowercase header `name` for.
+///
+/// CGI, PHP and servers modelled on them turn header names into variables, and in doing so merge `-`, `_`, `.` and
+/// other punctuation. Every rule about header names must therefore compare this form (ACC-12).
+pub fn fold_header(name: &str) -> Cow<'_, str> {
+    let is_folded = |character: char| !character.is_ascii_alphanumeric() && character != '-';
+    if name.contains(is_folded) { name.replace(is_folded, "-").into() } else { name.into() }
+}
+
 /// Returns `true` if messages may not set the header `name`, which must be lowercase.
 ///
 /// Checked on emit, so that the pack author sees the error, and again on send.
 pub fn is_reserved_header(name: &str) -> bool {
-    RESERVED_HEADERS.contains(&name) || RESERVED_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    let folded = fold_header(name);
+    RESERVED_HEADERS.contains(&&*folded)
+        || RESERVED_HEADER_PREFIXES.iter().any(|prefix| folded.starts_with(prefix))
+        || (folded.starts_with(OWN_HEADER_PREFIX) && folded != name)
+}
+
+/// Like [`is_reserved_header`], for a name that a tenant can choose. A pack is the operator's code, and may also set
+/// the type of a message or override its method.
+pub fn is_privileged_header(name: &str) -> bool {
+    let folded = fold_header(name);
+    is_reserved_header(name) || folded.starts_with(OWN_HEADER_PREFIX) || METHOD_OVERRIDE_HEADERS.contains(&&*folded)
 }
 
 /// State of a message.

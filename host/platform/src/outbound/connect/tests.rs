@@ -115,3 +115,11 @@ async fn name_limit_rejects_until_lookups_finish() {
     drop(in_progress);
     assert!(matches!(dialer.connect(url).await, Err(ConnectError::Denied(_))), "localhost is not public");
 }
+
+// ACC-11
+#[tokio::test]
+async fn refusing_proxy_does_not_name_the_address() {
+    let (_proxy, dialer) = proxied(403, &["10.0.0.0/8"], &[]).await;
+    let error = dialer.dial(vec!["10.1.2.3:80".parse().unwrap()]).await.unwrap_err().to_string();
+    assert!(error.contains("HTTP 403") && !error.contains("10.1"), "{error}");
+}

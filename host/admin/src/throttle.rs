@@ -1,0 +1,68 @@
+//! Logs and throttles requests with a wrong, revoked or expired token (ACC-13).
+//!
+//! A token is always checked first, and only a failure comes here. Nobody can therefore lock out a valid token, even
+//! from the same proxy address. For the same reason, one allowance serves all clients: it needs no memory per address,
+//! and changing addresses gains nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use forebay_platform::env::{self, Clock};
+use forebay_platform::listener::Connection;
+use forebay_platform::rate_limited_log::RateLimitedLog;
+use metrics::counter;
+
+use crate::error::ApiError;
+
+pub(crate) const TOKEN_FAILURES: &str = "forebay_admin_token_failures_total";
+
+/// Number of failures that are answered at once, and the time in which one of them is regained.
+const BURST: u64 = 10;
+const REGAIN_MS: u64 = 1_000;
+/// Delay of the response to any further failure.
+const DELAY: Duration = Duration::from_millis(100);
+
+pub(crate) struct Throttle {
+    clock: Arc<dyn Clock>,
+    /// Monotonic time at which the whole burst is available again, in milliseconds.
+    regained_at: AtomicU64,
+    /// Number of failures since the last line in the log.
+    unlogged: AtomicU64,
+    log: RateLimitedLog,
+}
+
+impl Throttle {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, regained_at: AtomicU64::new(0), unlogged: AtomicU64::new(0), log: RateLimitedLog::default() }
+    }
+
+    /// Records the result of checking a token, and returns the error to respond with.
+    ///
+    /// While it waits, the request holds only its connection, which the listener may evict.
+    pub(crate) async fn refuse(&self, error: ApiError, connection: &Connection) -> ApiError {
+        let reason = match error {
+            ApiError::Unauthorized => "invalid",
+            ApiError::TokenExpired => "expired",
+            _ => return error,
+        };
+        counter!(TOKEN_FAILURES, "reason" => reason).increment(1);
+        self.unlogged.fetch_add(1, Ordering::Relaxed);
+        let now = self.clock.monotonic();
+        if self.log.should_log(now) {
+            let (address, failures) = (connection.peer().ip(), self.unlogged.swap(0, Ordering::Relaxed));
+            tracing::warn!(%address, reason, failures, "refused an API token");
+        }
+        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let spend =
+            |regained_at: u64| Some(regained_at.max(now) + REGAIN_MS).filter(|at| at - now <= BURST * REGAIN_MS);
+        if self.regained_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok() {
+            return error;
+        }
+        tokio::select! {
+            () = env::sleep(DELAY) => {}
+            () = connection.evicted() => {}
+        }
+        ApiError::TooManyFailures
+    }
+}
