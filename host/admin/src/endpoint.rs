@@ -1,16 +1,29 @@
 //! Applies what an [`Operation`] declares, before its handler runs: limits, authorization and auditing.
+//!
+//! Invariants (ACC-8):
+//! - A request takes its permit only once its body has arrived, so a client cannot prolong the hold.
+//! - A tenant's request runs to its end even if the client disconnects. The database would go on working for a
+//!   cancelled one, which no limit would then count.
+//! - Tenants take turns at a few threads for [large](Operation::large) responses, which bounds the memory and the CPU
+//!   time spent on building them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use forebay_core::model::names::TenantName;
+use forebay_platform::env;
 use forebay_platform::quota::Quota;
+use forebay_platform::semaphore::FairSemaphore;
+use forebay_store::RequestShares;
 use http::request::Parts;
+use tokio::runtime::Handle;
+use tokio::time::{timeout, timeout_at};
 
 use crate::access::{AccessControl, denied, guard, reauthenticate};
 use crate::audit::Audit;
@@ -18,16 +31,28 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::read_json;
 use crate::operation::{Class, Content, Operation};
+use crate::responses::ResponseBudget;
 use crate::scope::{self, Caller};
 
 /// Maximum number of concurrent requests of [`Class::Operator`]. Excess requests receive `503`.
 pub(crate) const REQUESTS_MAX: usize = 32;
 /// The same for [`Class::Application`], whose requests mostly wait for a group commit.
 const APPLICATION_REQUESTS_MAX: usize = 128;
+/// Time allowed for a JSON body to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The limits that the requests of all classes share.
+struct Limits {
+    responses: ResponseBudget,
+    /// Threads for tenants' large responses.
+    threads: Arc<FairSemaphore>,
+    store: RequestShares,
+}
 
 struct Endpoint {
     operation: Arc<Operation>,
     deps: AdminDeps,
+    limits: Arc<Limits>,
 }
 
 /// Routes each operation to its handler, behind the checks that it declares.
@@ -35,10 +60,17 @@ pub(crate) fn router(
     operations: &[Arc<Operation>],
     deps: &AdminDeps,
     access: &Arc<AccessControl>,
+    response_bytes_max: usize,
 ) -> Router<AdminDeps> {
+    let limits = Arc::new(Limits {
+        responses: ResponseBudget::new(response_bytes_max),
+        threads: FairSemaphore::strict((env::cores() / 2).max(2)),
+        store: RequestShares::new(&deps.store),
+    });
     let (operators, applications) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(APPLICATION_REQUESTS_MAX));
     operations.iter().fold(Router::new(), |router, operation| {
-        let endpoint = Arc::new(Endpoint { operation: Arc::clone(operation), deps: deps.clone() });
+        let endpoint =
+            Arc::new(Endpoint { operation: Arc::clone(operation), deps: deps.clone(), limits: Arc::clone(&limits) });
         let handler = operation.handler.clone();
         let handler = match operation.class {
             Class::Public => handler,
@@ -56,9 +88,32 @@ async fn limit(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let _permit = quota.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
-    let response = endpoint.call(&caller, request, next);
-    tokio::time::timeout(endpoint.operation.timeout, response).await.map_err(|_| ApiError::Timeout)?
+    let (parts, body) = request.into_parts();
+    let body = endpoint.receive(body).await;
+    let tenant = caller.tenant.clone();
+    let request_permit = quota.acquire(tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
+    let (is_large, limits) = (endpoint.operation.is_large, Arc::clone(&endpoint.limits));
+    let deadline = env::deadline(endpoint.operation.timeout);
+    let respond = async move {
+        let _permit = request_permit;
+        let response_permit = endpoint.limits.responses.admit(caller.tenant.as_ref(), &endpoint.operation)?;
+        let response = timeout_at(deadline, endpoint.call(&caller, parts, body, next)).await;
+        response_permit.attach(response.map_err(|_| ApiError::Timeout)??).await
+    };
+    let Some(tenant) = tenant else { return respond.await };
+    let respond = limits.store.scope(tenant.clone(), Box::pin(respond));
+    let task = if is_large {
+        let turn =
+            timeout_at(deadline, limits.threads.acquire(Some(&tenant), 1)).await.map_err(|_| ApiError::Timeout)?;
+        tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            Handle::current().block_on(respond)
+        })
+    } else {
+        env::spawn("tenant request", respond)
+    };
+    // Joining fails only on panic or runtime shutdown.
+    task.await.unwrap_or(Err(ApiError::NotServing))
 }
 
 async fn authorize_send(
@@ -70,13 +125,29 @@ async fn authorize_send(
     let (mut parts, body) = request.into_parts();
     endpoint.authorize(&caller, &mut parts).await?;
     endpoint.check_query(&parts)?;
-    Ok(next.run(Request::from_parts(parts, body)).await)
+    let response_permit = endpoint.limits.responses.admit(caller.tenant.as_ref(), &endpoint.operation)?;
+    response_permit.attach(next.run(Request::from_parts(parts, body)).await).await
 }
 
 impl Endpoint {
-    async fn call(&self, caller: &Caller, request: Request, next: Next) -> Result<Response, ApiError> {
-        let Self { operation, deps } = self;
-        let (mut parts, mut body) = request.into_parts();
+    /// Buffers the body if it is JSON. Returns the body for the handler, and the JSON for the audit log.
+    async fn receive(&self, body: Body) -> Result<(Body, Bytes), ApiError> {
+        let Some(Content::Json { .. }) = self.operation.body else { return Ok((body, Bytes::new())) };
+        let late =
+            |_| ApiError::Invalid(format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
+        let json = timeout(BODY_TIMEOUT, read_json(body)).await.map_err(late)??;
+        Ok((json.clone().into(), json))
+    }
+
+    /// Runs the handler. A bad `body` is reported only to a caller that is authorized.
+    async fn call(
+        &self,
+        caller: &Caller,
+        mut parts: Parts,
+        body: Result<(Body, Bytes), ApiError>,
+        next: Next,
+    ) -> Result<Response, ApiError> {
+        let Self { operation, deps, .. } = self;
         let authorized = self.authorize(caller, &mut parts).await;
         let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
             (Ok(tenant), audit) => (tenant, audit),
@@ -86,11 +157,7 @@ impl Endpoint {
             }
             (Err(error), _) => return Err(error),
         };
-        let mut json = Bytes::new();
-        if let Some(Content::Json { .. }) = operation.body {
-            json = read_json(body).await?;
-            body = json.clone().into();
-        }
+        let (body, json) = body?;
         if let Some(audit) = &mut audit {
             audit.begin(tenant, &json).await?;
         }
@@ -106,7 +173,7 @@ impl Endpoint {
 
     /// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
     async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
-        let Self { operation, deps } = self;
+        let Self { operation, deps, .. } = self;
         caller.check(operation.role, operation.scope).map_err(denied)?;
         if caller.tenant.is_none() && operation.audit.is_none() {
             return Ok(None);

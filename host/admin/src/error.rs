@@ -16,6 +16,9 @@ use http::{HeaderValue, StatusCode, header};
 
 use crate::error_codes::{self, Code};
 
+/// Maximum length of a message, which may quote any part of the request.
+const MESSAGE_BYTES_MAX: usize = 8 * 1_024;
+
 /// Error returned by an admin API handler.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
@@ -120,6 +123,9 @@ pub(crate) enum ApiError {
     /// The limit on concurrent requests or connections has been reached.
     #[error("too many concurrent requests: retry in a second")]
     Busy,
+    /// The caller's unread responses have used up its share of memory.
+    #[error("too many large responses are unread: read them or close their connections, then retry")]
+    UnreadResponses,
     /// The request timed out.
     #[error("request timed out: narrow the request or run `forebay doctor`")]
     Timeout,
@@ -177,7 +183,7 @@ impl ApiError {
             ApiError::TooManyDestinations => error_codes::TOO_MANY_DESTINATIONS,
             ApiError::NoActiveGeneration | ApiError::UnknownGeneration(_) => error_codes::NO_GENERATION,
             ApiError::Configured(_) => error_codes::CONFIGURED,
-            ApiError::Busy | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
+            ApiError::Busy | ApiError::UnreadResponses | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
             ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
             ApiError::BacklogFull => error_codes::BACKLOG_FULL,
             ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
@@ -212,11 +218,9 @@ impl ApiError {
 
     /// Returns the error's JSON form.
     pub(crate) fn detail(&self) -> ErrorDetail {
-        ErrorDetail {
-            code: self.code().name.to_owned(),
-            message: self.to_string(),
-            state: self.state().map(str::to_owned),
-        }
+        let mut message = self.to_string();
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        ErrorDetail { code: self.code().name.to_owned(), message, state: self.state().map(str::to_owned) }
     }
 
     fn state(&self) -> Option<&'static str> {

@@ -16,8 +16,8 @@
 //!   name, which prevents cross-site requests and DNS rebinding.
 //! - Every operation declares a role and a scope, which `endpoint` enforces. Changes are recorded by `audit`.
 //! - Stored secrets are never returned. Payloads are truncated to [`forebay_api::BODY_DISPLAY_BYTES_MAX`].
-//! - Connections, concurrent requests, request duration and page sizes are bounded, so admin traffic cannot starve
-//!   intake or delivery.
+//! - Connections, concurrent requests, request duration, page sizes and unread responses are bounded, so admin traffic
+//!   cannot starve intake or delivery.
 //! - The probes respond under any load, even while other clients hold idle connections (see `listener`).
 //! - JSON types are defined in [`forebay_api`].
 
@@ -37,6 +37,7 @@ mod listener;
 mod openapi;
 mod operation;
 mod redact;
+mod responses;
 mod scope;
 #[cfg(test)]
 mod tests;
@@ -62,12 +63,15 @@ pub struct AdminOptions {
     pub token: Option<Secret>,
     /// Maximum number of connections of each kind: anonymous, admin and send.
     pub connections_max: usize,
+    /// Memory for the unread responses of all tenants, and again for those of operators.
+    pub response_bytes_max: usize,
 }
 
 /// Registers the descriptions of this crate's metrics.
 pub fn describe() {
     handlers::health::describe();
     handlers::send::describe();
+    responses::describe();
 }
 
 /// Builds the OpenAPI document of the API.
@@ -92,7 +96,7 @@ fn router(options: AdminOptions, deps: AdminDeps) -> Router {
     let access = Arc::new(access::AccessControl::new(options.token, options.connections_max, deps.clone()));
     let guard = |class| middleware::from_fn_with_state((access.clone(), class), access::guard);
     let operations = handlers::operations();
-    endpoint::router(&operations, &deps, &access)
+    endpoint::router(&operations, &deps, &access, options.response_bytes_max)
         .merge(console.route_layer(guard(Class::Public)))
         .fallback(error::path_not_found.layer(guard(Class::Operator)))
         .method_not_allowed_fallback(error::method_not_allowed.layer(guard(Class::Operator)))

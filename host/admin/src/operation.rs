@@ -43,6 +43,8 @@ pub(crate) struct Operation {
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
     pub(crate) timeout: Duration,
+    /// Whether the handler loads whole bodies, journals or all lanes.
+    pub(crate) is_large: bool,
     /// Body fields and query parameters whose values the audit log records, or `None` if calls are not audited.
     pub(crate) audit: Option<&'static [&'static str]>,
 }
@@ -156,6 +158,7 @@ impl Operation {
             role: Some(Role::Admin),
             scope: Scope::Host,
             timeout: DEFAULT_TIMEOUT,
+            is_large: false,
             audit: is_change.then_some(&[]),
         }
     }
@@ -210,6 +213,12 @@ impl Operation {
 
     pub(crate) fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Declares that the handler loads whole bodies, journals or all lanes. Tenants then take turns at it, so it must not
+    /// wait for anything that a tenant controls.
+    pub(crate) fn large(self) -> Self {
+        Self { is_large: true, ..self }
     }
 
     /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.

@@ -170,7 +170,11 @@ fn decode(json: Option<&RawValue>, text: Option<&str>, base64: Option<&str>) -> 
 
 /// Chooses the most readable form that preserves every byte.
 fn encode(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>, Option<String>) {
-    let Ok(text) = std::str::from_utf8(bytes) else { return (None, None, Some(BASE64.encode(bytes))) };
+    // JSON takes six bytes for most control characters.
+    let is_readable = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
+    let Some(text) = std::str::from_utf8(bytes).ok().filter(is_readable) else {
+        return (None, None, Some(BASE64.encode(bytes)));
+    };
     match RawValue::from_string(text.to_owned()) {
         Ok(json) if json.get() == text && text != "null" => (Some(json), None, None),
         _ => (None, Some(text.to_owned()), None),
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn bodies_survive_byte_for_byte() {
-        for bytes in [&b"{\"b\": 1.0,\n\"a\":2}"[..], b"[]\n", b"null", b"", b"a=b", b"\xff"] {
+        for bytes in [&b"{\"b\": 1.0,\n\"a\":2}"[..], b"[]\n", b"null", b"", b"a=b", b"\xff", b"\x01"] {
             let text = serde_json::to_string_pretty(&Content::with_bytes(bytes)).unwrap();
             assert_eq!(serde_json::from_str::<Content>(&text).unwrap().bytes().unwrap().unwrap(), bytes);
         }

@@ -197,7 +197,7 @@ section! {
     pub struct MemoryConfig {
         /// Size from which the host's buffers derive. Arriving bodies, requests waiting to be stored and in-flight
         /// messages may each take a quarter of it. The caches of all shards get a sixteenth, as do the event bodies of
-        /// each pack. The host only uses this memory under load.
+        /// each pack and the unread API responses of tenants. The host only uses this memory under load.
         #[serde(rename = "buffers_mib", with = "Mib")]
         #[schemars(range(min = 128, max = 262_144))]
         pub(super) buffer_bytes: usize = 1_024 * MIB,
@@ -221,6 +221,11 @@ impl MemoryConfig {
 
     /// Returns the budget for the caches and write buffers of all shards.
     pub fn timeline_bytes(&self) -> usize {
+        self.buffer_bytes / 16
+    }
+
+    /// Returns the budget for the API responses that tenants have not read yet, and again for those of operators.
+    pub fn response_bytes(&self) -> usize {
         self.buffer_bytes / 16
     }
 

@@ -188,7 +188,7 @@ impl DestinationRegistry {
         let mut warnings: Vec<String> = secret_errors.into_iter().map(|(_, reason)| reason).collect();
         let current = self.shared.current.borrow();
         if !name.is_owned() {
-            warnings.extend(check_capacity(publish::pool_count(&current) + usize::from(current.get(name).is_none())));
+            warnings.extend(check_capacity(current.shared().count() + usize::from(current.get(name).is_none())));
         }
         Ok((destination, warnings))
     }

@@ -1,11 +1,13 @@
-//! Clock, randomness, tasks, secrets, spans, traffic counts, listeners, quotas and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans, traffic counts, listeners, shares of resources and outbound HTTP.
 
 pub mod env;
+pub mod eviction;
 pub mod listener;
 pub mod outbound;
 pub mod quota;
 pub mod rate_limited_log;
 pub mod recorder;
 pub mod secrets;
+pub mod semaphore;
 pub mod trace;
 pub mod traffic;

@@ -1,7 +1,8 @@
 //! A limit on a shared resource that no tenant can exhaust (ACC-7, ADM-8).
 //!
 //! A [`Quota`] applies the [share rule](forebay_core::share) across threads, with permits that are released on drop.
-//! The unit is the caller's choice: requests, connections or bytes. Acquiring never waits.
+//! The unit is the caller's choice: requests, connections or bytes. Acquiring never waits. For that, there is
+//! [`FairSemaphore`](crate::semaphore::FairSemaphore).
 
 use std::sync::Arc;
 
@@ -57,9 +58,19 @@ impl Quota {
     ///
     /// A tenant's only permit counts as its first request, so it may be larger than the tenant's share.
     pub fn acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: usize) -> Result<Permit, QuotaError> {
-        let mut permit = Permit { quota: self.clone(), tenant: tenant.cloned(), amount: 0 };
+        let mut permit = self.empty_permit(tenant);
         permit.grow_to(amount)?;
         Ok(permit)
+    }
+
+    /// Returns the amount that all permits of `tenant` hold together.
+    pub fn held(&self, tenant: Option<&TenantName>) -> usize {
+        self.ledger.lock().held(&tenant.cloned()) as usize
+    }
+
+    /// Returns a permit that holds nothing until it grows.
+    pub fn empty_permit(self: &Arc<Self>, tenant: Option<&TenantName>) -> Permit {
+        Permit { quota: self.clone(), tenant: tenant.cloned(), amount: 0 }
     }
 }
 
@@ -71,13 +82,18 @@ pub struct Permit {
 }
 
 impl Permit {
+    /// Returns the amount that the permit holds.
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
     /// Raises the permit to `amount`, by the rules of [`Quota::acquire`]. Leaves it unchanged on failure.
     pub fn grow_to(&mut self, amount: usize) -> Result<(), QuotaError> {
         if amount <= self.amount {
             return Ok(());
         }
         let (quota, before, after) = (&*self.quota, self.amount as u64, amount as u64);
-        let weight = self.tenant.as_ref().map_or(1, |tenant| quota.tenants.weight(tenant));
+        let weight = self.weight();
         let mut ledger = quota.ledger.lock();
         ledger.release(&self.tenant, before);
         let fits = ledger.total().saturating_add(after) <= quota.capacity;
@@ -94,9 +110,28 @@ impl Permit {
         Ok(())
     }
 
-    /// Returns `true` if less than a quarter of the quota is free, so that an idle holder should release its permit.
-    pub fn is_scarce(&self) -> bool {
-        self.quota.capacity.saturating_sub(self.quota.ledger.lock().total()) < self.quota.capacity / 4
+    /// Raises the permit to `amount` whatever the rule says, for something that already exists and cannot be dropped.
+    pub fn force_to(&mut self, amount: usize) {
+        let weight = self.weight();
+        let mut ledger = self.quota.ledger.lock();
+        ledger.take(&self.tenant, weight, amount.saturating_sub(self.amount) as u64);
+        self.amount = self.amount.max(amount);
+        self.quota.gauge.set(ledger.total() as f64);
+    }
+
+    /// Returns `true` if an idle holder should release its permit: a tenant that holds more than its share, or any
+    /// other holder while less than a quarter of the quota is free.
+    pub fn is_excess(&self) -> bool {
+        let weight = self.weight();
+        let ledger = self.quota.ledger.lock();
+        match self.tenant {
+            Some(_) => ledger.held(&self.tenant) > ledger.limit(&self.tenant, weight),
+            None => self.quota.capacity.saturating_sub(ledger.total()) < self.quota.capacity / 4,
+        }
+    }
+
+    fn weight(&self) -> u32 {
+        self.tenant.as_ref().map_or(1, |tenant| self.quota.tenants.weight(tenant))
     }
 }
 

@@ -23,13 +23,16 @@ const OVERHEAD: usize = 24;
 /// Range of the limit for each kind of admin connection: anonymous, admin and send.
 const ADMIN_CONNECTIONS_MIN: usize = 16;
 const ADMIN_CONNECTIONS_MAX: usize = 1_024;
+/// Range of the limit on idle connections to tenants' own destinations.
+const TENANT_CONNECTIONS_MIN: usize = 256;
+const TENANT_CONNECTIONS_MAX: usize = 8_192;
 
 /// Raises and logs the descriptor limit, and checks that the configuration fits in it.
 pub(super) fn raise_and_check(config: &Config) -> Finding {
     let limit = raise_limit();
     match limit {
         Some(limit) => {
-            let ConnectionLimits { intake, admin } = ConnectionLimits::current(config);
+            let ConnectionLimits { intake, admin, .. } = ConnectionLimits::current(config);
             tracing::info!(limit, intake_connections = intake, admin_connections = admin, "file descriptor limit");
         }
         None => tracing::info!("file descriptors are unlimited"),
@@ -102,12 +105,13 @@ impl DescriptorBudget {
     }
 }
 
-/// Connection limits of the listeners.
+/// Connection limits of the listeners, and of keep-alive for tenants' own destinations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) intake: usize,
     /// Applies to each kind of connection.
     pub(super) admin: usize,
+    pub(super) tenant_destinations: usize,
 }
 
 impl ConnectionLimits {
@@ -118,11 +122,16 @@ impl ConnectionLimits {
 
     /// Allows intake one connection per admitted request, and as many again for new clients.
     fn minimum(config: &Config) -> Self {
-        Self { intake: 2 * config.intake.requests_max, admin: ADMIN_CONNECTIONS_MIN }
+        Self {
+            intake: 2 * config.intake.requests_max,
+            admin: ADMIN_CONNECTIONS_MIN,
+            tenant_destinations: TENANT_CONNECTIONS_MIN,
+        }
     }
 
     /// Each kind of admin connection gets up to a sixteenth of `limit`. Beyond its minimum, intake gets half of what
-    /// publishing then leaves spare. A connection flood therefore cannot starve destinations.
+    /// publishing then leaves spare. A connection flood therefore cannot starve destinations. Half of the rest is for
+    /// idle connections to tenants' own destinations.
     fn within(config: &Config, limit: Option<u64>) -> Self {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let mut limits = Self::minimum(config);
@@ -131,6 +140,8 @@ impl ConnectionLimits {
         limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, affordable);
         let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
         limits.intake = (CONNECTIONS_PER_REQUEST_MAX * config.intake.requests_max).min(limits.intake + spare / 2);
+        let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
+        limits.tenant_destinations = (spare / 2).clamp(TENANT_CONNECTIONS_MIN, TENANT_CONNECTIONS_MAX);
         limits
     }
 
@@ -190,6 +201,15 @@ mod tests {
         let [low, medium, high] =
             [1_024, 4_096, 65_536].map(|limit| ConnectionLimits::within(&config(&[]), Some(limit)).intake);
         assert_eq!((low, high), (512, 8_192));
+        assert!((1_024..2_048).contains(&medium), "{medium}");
+    }
+
+    // SHR-5
+    #[test]
+    fn keep_alive_for_tenants_grows_with_the_limit() {
+        let [low, medium, high] =
+            [1_024, 8_192, 65_536].map(|limit| ConnectionLimits::within(&config(&[]), Some(limit)).tenant_destinations);
+        assert_eq!((low, high), (256, 8_192));
         assert!((1_024..2_048).contains(&medium), "{medium}");
     }
 

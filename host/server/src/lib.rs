@@ -61,6 +61,8 @@ use forebay_supervisor::{self as supervise, RetentionTask, SuperviseError};
 
 /// Length of the accept queue, which the kernel caps at `somaxconn`. Overflow delays a client by a second or more.
 const LISTEN_BACKLOG: u32 = 16_384;
+/// Size of the send buffer of each connection. The kernel would otherwise keep megabytes for a client that never reads.
+const SEND_BUFFER_BYTES: u32 = 128 * 1_024;
 
 /// Startup options that are not configuration keys.
 #[derive(Debug, Clone)]
@@ -179,7 +181,9 @@ impl Launcher {
         let shards = store.shard_count();
         let mut running = RunningApp::new(store, metrics.clone(), env.clone(), retention, [intake.addr, admin.addr]);
         let connections_max = descriptors::ConnectionLimits::current(config).admin;
-        running.serve_admin(admin.listener.clone(), AdminOptions { token: token.clone(), connections_max });
+        let options =
+            AdminOptions { token: token.clone(), connections_max, response_bytes_max: config.memory.response_bytes() };
+        running.serve_admin(admin.listener.clone(), options);
         match start_services(&mut running, config, directories, packs.clone(), intake.listener.clone(), *host_id).await
         {
             Ok(()) => {
@@ -276,6 +280,7 @@ fn listen(
 fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
+    socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
 }

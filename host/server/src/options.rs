@@ -97,6 +97,7 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> Publi
         in_flight_bytes_max: config.memory.publish_bytes() as u64,
         outbound: outbound(config, deny_addresses),
         tenant_networks: config.publish.tenant_networks.clone(),
+        tenant_connections_max: super::descriptors::ConnectionLimits::current(config).tenant_destinations,
     }
 }
 

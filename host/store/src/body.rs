@@ -115,11 +115,16 @@ impl BodyTable {
         });
         let mut rest: Vec<(i64, Part)> = connection.query(parts).await?.all(columns!(id, part))?;
         rest.sort_unstable_by_key(|(id, _)| *id);
-        let mut body = Vec::from(first);
-        body.reserve_exact(rest.len() * PART_BYTES);
-        for (_, part) in rest {
-            body.extend_from_slice(&part.decode()?);
-        }
+        // Decompressing many megabytes would stall the other tasks of this thread.
+        let join = move || {
+            let mut body = Vec::from(first);
+            body.reserve_exact(rest.len() * PART_BYTES);
+            for (_, part) in rest {
+                body.extend_from_slice(&part.decode()?);
+            }
+            Ok::<_, sqlx::Error>(body)
+        };
+        let body = tokio::task::spawn_blocking(join).await.map_err(|_| sqlx::Error::WorkerCrashed)??;
         if body.len() as u64 != length {
             return Err(corrupt("body", format_args!("{} bytes instead of {length}", body.len())));
         }

@@ -25,6 +25,7 @@ mod incidents;
 mod messages;
 mod packs;
 mod rate_limits;
+mod request_shares;
 mod resources;
 mod retention;
 mod rewind;
@@ -88,6 +89,7 @@ pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::Stats;
 pub use rate_limits::RateReservation;
+pub use request_shares::RequestShares;
 pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
 pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
 pub use sharding::ShardId;
@@ -299,7 +301,8 @@ impl Store {
     }
 
     async fn read_connection(&self) -> Result<ReadConnection, StoreError> {
-        Ok(self.read_pool.acquire().await?)
+        let turn = request_shares::read_turn().await;
+        Ok(self.read_pool.acquire().await?.with_turn(turn))
     }
 
     /// Runs `queries` on a connection of the read pool, unless there are none.

@@ -11,7 +11,9 @@
 use std::sync::Arc;
 
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::names::TenantName;
 use forebay_platform::env;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use wasmtime::{Engine, Store, UpdateDeadline};
@@ -31,6 +33,8 @@ const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 pub(super) struct InstancePool {
     pub(super) engine: Engine,
     pub(super) permits: Arc<Semaphore>,
+    /// Shares half of the instances between tenants. The other half covers their overdraft (SHR-6).
+    pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) ticker: Ticker,
     pub(super) long_calls: LongCallLimiter,
@@ -50,7 +54,7 @@ pub(super) struct Call {
     pub(super) store: Store<CallState>,
     pub(super) connector: Connector,
     _running: TickerGuard,
-    _permits: [OwnedSemaphorePermit; 2],
+    _permits: (OwnedSemaphorePermit, FairPermit, FairPermit),
 }
 
 impl Call {
@@ -58,16 +62,19 @@ impl Call {
     pub(super) async fn start(
         pool: &InstancePool,
         linked: &LinkedComponent,
-        pack_permits: &Arc<Semaphore>,
+        pack_permits: &Arc<FairSemaphore>,
+        tenant: Option<&TenantName>,
         limits: &GuestLimits,
         state: CallState,
         deadline: Instant,
     ) -> Result<Self, Failure> {
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
-        let pack_permit =
-            acquire_permit(pack_permits, deadline, "timed out waiting for the pack's concurrency limit").await?;
+        let pack_permit = wait_for("the pack's concurrency limit", pack_permits.acquire(tenant, 1), deadline).await?;
+        // This wait does not count as pressure, which would slow the claims of other tenants.
+        let share = wait_for("a guest instance", pool.shares.acquire(tenant, 1), deadline).await?;
         let waiting_guard = pool.waiting.enter();
-        let pool_permit = acquire_permit(&pool.permits, deadline, "timed out waiting for a guest instance").await?;
+        let pool_permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
+        let pool_permit = pool_permit.expect("the semaphore is never closed");
         drop(waiting_guard);
         let running = pool.ticker.enter();
         let mut store = Store::new(&pool.engine, state);
@@ -76,7 +83,7 @@ impl Call {
             usize::try_from(limits.output_bytes).unwrap_or(usize::MAX).saturating_add(LIFT_OVERHEAD_BYTES),
         );
         store.set_epoch_deadline(1);
-        let turn = pool.long_calls.turn();
+        let turn = pool.long_calls.turn(tenant);
         store.epoch_deadline_callback(move |_| {
             Ok(if env::has_passed(deadline) {
                 UpdateDeadline::Interrupt
@@ -90,7 +97,7 @@ impl Call {
         };
         match result {
             Some(Ok(connector)) => {
-                Ok(Self { store, connector, _running: running, _permits: [pack_permit, pool_permit] })
+                Ok(Self { store, connector, _running: running, _permits: (pool_permit, share, pack_permit) })
             }
             Some(Err(error)) => Err(classify(&error, store.data(), limits)),
             None => Err(deadline_failure(limits, "")),
@@ -119,16 +126,9 @@ impl Call {
     }
 }
 
-async fn acquire_permit(
-    permits: &Arc<Semaphore>,
-    deadline: Instant,
-    timeout_message: &'static str,
-) -> Result<OwnedSemaphorePermit, Failure> {
-    match tokio::time::timeout_at(deadline, Arc::clone(permits).acquire_owned()).await {
-        Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) => Err(Failure::new(FailureClass::NotRun, "the host is shutting down")),
-        Err(_) => Err(Failure::new(FailureClass::NotRun, timeout_message)),
-    }
+async fn wait_for<T>(resource: &str, permit: impl Future<Output = T>, deadline: Instant) -> Result<T, Failure> {
+    let timed_out = |_| Failure::new(FailureClass::NotRun, format!("timed out waiting for {resource}"));
+    tokio::time::timeout_at(deadline, permit).await.map_err(timed_out)
 }
 
 /// Awaits `step`, returning `None` on timeout.

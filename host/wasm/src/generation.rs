@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
+use forebay_platform::semaphore::FairSemaphore;
 use tokio::sync::Semaphore;
 use wasmtime::component::Component;
 use wasmtime::{Engine, Store, Trap, WasmBacktrace};
@@ -65,6 +68,7 @@ impl GuestHost {
         let engine = engine::start(&options)?;
         let pool = InstancePool {
             permits: Arc::new(Semaphore::new(options.instances_max as usize)),
+            shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
             ticker: Ticker::start(&engine)?,
             long_calls: LongCallLimiter::new(options.long_calls_max),
@@ -203,7 +207,7 @@ pub struct LoadedGeneration {
     linked: Option<LinkedComponent>,
     engine: Arc<SharedEngine>,
     /// Permits that enforce the pack's `limits.concurrency`.
-    call_permits: Arc<Semaphore>,
+    call_permits: Arc<FairSemaphore>,
     manifest: Arc<Manifest>,
     number: GenerationNumber,
 }
@@ -216,7 +220,7 @@ impl LoadedGeneration {
         linked: Option<LinkedComponent>,
     ) -> Arc<Self> {
         engine.loaded_generations.fetch_add(1, Ordering::Relaxed);
-        let call_permits = Arc::new(Semaphore::new(manifest.limits.concurrency as usize));
+        let call_permits = FairSemaphore::strict(manifest.limits.concurrency as usize);
         Arc::new(Self { linked, engine, call_permits, manifest, number })
     }
 
@@ -244,8 +248,8 @@ impl LoadedGeneration {
         if self.manifest.readers.is_empty() {
             return Ok(Vec::new());
         }
-        let mut call =
-            self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare), deadline).await?;
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare);
+        let mut call = self.start_call(Some(&invocation.event.tenant), state, deadline).await?;
         call.configure_logging(meter);
         let event = lower_event(invocation, &self.manifest);
         let flow = call.connector.forebay_connector_flow();
@@ -274,8 +278,8 @@ impl LoadedGeneration {
         if let Some(settings) = &self.manifest.forward {
             return forward::run(settings, &self.manifest, invocation.event);
         }
-        let mut call =
-            self.start_call(CallState::for_call(&self.manifest, invocation, EntryPoint::Run), deadline).await?;
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run);
+        let mut call = self.start_call(Some(&invocation.event.tenant), state, deadline).await?;
         call.configure_logging(meter);
         call.store.data_mut().empty_backtrace = Some(WasmBacktrace::capture(&call.store));
         let event = lower_event(invocation, &self.manifest);
@@ -300,7 +304,7 @@ impl LoadedGeneration {
         deadline: Instant,
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
-        let mut call = self.start_call(state, deadline).await?;
+        let mut call = self.start_call(context.tenant.as_ref(), state, deadline).await?;
         let flow = call.connector.forebay_connector_flow();
         let result = with_deadline(deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
         validate_request(call.finish(&self.manifest.limits, result)?, reader, self.manifest())
@@ -318,7 +322,7 @@ impl LoadedGeneration {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
-        let mut call = self.start_call(state, deadline).await?;
+        let mut call = self.start_call(context.tenant.as_ref(), state, deadline).await?;
         let response = lower_response(&response);
         let flow = call.connector.forebay_connector_flow();
         let result =
@@ -338,9 +342,14 @@ impl LoadedGeneration {
         DryRunResult { outcome: run.await, fuel: meter.fuel }
     }
 
-    async fn start_call(&self, state: CallState, deadline: Instant) -> Result<Call, Failure> {
+    async fn start_call(
+        &self,
+        tenant: Option<&TenantName>,
+        state: CallState,
+        deadline: Instant,
+    ) -> Result<Call, Failure> {
         let linked = self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively");
-        Call::start(&self.engine.pool, linked, &self.call_permits, &self.manifest.limits, state, deadline).await
+        Call::start(&self.engine.pool, linked, &self.call_permits, tenant, &self.manifest.limits, state, deadline).await
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::time::Timestamp;
@@ -29,6 +30,8 @@ fn is_reserved(name: &HeaderName) -> bool {
 /// The context available to a guest while it encodes or decodes a batch read.
 #[derive(Debug, Clone)]
 pub struct ReadContext {
+    /// The tenant whose share of guest instances and CPU time the calls use.
+    pub tenant: Option<TenantName>,
     /// The guest's clock.
     pub now: Timestamp,
     /// The tenant's overrides of the pack's settings.
@@ -38,7 +41,7 @@ pub struct ReadContext {
 impl ReadContext {
     /// Creates a context without overrides.
     pub fn at(now: Timestamp) -> Self {
-        Self { now, settings: None }
+        Self { tenant: None, now, settings: None }
     }
 }
 

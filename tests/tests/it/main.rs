@@ -38,6 +38,7 @@ mod rollout;
 mod schemathesis;
 mod send;
 mod shards;
+mod shares;
 mod shutdown;
 mod startup;
 mod tenants;

@@ -180,7 +180,7 @@ async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
     let mut stalled = Vec::new();
     while stalled.len() < 16 {
         stalled.push(PartialRequest::send(harness.admin().address, head, "{}".into()).await?);
-        harness.admin().wait_for_metric("forebay_send_in_flight", stalled.len() as f64).await?;
+        harness.admin().wait_for_metric("forebay_send_bytes_in_flight", 2.0 * stalled.len() as f64).await?;
     }
     assert_overload(&post(&harness, message(json!({}))).await?, 503, "busy");
     Ok(())
@@ -189,35 +189,31 @@ async fn senders_get_only_spare_file_descriptors() -> anyhow::Result<()> {
 // SND-2, SND-3
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_senders_exhaust_only_their_own_budget() -> anyhow::Result<()> {
-    let settings =
-        "[intake]\nrequests_max = 64\ndeadline_ms = 300_000\n[forward.github]\nverify = 'github'\nto = ['sink']";
+    // Sends get 32 MiB.
+    let settings = "[intake]\ndeadline_ms = 300_000\n[memory]\nbuffers_mib = 128\n[forward.github]\nverify = 'github'\nto = ['sink']";
     let mut harness = Harness::prepare(&[], settings).await?;
-    edit_config(&harness, |text| text.replace(r#"["demo"]"#, "['demo', 'b', 'c', 'd']"))?;
-    // This allows 64 connections of each kind, so the senders also use up theirs.
-    harness.deployment.host.limits = Some("ulimit -n 1024".to_owned());
+    edit_config(&harness, |text| text.replace(r#"["demo"]"#, "['demo', 'b']"))?;
     harness.restart().await?;
-    let (admin, body) = (harness.admin(), message(json!({"idempotency_key": "key"})).to_string());
+    let (admin, mut body) = (harness.admin(), message(json!({"idempotency_key": "key"})).to_string());
+    body += &" ".repeat((2 << 20) - body.len());
     let mut stalled = Vec::new();
-    for (tenant, share) in [("demo", 48), ("b", 12), ("c", 3), ("d", 1)] {
+    for (tenant, share, status, code) in [("demo", 12, 429, "tenant_busy"), ("b", 4, 503, "busy")] {
+        let path = format!("/api/v1/messages?tenant={tenant}");
         let head = format!(
-            "POST /api/v1/messages?tenant={tenant} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
-             content-length: {}\r\n\r\n",
+            "POST {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
         for _ in 0..share {
             stalled.push(PartialRequest::send(admin.address, &head, body.clone().into()).await?);
         }
-        admin.wait_for_metric("forebay_send_in_flight", stalled.len() as f64).await?;
-        if tenant == "demo" {
-            assert_overload(&post(&harness, message(json!({}))).await?, 429, "tenant_busy");
-        }
+        admin.wait_for_metric("forebay_send_bytes_in_flight", (stalled.len() * body.len()) as f64).await?;
+        assert_overload(&admin.post(&path, message(json!({}))).await?, status, code);
     }
-    assert_overload(&post(&harness, message(json!({}))).await?, 503, "busy");
     assert_eq!(harness.deliver(&signed("one", "push", "{}")).await?.status, 202);
     let statuses = try_join_all(stalled.into_iter().map(PartialRequest::finish)).await?;
     assert!(statuses.iter().all(|status| status.contains("202")), "{statuses:?}");
     harness.settle_all().await?;
-    assert_eq!(harness.sink.received().len(), 5, "the webhook, and one message per tenant");
+    assert_eq!(harness.sink.received().len(), 3, "the webhook, and one message per tenant");
     assert_eq!(admin.metric("forebay_send_bytes_in_flight").await?, Some(0.0));
     Ok(())
 }

@@ -31,9 +31,11 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::REJECTED]),
         get("/api/v1/events/{id}", "show_event", show)
             .requires(Role::Read, Scope::Event)
+            .large()
             .summary("Returns an event with its runs and messages"),
         get("/api/v1/events/{id}/fixture", "export_fixture", export_fixture)
             .requires(Role::Read, Scope::Event)
+            .large()
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It is a `NAME.request.json` with the complete event, state, settings, records and responses.")
             .response(StatusCode::OK, Content::Other("application/json")),

@@ -24,6 +24,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/lanes", "list_lanes", list)
             .requires(Role::Read, Scope::Tenant)
+            .large()
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates"),
         post("/api/v1/lanes/gate", "set_gate", set_gate)
             .requires(Role::Operate, Scope::Handler)

@@ -39,6 +39,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::REJECTED]),
         get("/api/v1/messages/{id}", "show_message", show)
             .requires(Role::Read, Scope::Message)
+            .large()
             .summary("Returns a message"),
         post("/api/v1/messages/{id}/cancel", "cancel_message", cancel)
             .requires(Role::Send, Scope::Message)

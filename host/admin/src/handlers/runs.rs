@@ -20,7 +20,7 @@ use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::Run).summary("Returns a run"),
+        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::Run).large().summary("Returns a run"),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a dead run to unblock its lane")

@@ -115,13 +115,15 @@ async fn accept(
     if !resources.tenants().serves(&tenant) {
         return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
     }
+    let is_large = json.len() > INLINE_BYTES_MAX;
+    let turn = if is_large { Some(services.sends.wait_for_core(&tenant, permit.deadline()).await?) } else { None };
     let sender = Sender { tenant, services: Arc::clone(&services), now: deps.env.now(), env: deps.env.clone() };
-    let is_small = json.len() <= INLINE_BYTES_MAX;
     let parse = move || sender.parse(json).map(|request| (request, permit));
-    let (mut request, permit) = if is_small {
-        parse()?
-    } else {
-        tokio::task::spawn_blocking(parse).await.map_err(|_| ApiError::NotServing)??
+    let (mut request, permit) = match turn {
+        None => parse()?,
+        Some(turn) => {
+            tokio::task::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)??
+        }
     };
     require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));

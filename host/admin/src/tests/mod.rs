@@ -67,8 +67,8 @@ impl TestServer {
             retention: retention.clone(),
         };
         let stop = CancellationToken::new();
-        let options =
-            AdminOptions { connections_max: CONNECTIONS_MAX, token: token.map(|token| Secret::new(token.as_bytes())) };
+        let token = token.map(|token| Secret::new(token.as_bytes()));
+        let options = AdminOptions { connections_max: CONNECTIONS_MAX, response_bytes_max: 64 << 20, token };
         env::spawn("admin", serve(listener.into(), options, deps, stop.clone()));
         Self { fixture, store, address, stage, retention, _stop: stop.drop_guard() }
     }

@@ -38,13 +38,14 @@ async fn assert_probes_respond(server: &TestServer) {
 #[tokio::test]
 async fn probes_bypass_request_limit() {
     let server = TestServer::start(None).await;
-    let unfinished = "POST /api/v1/lanes/gate HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{";
+    let _connections = server.store.hold_read_pool().await;
     let mut busy = Vec::new();
-    for _ in 0..REQUESTS_MAX {
-        busy.push(connect(server.address, unfinished).await);
+    for _ in 0..=REQUESTS_MAX {
+        let mut stream = connect(server.address, "GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+        busy.push(Box::pin(async move { stream.read_u8().await.unwrap() }));
     }
-    // Wait until the stalled requests hold all permits.
-    while server.get("/api/v1/stats").await.status != 503 {}
+    // One request is refused once the others hold all permits.
+    let _waiting = futures_util::future::select_all(busy).await;
     assert_probes_respond(&server).await;
 }
 

@@ -58,11 +58,11 @@ impl HttpAdapter {
         Self { keep_alive, single_use, dialer, env }
     }
 
-    /// Keeps connections to at most `hosts_max` hosts.
-    pub(super) fn with_hosts_max(self, hosts_max: usize) -> Self {
+    /// Keeps at most `connections_max` idle connections.
+    pub(super) fn with_connections_max(self, connections_max: usize) -> Self {
         Self {
-            keep_alive: self.keep_alive.with_hosts_max(hosts_max),
-            single_use: self.single_use.with_hosts_max(hosts_max),
+            keep_alive: self.keep_alive.with_connections_max(connections_max),
+            single_use: self.single_use.with_connections_max(connections_max),
             ..self
         }
     }
@@ -103,7 +103,8 @@ impl HttpAdapter {
         let connection = capture_connection(&mut request);
         let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !reports_uncertain;
         let pool = if retries_uncertain { &self.keep_alive } else { &self.single_use };
-        let response_future = with_send_deadline(pool.request(request), send_deadline, || was_sent(&connection));
+        let response_future =
+            with_send_deadline(pool.request(Some(tenant), request), send_deadline, || was_sent(&connection));
         let result = match timeout_at(deadline, response_future).await {
             Ok(Ok(Ok(mut response))) => {
                 access.mask_headers(response.headers_mut());

@@ -56,8 +56,7 @@ pub use message::{ClaimResult, ClaimedMessage};
 pub use metrics::describe;
 use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
-pub use routes::pool_count;
-use routes::{Routes, TENANT_HOSTS_MAX};
+use routes::Routes;
 pub use send_deadline::SendDeadline;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -74,6 +73,8 @@ pub struct PublishOptions {
     pub outbound: ClientOptions,
     /// Replaces `outbound.allow_networks` for tenants' own destinations.
     pub tenant_networks: Vec<String>,
+    /// Maximum number of idle connections to tenants' own destinations.
+    pub tenant_connections_max: usize,
 }
 
 /// Current resource usage of the publisher.
@@ -96,6 +97,7 @@ pub struct Publisher {
     /// Has its own guard, and its own connections, which are only checked when they are dialled.
     tenant_http: Arc<HttpAdapter>,
     in_flight_max: usize,
+    tenant_connections_max: usize,
     runtime: Handle,
     unsettled: TaskTracker,
 }
@@ -134,7 +136,7 @@ impl Publisher {
             Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()))
         };
         let shared = Arc::new(client(allow_networks)?);
-        let owned = Arc::new(client(&options.tenant_networks)?.with_hosts_max(TENANT_HOSTS_MAX));
+        let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let (http, tenant_http) = (Arc::clone(&shared), Arc::clone(&owned));
         let make_adapter = move |destination: &Arc<Destination>| {
             adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))
@@ -160,6 +162,7 @@ impl Publisher {
             http,
             tenant_http,
             in_flight_max: in_flight_limits.messages,
+            tenant_connections_max: options.tenant_connections_max,
             runtime: Handle::current(),
             unsettled: TaskTracker::new(),
         })
@@ -242,7 +245,9 @@ impl Publisher {
     /// Returns the current resource usage.
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();
-        let channels_max = channels_max(self.in_flight_max, self.engine.routes.pool_count());
+        let (shared, owned) = self.engine.routes.counts();
+        let channels_max =
+            channels_max(self.in_flight_max, shared) + channels_max(0, owned).min(self.tenant_connections_max);
         let channels = self.http.channels().open() + self.tenant_http.channels().open();
         PublishLoad { channels, channels_max, outcomes_waiting }
     }

@@ -13,9 +13,6 @@ use super::adapter::{Adapter, TimerAdapter};
 use super::claim::Route;
 use super::metrics::DestinationMetrics;
 
-/// Maximum number of hosts to which tenants' own destinations keep idle connections.
-pub(super) const TENANT_HOSTS_MAX: usize = 64;
-
 /// Creates the adapter for a destination.
 type MakeAdapter = Box<dyn Fn(&Arc<Destination>) -> Box<dyn Adapter> + Send + Sync>;
 
@@ -67,14 +64,10 @@ impl Routes {
         self.table.read().get(destination).cloned()
     }
 
-    /// Returns the [`pool_count`] of the current destinations.
-    pub(super) fn pool_count(&self) -> usize {
-        pool_count(&self.applied.lock())
+    /// Returns the numbers of shared destinations and of tenants' own.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        let destinations = self.applied.lock();
+        let shared = destinations.shared().count();
+        (shared, destinations.len() - shared)
     }
-}
-
-/// Returns the number of idle connection pools that `destinations` can have.
-pub fn pool_count(destinations: &Destinations) -> usize {
-    let shared = destinations.shared().count();
-    shared + (destinations.len() - shared).min(TENANT_HOSTS_MAX)
 }

@@ -30,6 +30,7 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
             proxy: None,
         },
         tenant_networks: Vec::new(),
+        tenant_connections_max: 256,
     }
 }
 

@@ -13,6 +13,7 @@ mod handle;
 mod limiter;
 mod manual;
 mod metrics;
+mod overdraft;
 mod pressure;
 mod probes;
 mod scheduler;

@@ -13,7 +13,7 @@
 //! empty are skipped until the next enqueue or a short timeout. The queue is drained once all classes are empty.
 //!
 //! Freeing a slot does not trigger a poll of an empty queue. On a busy queue, the scheduler lingers briefly after a
-//! slot is freed so that it claims in batches.
+//! slot is freed so that it claims in batches. If no slot is freed, it may claim for `overdraft` slots.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -35,6 +35,7 @@ use super::handle::SchedulerHandle;
 use super::limiter::{Admission, Denial, Pressure, StaleOnlyReason, StoreHealth, admit};
 use super::manual::{ManualClaim, ManualClaimResult};
 use super::metrics::ClaimMetrics;
+use super::overdraft::{OVERDRAFT_DELAY, Overdraft};
 use super::pressure::{PressureLevel, ProbeStatus};
 use super::unconfirmed::UnconfirmedClaims;
 use super::watcher::QueueWatcher;
@@ -47,6 +48,9 @@ const BATCH_LINGER: Duration = Duration::from_millis(1);
 
 /// Poll interval while other hosts hold the shared budget or the ready rows. They send no notifications.
 const SHARED_BUDGET_POLL: Duration = Duration::from_millis(50);
+
+/// Maximum number of rows per overdraft claim. Most of these claims find few rows, and each reads this many.
+const OVERDRAFT_ROWS_MAX: u32 = 16;
 
 /// The sole claimer of a pack's work items on this host.
 pub struct CentralClaimScheduler {
@@ -64,6 +68,7 @@ pub struct CentralClaimScheduler {
     empty: EmptyClasses,
     /// Whether a class was marked empty although other hosts held some of its rows.
     is_contended: bool,
+    overdraft: Overdraft,
     metrics: ClaimMetrics,
 }
 
@@ -102,6 +107,13 @@ pub enum Tick {
         /// Number of rows claimed.
         rows: u32,
     },
+    /// No slot was free, so the claim was for overdraft slots, and only for tenants below their share.
+    Overdraft {
+        /// Number of rows claimed.
+        rows: u32,
+        /// Whether such tenants may have more rows.
+        has_more: bool,
+    },
     /// Only stale rows were requested. Fresh rows may be waiting.
     StaleOnly {
         /// Number of rows claimed.
@@ -132,6 +144,7 @@ impl CentralClaimScheduler {
             empty: EmptyClasses::NONE,
             unconfirmed: UnconfirmedClaims::default(),
             is_contended: false,
+            overdraft: Overdraft::default(),
             metrics,
         };
         scheduler.set_health(StoreHealth::Healthy);
@@ -167,6 +180,7 @@ impl CentralClaimScheduler {
         while !stop.is_cancelled() {
             if self.watcher.take_signal() {
                 self.empty = EmptyClasses::NONE;
+                self.overdraft.record_work();
             }
             let now = self.env.now();
             let tick = self.tick(now).await;
@@ -192,7 +206,8 @@ impl CentralClaimScheduler {
         self.process_manual_claim(now).await;
         self.empty.expire(self.env.clock.monotonic());
         let shape = self.rotation.next_shape(|shape| self.usable_slots(shape) > 0);
-        let pressure = self.pressure(shape).await;
+        let free_slots = shape.map_or_else(|| self.overdraft_slots(), |shape| self.usable_slots(shape));
+        let pressure = self.pressure(free_slots).await;
         let admission = admit(&pressure);
         self.metrics.record_admission(shape, admission);
         let (rows_max, stale_only) = match admission {
@@ -200,22 +215,32 @@ impl CentralClaimScheduler {
             Admission::Grant { rows } | Admission::Shrink { rows, .. } => (rows, None),
             Admission::StaleOnly { rows, reason } => (rows, Some(reason)),
         };
-        let Some(shape) = shape else { return Tick::Denied(Denial::NoSlot) };
-        let Some(slots) = self.executors.reserve(&self.layout, shape, rows_max) else {
-            return Tick::Denied(Denial::NoSlot);
+        let mut request = self.build_request(generations, shape.unwrap_or(Shape::Shared), rows_max, now);
+        let slots = match shape {
+            Some(shape) => {
+                self.rotation.advance_past(shape);
+                self.executors.reserve(&self.layout, shape, rows_max)
+            }
+            None => {
+                request.shares = self.executors.overdraft_shares().clone();
+                self.executors.reserve_overdraft(rows_max)
+            }
         };
-        self.rotation.advance_past(shape);
-        let mut request = self.build_request(generations, shape, rows_max, now);
+        let Some(slots) = slots else { return Tick::Denied(Denial::NoSlot) };
         request.stale_only = stale_only.is_some();
         let (claimed, times) = match self.claim(request).await {
             Ok(result) => result,
             Err(reason) => return self.record_failure(&reason),
         };
         let rows = u32::try_from(claimed.len()).expect("claim should not exceed the requested row count");
-        let tick = match stale_only {
-            Some(reason) => Tick::StaleOnly { rows, reason },
-            None if rows == rows_max => Tick::Full { rows },
-            None => self.mark_drained(shape, rows, times.completed),
+        let tick = match (stale_only, shape) {
+            (Some(reason), _) => Tick::StaleOnly { rows, reason },
+            (None, None) => self.conclude_overdraft(rows, rows_max, times.completed),
+            (None, Some(_)) if rows == rows_max => {
+                self.overdraft.postpone(times.completed);
+                Tick::Full { rows }
+            }
+            (None, Some(shape)) => self.mark_drained(shape, rows, times.completed),
         };
         // A claim alone is not progress, since rows can be claimed and released forever. While rows are in flight, only
         // recorded outcomes count.
@@ -241,7 +266,7 @@ impl CentralClaimScheduler {
     }
 
     async fn claim_one(&mut self, claim: &ManualClaim, shape: Shape, now: Timestamp) -> ManualClaimResult {
-        let pressure = self.pressure(Some(shape)).await;
+        let pressure = self.pressure(self.executors.free_slots_for(&self.layout, shape)).await;
         let admission = admit(&pressure);
         self.metrics.record_admission(Some(shape), admission);
         let stale_only = match admission {
@@ -336,6 +361,23 @@ impl CentralClaimScheduler {
         Tick::ShapeDrained { rows }
     }
 
+    fn conclude_overdraft(&mut self, rows: u32, rows_max: u32, at: Duration) -> Tick {
+        let shares = self.executors.overdraft_shares();
+        let is_unfinished = self.overdraft.record_claim(shares.take_unfinished_search());
+        let is_contended = rows < rows_max && shares.was_contended();
+        if is_contended {
+            self.overdraft.postpone(at);
+        }
+        Tick::Overdraft { rows, has_more: rows == rows_max || is_unfinished || is_contended }
+    }
+
+    /// Returns the number of overdraft slots that a claim may use now.
+    fn overdraft_slots(&self) -> u32 {
+        let free =
+            self.executors.free_overdraft_slots().filter(|_| self.overdraft.is_allowed(self.env.clock.monotonic()));
+        free.unwrap_or(0).min(OVERDRAFT_ROWS_MAX)
+    }
+
     fn record_failure(&mut self, reason: &str) -> Tick {
         let pack = self.executors.pack();
         let health = self.health.after_failure(self.env.clock.monotonic(), pack.as_str().as_bytes());
@@ -350,12 +392,12 @@ impl CentralClaimScheduler {
         if self.empty.covers(shape.classes()) { 0 } else { self.executors.free_slots_for(&self.layout, shape) }
     }
 
-    /// Collects the limiter inputs for `shape`.
-    async fn pressure(&self, shape: Option<Shape>) -> Pressure {
+    /// Collects the limiter inputs for a claim that could fill `free_slots`.
+    async fn pressure(&self, free_slots: u32) -> Pressure {
         let local_rows = self.executors.rows_in_flight();
         self.metrics.processing.set(local_rows);
         let mut pressure = Pressure {
-            free_slots: shape.map_or(0, |shape| self.executors.free_slots_for(&self.layout, shape)),
+            free_slots,
             local_rows,
             processing_rows: local_rows,
             stale_rows: None,
@@ -389,7 +431,21 @@ impl CentralClaimScheduler {
     async fn wait_after(&mut self, tick: Tick, now: Timestamp) -> WakeReason {
         match tick {
             Tick::Full { .. } | Tick::Denied(Denial::NoSlot | Denial::BudgetExhausted) => {
-                return self.wait_for_capacity_or_work().await;
+                let may_overdraw = self.executors.free_overdraft_slots().is_some();
+                tokio::select! {
+                    reason = self.wait_for_capacity_or_work() => return reason,
+                    () = env::sleep(OVERDRAFT_DELAY), if may_overdraw => {}
+                }
+            }
+            Tick::Overdraft { has_more: true, .. } => {}
+            Tick::Overdraft { has_more: false, .. } => {
+                tokio::select! {
+                    () = self.executors.execution_ended() => {}
+                    () = self.watcher.wait_for_work(now, &self.handle) => {}
+                }
+                // Coalesce a burst of enqueues and finishes into one claim.
+                env::sleep(BATCH_LINGER).await;
+                return WakeReason::Work;
             }
             Tick::ShapeDrained { .. } => {}
             Tick::Drained { .. } => {

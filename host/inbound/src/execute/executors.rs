@@ -4,8 +4,9 @@
 //! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
 //! rows wait for memory.
 //!
-//! The rows of a batch queue for permits together, in claim order, so a later batch cannot interleave. A waiting row is
-//! treated like a running one: its lease is renewed, and it is released on shutdown.
+//! The rows of a batch queue for permits together, in claim order, so a later batch cannot interleave. Each tenant
+//! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
+//! released on shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{Disposition, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
@@ -27,7 +29,6 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::body_budget::BodyBudget;
 use super::catalog::Generations;
 use super::finish::{RecordResult, Recorder};
 use super::heartbeat::WorkLeaseRenewer;
@@ -79,7 +80,9 @@ struct Shared {
     slots: Slots,
     /// Indexed by shape.
     shares: [TenantShares; Shape::COUNT],
-    body_budget: BodyBudget,
+    overdraft_shares: TenantShares,
+    /// Memory for loaded bodies, in bytes.
+    body_budget: Arc<FairSemaphore>,
     leases: LeaseTable,
     inputs: InputLoader,
     streaks: StreakLoader,
@@ -120,8 +123,10 @@ impl Executors {
         let metrics = ExecutorMetrics::new(&deps.pack);
         metrics.progress.record_progress(deps.env.clock.monotonic());
         let (draining, release) = (CancellationToken::new(), CancellationToken::new());
-        let (slots, body_budget) = (Slots::new(slots), BodyBudget::new(deps.options.bodies_bytes_max as u64));
         let tenants = deps.options.tenants.clone();
+        let slots = Slots::new(slots, tenants.clone());
+        let body_budget = FairSemaphore::new(deps.options.bodies_bytes_max, tenants.clone());
+        let overdraft_shares = TenantShares::new(&tenants).with_limit(slots.room());
         let shares = Shape::ALL.map(|_| TenantShares::new(&tenants));
         let batch_reader =
             Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), tenants, deps.env.clone()));
@@ -139,6 +144,7 @@ impl Executors {
             shared: Arc::new(Shared {
                 slots,
                 shares,
+                overdraft_shares,
                 body_budget,
                 leases,
                 inputs,
@@ -220,6 +226,26 @@ impl Executors {
         self.shared.slots.reserve(layout, shape, count)
     }
 
+    /// Returns the number of free overdraft slots, or `None` if the host has only one tenant.
+    pub(crate) fn free_overdraft_slots(&self) -> Option<u32> {
+        self.shared.slots.overdraft_free()
+    }
+
+    /// Returns the state that confines a claim for overdraft slots to tenants below their share.
+    pub(crate) fn overdraft_shares(&self) -> &TenantShares {
+        &self.shared.overdraft_shares
+    }
+
+    /// Reserves `count` overdraft slots, or returns `None` if fewer are free.
+    pub(crate) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
+        self.shared.slots.reserve_overdraft(count)
+    }
+
+    /// Like [`Self::slot_released`], but ignores slots that were only reserved, and finishing permits.
+    pub(crate) async fn execution_ended(&self) {
+        self.shared.slots.execution_ended().await;
+    }
+
     /// Waits until a slot has been released since the previous call.
     ///
     /// May wake spuriously. Supports only one waiter at a time.
@@ -253,7 +279,8 @@ impl Executors {
         let expires_at = claim.sent + self.lease_duration();
         let mut assign_slot = |item: ClaimedWorkItem| {
             let lease = self.shared.leases.register(&item, expires_at);
-            ClaimedRow::new(item, claim, lease, slots.take_one())
+            let slot = slots.take_one(&item.tenant);
+            ClaimedRow::new(item, claim, lease, slot)
         };
         let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
         let shared = Arc::clone(&self.shared);
@@ -303,7 +330,8 @@ impl Shared {
     async fn start_small(self: &Arc<Self>, rows: Vec<ClaimedRow>) -> Vec<ClaimedRow> {
         let (mut ready, mut remaining) = (Vec::new(), Vec::new());
         for row in rows {
-            match self.inputs.size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(bytes)) {
+            let tenant = Some(&row.item.tenant);
+            match self.inputs.size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(tenant, bytes)) {
                 Some(permit) => ready.push(ClaimedRow { body_permit: Some(permit), ..row }),
                 None => remaining.push(row),
             }
@@ -316,7 +344,9 @@ impl Shared {
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
         let shrink_permit = |mut row: ClaimedRow| {
             let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + row.item.journal_bytes;
-            row.body_permit = row.body_permit.map(|permit| self.body_budget.shrink(permit, bytes));
+            if let Some(permit) = &mut row.body_permit {
+                permit.shrink_to(bytes);
+            }
             row
         };
         let small = small.into_iter().map(shrink_permit).collect();
@@ -325,7 +355,7 @@ impl Shared {
     }
 
     async fn acquire_body_permit(&self, bytes: u64, row: ClaimedRow) -> AcquireResult {
-        if let Some(permit) = self.body_budget.try_acquire(bytes) {
+        if let Some(permit) = self.body_budget.try_acquire(Some(&row.item.tenant), bytes) {
             return AcquireResult::Acquired(ClaimedRow { body_permit: Some(permit), ..row });
         }
         self.metrics.body_budget_waits.increment(1);
@@ -333,7 +363,7 @@ impl Shared {
             biased;
             () = row.lease.lost() => return AcquireResult::LeaseLost,
             () = self.release.cancelled() => return AcquireResult::ShuttingDown(row),
-            permit = self.body_budget.acquire(bytes) => permit,
+            permit = self.body_budget.acquire(Some(&row.item.tenant), bytes) => permit,
         };
         AcquireResult::Acquired(ClaimedRow { body_permit: Some(permit), ..row })
     }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  claimed rows ──dispatch──> body permit ──> load Events ──> prepare ──> run ──> free slot ──> durable finish
-//!                     │         (FIFO)         (batched)      └─one deadline─┘
+//!                     │      (by tenant)       (batched)      └─one deadline─┘
 //!                     └──> lease table <──renew── renewer ──lease lost──> execution dropped, nothing recorded
 //! ```
 //!
@@ -15,10 +15,10 @@
 //!   the same lane, in a `streak` or a handoff, but only as far as the scheduler's limiter allows.
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.
+//!   The memory stays reserved until the outcome is recorded, because a flow's output is about as large as its input.
 //! - Rerunning an event on the same generation produces the same message ids.
 //! - Payloads, headers and keys never appear in logs, metrics or failure messages.
 
-mod body_budget;
 mod catalog;
 mod durable;
 mod executors;
@@ -87,9 +87,9 @@ pub struct ExecuteOptions {
     pub slots: u32,
     /// Division of the slots among queue classes (`inbound.queue_profile`).
     pub profile: Profile,
-    /// Source of the weights by which tenants share the slots and reader calls.
+    /// Source of the weights by which tenants share the slots, the memory for bodies and reader calls.
     pub tenants: TenantDirectory,
-    /// Per-pack memory budget for bodies, in bytes. A larger body runs alone.
+    /// Per-pack memory budget for bodies, in bytes. A larger body runs alone among its tenant's.
     pub bodies_bytes_max: usize,
     /// Upper limit on any manifest's deadline (`flow.deadline_ms`).
     pub deadline_max: Duration,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::semaphore::FairPermit;
 
-use super::body_budget::BodyPermit;
 use super::leases::LeaseGuard;
 use super::slots::Slot;
 use super::streak::Streak;
@@ -27,7 +27,7 @@ pub(super) struct ClaimedRow {
     pub(super) claim: ClaimTimes,
     pub(super) lease: LeaseGuard,
     /// Acquired before the Event is loaded.
-    pub(super) body_permit: Option<BodyPermit>,
+    pub(super) body_permit: Option<FairPermit>,
     pub(super) slot: Slot,
     /// Number of handoffs since the slot was reserved.
     pub(super) handoffs: u32,

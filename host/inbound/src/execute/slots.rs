@@ -6,11 +6,18 @@
 //!
 //! A slot keeps the shape it was reserved for until it is released. A reservation never exceeds the current layout's
 //! count for its shape, but the layout may change while slots are in use.
+//!
+//! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has as many *overdraft*
+//! slots again. They have no shape, and are only for tenants that the [share rule](forebay_core::share) still admits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use forebay_core::lanes::{Layout, Shape};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::share::Ledger;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// Finishing permits per slot: enough to fill one transaction while the previous one commits.
@@ -20,6 +27,7 @@ const FINISHING_PER_SLOT: u32 = 2;
 pub(super) struct Slots {
     total: u32,
     free: Arc<Semaphore>,
+    overdraft_free: Arc<Semaphore>,
     finishing_total: u32,
     finishing_free: Arc<Semaphore>,
     usage: Arc<SlotUsage>,
@@ -31,14 +39,20 @@ pub struct Reservation(Slot);
 /// A row's execution slot or finishing permit. Released on drop.
 pub(super) struct Slot {
     permits: Option<OwnedSemaphorePermit>,
-    /// `None` for a finishing permit.
+    /// `None` for an overdraft slot or a finishing permit.
     pub(super) shape: Option<Shape>,
+    /// Set while the slot executes a row.
+    tenant: Option<TenantName>,
     usage: Arc<SlotUsage>,
 }
 
 /// Usage counts and release notifications, shared by all permits.
-#[derive(Default)]
 struct SlotUsage {
+    tenants: TenantDirectory,
+    /// The slots of both kinds that each tenant occupies.
+    holdings: Mutex<Ledger<TenantName>>,
+    /// Wakes the scheduler when a tenant's holding shrinks. Stores one notification if it is not waiting.
+    execution_ended: Notify,
     /// Slots in use, indexed by shape.
     in_use: [AtomicU32; Shape::COUNT],
     /// Wakes the scheduler. Stores one notification if it is not waiting.
@@ -48,15 +62,23 @@ struct SlotUsage {
 }
 
 impl Slots {
-    pub(super) fn new(total: u32) -> Self {
+    pub(super) fn new(total: u32, tenants: TenantDirectory) -> Self {
         assert!(total > 0, "a pack needs at least one slot");
         let finishing_total = rows_in_flight_max(total) - total;
         Self {
             total,
             free: Arc::new(Semaphore::new(total as usize)),
+            overdraft_free: Arc::new(Semaphore::new(total as usize)),
             finishing_total,
             finishing_free: Arc::new(Semaphore::new(finishing_total as usize)),
-            usage: Arc::default(),
+            usage: Arc::new(SlotUsage {
+                tenants,
+                holdings: Mutex::new(Ledger::new(total.into())),
+                execution_ended: Notify::new(),
+                in_use: Default::default(),
+                scheduler: Notify::new(),
+                idle: Notify::new(),
+            }),
         }
     }
 
@@ -76,10 +98,26 @@ impl Slots {
 
     /// Returns the number of slots and finishing permits in use.
     pub(super) fn in_use(&self) -> u32 {
-        self.total - self.free() + self.finishing_total - available(&self.finishing_free)
+        let slots = 2 * self.total - self.free() - available(&self.overdraft_free);
+        slots + self.finishing_total - available(&self.finishing_free)
     }
 
-    /// Returns the upper bound of [`Self::in_use`].
+    /// Returns the number of free overdraft slots, or `None` if the host has no tenant to protect from another.
+    pub(super) fn overdraft_free(&self) -> Option<u32> {
+        (self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
+    }
+
+    /// Returns a function that tells how many more slots the share rule gives a tenant.
+    pub(super) fn room(&self) -> impl Fn(&TenantName) -> usize + use<> {
+        let usage = Arc::clone(&self.usage);
+        move |tenant| {
+            let weight = usage.tenants.weight(tenant);
+            let holdings = usage.holdings.lock();
+            holdings.limit(tenant, weight).saturating_sub(holdings.held(tenant)) as usize
+        }
+    }
+
+    /// Returns the limit that the scheduler keeps [`Self::in_use`] to.
     pub(super) fn in_use_max(&self) -> u32 {
         rows_in_flight_max(self.total)
     }
@@ -91,19 +129,33 @@ impl Slots {
         }
         let permits = Arc::clone(&self.free).try_acquire_many_owned(count).ok()?;
         self.usage.in_use[shape.index()].fetch_add(count, Ordering::AcqRel);
-        Some(Reservation(Slot { permits: Some(permits), shape: Some(shape), usage: Arc::clone(&self.usage) }))
+        Some(Reservation(self.slot(permits, Some(shape))))
+    }
+
+    /// Reserves `count` overdraft slots, or returns `None` if fewer are free.
+    pub(super) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
+        Some(Reservation(self.slot(Arc::clone(&self.overdraft_free).try_acquire_many_owned(count).ok()?, None)))
+    }
+
+    fn slot(&self, permits: OwnedSemaphorePermit, shape: Option<Shape>) -> Slot {
+        Slot { permits: Some(permits), shape, tenant: None, usage: Arc::clone(&self.usage) }
     }
 
     /// Waits for a finishing permit and releases `slot` in exchange.
     pub(super) async fn begin_finish(&self, slot: Slot) -> Slot {
         let permit = Arc::clone(&self.finishing_free).acquire_owned().await.expect("the semaphore is never closed");
         drop(slot);
-        Slot { permits: Some(permit), shape: None, usage: Arc::clone(&self.usage) }
+        self.slot(permit, None)
     }
 
     /// Waits until a permit has been released since the previous call. Supports only one waiter at a time.
     pub(super) async fn released(&self) {
         self.usage.scheduler.notified().await;
+    }
+
+    /// Like [`Self::released`], but only for slots that have executed a row.
+    pub(super) async fn execution_ended(&self) {
+        self.usage.execution_ended.notified().await;
     }
 
     /// Waits until all slots and finishing permits are free.
@@ -119,11 +171,14 @@ impl Slots {
 }
 
 impl Reservation {
-    /// Splits off one slot. Panics if the reservation is empty.
-    pub(super) fn take_one(&mut self) -> Slot {
+    /// Splits off one slot for a row of `tenant`. Panics if the reservation is empty.
+    pub(super) fn take_one(&mut self, tenant: &TenantName) -> Slot {
         let permits = self.0.permits.as_mut().and_then(|permits| permits.split(1));
         let permits = permits.expect("claim should not exceed the reserved slots");
-        Slot { permits: Some(permits), shape: self.0.shape, usage: Arc::clone(&self.0.usage) }
+        let usage = Arc::clone(&self.0.usage);
+        let weight = usage.tenants.weight(tenant);
+        usage.holdings.lock().take(tenant, weight, 1);
+        Slot { permits: Some(permits), shape: self.0.shape, tenant: Some(tenant.clone()), usage }
     }
 }
 
@@ -135,6 +190,10 @@ impl Drop for Slot {
         {
             let count = u32::try_from(permits.num_permits()).expect("permit count should fit in u32");
             self.usage.in_use[shape.index()].fetch_sub(count, Ordering::AcqRel);
+        }
+        if let Some(tenant) = &self.tenant {
+            self.usage.holdings.lock().release(tenant, 1);
+            self.usage.execution_ended.notify_one();
         }
         self.usage.scheduler.notify_one();
         self.usage.idle.notify_waiters();

@@ -8,15 +8,16 @@
 //! long enough.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::Disposition;
 
-use super::body_budget::{BodyBudget, BodyPermit};
 use super::input::Input;
 use super::loader::InputLoader;
 
@@ -43,7 +44,7 @@ pub(super) struct Streak {
     /// Results to record along with the head's.
     pub(super) results: Vec<(WorkItemId, Disposition)>,
     /// Held until the results are recorded.
-    permits: Vec<BodyPermit>,
+    permits: Vec<FairPermit>,
     messages: usize,
     output_bytes: usize,
 }
@@ -93,16 +94,17 @@ impl StreakLoader {
         heads: &[&ClaimedWorkItem],
         items_max: u32,
         loader: &InputLoader,
-        budget: &BodyBudget,
+        budget: &Arc<FairSemaphore>,
     ) -> Vec<Streak> {
         let share = CLAIM_FOLLOWERS_MAX / u32::try_from(heads.len().max(1)).unwrap_or(u32::MAX);
         let limit = self.window.load(Ordering::Relaxed).min(share).min(items_max.saturating_sub(1));
         let mut streaks: Vec<Streak> = heads.iter().map(|_| Streak::default()).collect();
         let mut queues = loader.followers(heads, limit).await;
         for (streak, queue) in streaks.iter_mut().zip(&mut queues) {
-            let sizes =
-                queue.iter().map(|follower| follower.body_bytes).take_while(|bytes| *bytes <= FOLLOWER_BYTES_MAX);
-            streak.permits = sizes.map_while(|bytes| budget.try_acquire(bytes)).collect();
+            let small = queue.iter().take_while(|follower| follower.body_bytes <= FOLLOWER_BYTES_MAX);
+            streak.permits = small
+                .map_while(|follower| budget.try_acquire(Some(&follower.item.tenant), follower.body_bytes))
+                .collect();
             queue.truncate(streak.permits.len());
         }
         let items: Vec<_> = queues.iter().flatten().map(|follower| &follower.item).collect();

@@ -5,13 +5,16 @@
 //! - The claim has the next epoch, so nobody has executed the item in between.
 //! - The store has an outcome for each of the suspension's messages, which proves that it committed.
 
+use std::collections::HashMap;
+
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::Step;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::{Reading, RecordedReads};
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::eviction::{EvictionQueue, Ticket};
 use forebay_store::Disposition;
-use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
 use super::input::Input;
@@ -19,7 +22,7 @@ use super::input::Input;
 /// Allowance for the names, keys and allocations of an Event or a step.
 const OVERHEAD_BYTES: usize = 512;
 
-/// The cache of one pack. The flow that has waited longest is evicted first.
+/// The cache of one pack. The tenant that uses the most of it loses the flow that has waited longest (SHR-5).
 pub(super) struct SuspendedFlows {
     bytes_max: u64,
     cache: Mutex<Cache>,
@@ -27,13 +30,19 @@ pub(super) struct SuspendedFlows {
 
 #[derive(Default)]
 struct Cache {
-    entries: LinkedHashMap<WorkItemId, Entry>,
-    bytes: u64,
+    entries: HashMap<WorkItemId, Entry>,
+    queue: EvictionQueue<TenantName, WorkItemId>,
+}
+
+impl Cache {
+    fn remove(&mut self, id: WorkItemId) -> Option<Entry> {
+        self.entries.remove(&id).inspect(|entry| _ = self.queue.remove(entry.ticket))
+    }
 }
 
 struct Entry {
     epoch: u32,
-    bytes: u64,
+    ticket: Ticket,
     input: Input,
 }
 
@@ -57,12 +66,13 @@ impl SuspendedFlows {
             return;
         }
         let mut cache = self.cache.lock();
-        let replaced = cache.entries.insert(item.id, Entry { epoch: item.epoch, bytes, input });
-        cache.bytes = cache.bytes + bytes - replaced.map_or(0, |entry| entry.bytes);
-        while cache.bytes > self.bytes_max
-            && let Some((_, evicted)) = cache.entries.pop_front()
+        cache.remove(item.id);
+        let ticket = cache.queue.insert(item.tenant.clone(), bytes, item.id);
+        cache.entries.insert(item.id, Entry { epoch: item.epoch, ticket, input });
+        while cache.queue.total() > self.bytes_max
+            && let Some(evicted) = cache.queue.evict()
         {
-            cache.bytes -= evicted.bytes;
+            cache.entries.remove(&evicted);
         }
     }
 
@@ -76,9 +86,7 @@ impl SuspendedFlows {
 
     /// Removes the item's entry, and returns it if it is from the previous claim. The caller must add the outcomes.
     pub(super) fn take(&self, item: &ClaimedWorkItem) -> Option<Input> {
-        let mut cache = self.cache.lock();
-        let entry = cache.entries.remove(&item.id)?;
-        cache.bytes -= entry.bytes;
+        let entry = self.cache.lock().remove(item.id)?;
         (entry.epoch + 1 == item.epoch).then_some(entry.input)
     }
 }

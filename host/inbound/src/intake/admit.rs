@@ -167,10 +167,10 @@ impl Intake {
             now: self.env.now(),
             entropy: self.id_entropy(),
         };
-        match validate(submission, upload).await? {
+        match self.validate(submission, upload, deadline).await? {
             ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
             ValidatedRequest::Webhook(webhook) => {
-                connection.authenticate();
+                connection.authenticate(&entry.tenant);
                 let mut span = self.start_span(parts, &webhook, started, received);
                 let permit = self
                     .budget
@@ -218,6 +218,31 @@ impl Intake {
         Ok((bytes, upload))
     }
 
+    /// Validates a request. A large body waits for its tenant's turn on the blocking pool, and can be evicted until then.
+    async fn validate(
+        &self,
+        submission: Submission,
+        upload: Upload,
+        deadline: Instant,
+    ) -> Result<ValidatedRequest, Rejection> {
+        if submission.body.len() <= INLINE_VALIDATION_BYTES_MAX {
+            return submission.validate();
+        }
+        let turn = tokio::select! {
+            turn = timeout_at(deadline, self.budget.wait_for_core(&submission.entry.tenant)) => {
+                turn.map_err(|_| Rejection::TenantFull)?
+            }
+            () = upload.evicted() => return Err(Rejection::UploadsFull),
+        };
+        upload.complete()?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _held = (upload, turn);
+            submission.validate()
+        });
+        // Joining fails only on panic or runtime shutdown. The `503` makes the sender retry.
+        task.await.unwrap_or(Err(Rejection::StoreUnavailable))
+    }
+
     /// Stores a webhook in a separate task, so that dropping the request cannot cancel the write.
     async fn enqueue(
         &self,
@@ -229,8 +254,9 @@ impl Intake {
         let receipt_id = webhook.receipt_id;
         let (store, unfinished) = (self.store.clone(), self.unfinished.token());
         let task = env::spawn("intake enqueue", async move {
+            let queued = permit.wait_for_writer(webhook.events.len()).await;
             let result = store.enqueue(webhook).await;
-            drop((permit, unfinished));
+            drop((queued, permit, unfinished));
             result
         });
         let enqueued = match timeout_at(deadline, task).await {
@@ -363,19 +389,6 @@ fn conclude_span(span: &mut Span, result: &Result<Outcome, Rejection>) {
         Ok(Outcome::Handshake(_)) => {}
         Err(rejection) => span.fail(rejection.reason()),
     }
-}
-
-/// Validates a request, on the blocking pool if its body is large. The reservation moves with the body.
-async fn validate(submission: Submission, upload: Upload) -> Result<ValidatedRequest, Rejection> {
-    if submission.body.len() <= INLINE_VALIDATION_BYTES_MAX {
-        return submission.validate();
-    }
-    let task = tokio::task::spawn_blocking(move || {
-        let _upload = upload;
-        submission.validate()
-    });
-    // Joining fails only on panic or runtime shutdown. The `503` makes the sender retry.
-    task.await.unwrap_or(Err(Rejection::StoreUnavailable))
 }
 
 /// Discards the rest of a rejected body in the background, so that the client can go on to read the response.

@@ -42,7 +42,6 @@ where
         }
         buffer.append(&data, upload)?;
     }
-    upload.complete()?;
     // The admission budget counts only the length.
     Ok(buffer.bytes.into_boxed_slice().into())
 }

@@ -4,54 +4,94 @@
 //! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong the hold (ADM-8).
 //! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
 //! - A permit is released on drop, and lives as long as the body it accounts for.
+//! - Admitted requests wait by tenant for the cores that process large bodies, and for the writer's queue. That queue
+//!   is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
 
 use std::sync::Arc;
 
 use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_platform::env;
 use forebay_platform::quota::{Permit, Quota, QuotaError};
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use metrics::Gauge;
 
 use super::IntakeOptions;
 use super::response::Rejection;
 
+/// The size of the requests that several tenants together keep in the writer's queue.
+const QUEUED_BYTES: usize = 4 << 20;
+/// What each event or message counts as in [`QUEUED_BYTES`], apart from its body.
+const ROW_BYTES: usize = 1_024;
+
 /// Limits shared by all admitted requests.
 pub(super) struct Budget {
     requests: Arc<Quota>,
     bytes: Arc<Quota>,
+    cores: Arc<FairSemaphore>,
+    queued_bytes: Arc<FairSemaphore>,
     tenants: TenantDirectory,
 }
 
 impl Budget {
     pub(super) fn new(options: &IntakeOptions, in_flight: Gauge, bytes_in_flight: Gauge) -> Self {
+        let tenants = options.tenants.clone();
         Self {
-            requests: Quota::new(options.requests_max, in_flight),
-            bytes: Quota::new(options.bytes_max, bytes_in_flight),
-            tenants: options.tenants.clone(),
+            requests: Quota::weighted(options.requests_max, tenants.clone(), in_flight),
+            bytes: Quota::weighted(options.bytes_max, tenants.clone(), bytes_in_flight),
+            cores: FairSemaphore::strict(env::cores().div_ceil(2)),
+            queued_bytes: FairSemaphore::new(QUEUED_BYTES, tenants.clone()),
+            tenants,
         }
     }
 
-    /// Acquires a permit for a request with a body of `bytes`, without waiting.
+    /// Acquires a permit for a complete request with a body of `bytes`, without waiting.
     pub(super) fn admit(&self, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
+        let mut permit = self.begin(tenant);
+        permit.complete()?;
+        permit.grow_to(bytes)?;
+        Ok(permit)
+    }
+
+    /// Returns a permit that holds nothing yet, for a request whose body is still arriving.
+    pub(super) fn begin(&self, tenant: &TenantName) -> RequestPermit {
         // A sole tenant has nobody to leave room for.
         let tenant = (self.tenants.count() > 1).then_some(tenant);
-        Ok(RequestPermit {
-            _request: self.requests.acquire(tenant, 1).map_err(|error| rejection(error, Rejection::RequestsFull))?,
-            bytes: self.bytes.acquire(tenant, bytes).map_err(|error| rejection(error, Rejection::BytesFull))?,
-        })
+        RequestPermit {
+            request: self.requests.empty_permit(tenant),
+            bytes: self.bytes.empty_permit(tenant),
+            queue: tenant.map(|tenant| (tenant.clone(), Arc::clone(&self.queued_bytes))),
+        }
+    }
+
+    /// Waits for the turn of `tenant` to process a large body on the blocking pool.
+    pub(super) async fn wait_for_core(&self, tenant: &TenantName) -> FairPermit {
+        self.cores.acquire(Some(tenant), 1).await
     }
 }
 
 /// One request's share of the budget.
 pub(super) struct RequestPermit {
-    _request: Permit,
+    request: Permit,
     bytes: Permit,
+    queue: Option<(TenantName, Arc<FairSemaphore>)>,
 }
 
 impl RequestPermit {
+    /// Counts the request, now that its client can no longer prolong it.
+    pub(super) fn complete(&mut self) -> Result<(), Rejection> {
+        self.request.grow_to(1).map_err(|error| rejection(error, Rejection::RequestsFull))
+    }
+
     /// Raises the permit to `bytes`, by the same rules as [`Budget::admit`].
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Rejection> {
         self.bytes.grow_to(bytes).map_err(|error| rejection(error, Rejection::BytesFull))
+    }
+
+    /// Waits until the request's `rows` may enter the writer's queue. The result must be held until the store responds.
+    pub(super) async fn wait_for_writer(&self, rows: usize) -> Option<FairPermit> {
+        let (tenant, queue) = self.queue.as_ref()?;
+        Some(queue.acquire(Some(tenant), (self.bytes.amount() + rows * ROW_BYTES) as u64).await)
     }
 }
 
@@ -64,6 +104,8 @@ fn rejection(error: QuotaError, if_full: Rejection) -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::intake::tests::fixture::{options, tenants};
 
@@ -75,6 +117,20 @@ mod tests {
             let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
             let fill = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.admit(&"a".parse().unwrap(), bytes).ok()));
             assert_eq!([1, 400, 25_600, 25_601].map(|bytes| fill(bytes).len()), expected);
+        }
+    }
+
+    // SHR-4
+    #[test]
+    fn large_requests_wait_outside_the_writers_queue() {
+        let options = IntakeOptions { bytes_max: 256 << 20, tenants: tenants(&["noisy", "quiet"]), ..options() };
+        let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
+        let queue = |tenant: &str, bytes, rows| {
+            budget.admit(&tenant.parse().unwrap(), bytes).unwrap().wait_for_writer(rows).now_or_never()
+        };
+        for (bytes, rows) in [(1 << 20, 0), (0, 1_024)] {
+            let queued = Vec::from_iter(std::iter::from_fn(|| queue("noisy", bytes, rows)).take(100));
+            assert_eq!((queued.len(), queue("quiet", 1_000, 1).is_some()), (4, true));
         }
     }
 }

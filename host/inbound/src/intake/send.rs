@@ -4,12 +4,14 @@
 //! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
 //!   not displace webhooks.
 //! - The sender is authenticated before its body arrives, so the upload already counts against its tenant.
+//!   The request itself counts only once it is complete, so withheld bodies do not reduce what others may send.
 //! - A permit is held until the store responds, even if the client disconnects.
 
 use bytes::Bytes;
 use forebay_core::model::message::MESSAGE_BYTES_MAX;
 use forebay_core::model::names::TenantName;
 use forebay_platform::env;
+use forebay_platform::semaphore::FairPermit;
 use forebay_store::{SendOutcome, SendRequest, Store, StoreError};
 use hyper::body::Body;
 use metrics::gauge;
@@ -87,13 +89,20 @@ impl SendAdmission {
     {
         let limit = self.options.body_bytes_max.min(MESSAGE_BYTES_MAX as usize);
         let declared = within(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX), limit)?;
-        let mut permit = self.budget.admit(tenant, declared).map_err(overload)?;
+        let mut permit = self.budget.begin(tenant);
+        permit.grow_to(declared).map_err(overload)?;
         let mut bytes = Vec::with_capacity(declared);
         while let Some(data) = body::next_chunk(body).await.map_err(|_| SendRejection::Incomplete)? {
             permit.grow_to(within(bytes.len() + data.len(), limit)?).map_err(overload)?;
             bytes.extend_from_slice(&data);
         }
+        permit.complete().map_err(overload)?;
         Ok((bytes, permit))
+    }
+
+    /// Waits for the turn of `tenant` to parse a large request on the blocking pool.
+    pub async fn wait_for_core(&self, tenant: &TenantName, deadline: Instant) -> Result<FairPermit, SendRejection> {
+        timeout_at(deadline, self.budget.wait_for_core(tenant)).await.map_err(|_| SendRejection::TenantBusy)
     }
 
     /// Stores a request under the backlog limit. Every copy of a message counts against the budget.
@@ -104,8 +113,10 @@ impl SendAdmission {
             .map_err(overload)?;
         let (store, request) = (self.store.clone(), SendRequest { backlog_max: Some(self.backlog_max), ..request });
         let task = env::spawn("send", async move {
-            let _permit = permit;
-            store.send(request).await
+            let queued = permit.wait_for_writer(request.rows()).await;
+            let result = store.send(request).await;
+            drop((queued, permit));
+            result
         });
         match timeout_at(deadline, task).await {
             Ok(Ok(result)) => Ok(result?),

@@ -2,7 +2,8 @@
 //!
 //! Anyone can start an upload, so holding this memory must not deny it to others. When it runs out, the oldest
 //! incomplete upload is evicted. To displace an upload, other clients must therefore fill the pool within the time that
-//! it takes. While one tenant holds more than half of the pool, its uploads go first.
+//! it takes. The uploads of tenants that hold more than their share go first (SHR-5). An upload counts as incomplete
+//! until its verification starts.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -34,7 +35,7 @@ struct Pool {
 struct Reservation {
     tenant: TenantName,
     bytes: usize,
-    /// `None` once the body is complete. Verification cannot be interrupted, so eviction would free nothing.
+    /// `None` once verification starts. It cannot be interrupted, so eviction would free nothing.
     eviction: Option<CancellationToken>,
 }
 
@@ -52,10 +53,10 @@ impl Pool {
         reservation.eviction
     }
 
-    /// Returns the oldest incomplete upload, optionally within one tenant.
-    fn oldest(&self, within: Option<&TenantName>) -> Option<u64> {
-        let is_candidate = |reservation: &Reservation| {
-            reservation.eviction.is_some() && within.is_none_or(|tenant| *tenant == reservation.tenant)
+    /// Returns the oldest incomplete upload whose tenant holds at least `bytes_min` in other uploads.
+    fn oldest(&self, bytes_min: usize) -> Option<u64> {
+        let is_candidate = |Reservation { tenant, bytes, eviction }: &Reservation| {
+            eviction.is_some() && self.bytes_by_tenant.get(tenant).map_or(0, |held| held - bytes) >= bytes_min
         };
         self.reservations.iter().find(|(_, reservation)| is_candidate(reservation)).map(|(id, _)| *id)
     }
@@ -96,9 +97,9 @@ impl Upload {
             return Err(Rejection::UploadsFull);
         }
         while pool.bytes + bytes > uploads.bytes_max {
-            let dominant = pool.bytes_by_tenant.iter().find(|(_, held)| **held > uploads.bytes_max / 2);
-            let oldest = dominant.and_then(|(tenant, _)| pool.oldest(Some(tenant)));
-            let oldest = oldest.or_else(|| pool.oldest(None)).filter(|oldest| *oldest != id);
+            // As under the share rule, a tenant can count on half of its fair share, and on one upload of any size.
+            let guarantee = uploads.bytes_max / (2 * pool.bytes_by_tenant.len().max(1));
+            let oldest = pool.oldest(guarantee).or_else(|| pool.oldest(0)).filter(|oldest| *oldest != id);
             if let Some(eviction) = pool.release(oldest.ok_or(Rejection::UploadsFull)?) {
                 eviction.cancel();
             }
@@ -108,6 +109,11 @@ impl Upload {
         pool.bytes += bytes;
         uploads.gauge.set(pool.bytes as f64);
         Ok(())
+    }
+
+    /// Resolves when the owner must drop the body.
+    pub(super) async fn evicted(&self) {
+        self.eviction.cancelled().await;
     }
 
     /// Protects a fully received body from eviction. Fails if it has just been evicted.
@@ -153,12 +159,12 @@ mod tests {
         assert_eq!(uploads.pool.lock().bytes, 0);
     }
 
-    // ADM-8
+    // ADM-8, SHR-5
     #[test]
-    fn burst_evicts_only_its_own_tenant() {
+    fn bursts_evict_only_their_own_tenants() {
         let uploads = Uploads::new(100, Gauge::noop());
         let mut quiet = upload(&uploads, "quiet", 10);
-        let _burst: Vec<_> = (0..50).map(|_| upload(&uploads, "noisy", 10)).collect();
+        let _burst: Vec<_> = (0..100).map(|number| upload(&uploads, &format!("noisy{}", number % 5), 5)).collect();
         assert_eq!(quiet.grow(10), Ok(()));
     }
 }

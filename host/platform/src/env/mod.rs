@@ -158,6 +158,11 @@ async fn log_panics<F: Future>(name: &'static str, future: F) -> F::Output {
     future.await
 }
 
+/// Returns the number of cores that the process may use.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Sleeps for `duration` in real time, regardless of any [`Clock`].
 pub async fn sleep(duration: Duration) {
     tokio::time::sleep(duration).await;

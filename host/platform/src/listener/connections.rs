@@ -2,12 +2,11 @@
 //!
 //! Connections are ranked by age, which a client cannot improve by trickling bytes. Addresses play no part, because
 //! behind a proxy all clients share one. Connections that have carried an authenticated request are queued separately,
-//! by the age of their latest one, and the longer queue loses its oldest entry. Neither anonymous clients nor one
-//! tenant's idle connections can therefore push the other kind below half of the limit.
+//! by the age of their latest one, and the longer queue loses an entry. Neither kind can therefore push the other below
+//! half of the limit. Among authenticated connections, the tenant that has the most loses its oldest (SHR-5).
 //!
 //! A handler can instead [transfer](Connection::transfer) a connection to a quota, where it is never evicted.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
+use crate::eviction::{EvictionQueue, Ticket};
 use crate::quota::{Permit, Quota, QuotaError};
 
 /// Consecutive unauthenticated requests after which a connection is closed. Bounds the work and the socket memory
@@ -31,22 +31,26 @@ pub(super) struct Connections {
     evicted: Counter,
 }
 
-/// Eviction tokens by position, oldest first.
+/// The eviction tokens of the connections.
 #[derive(Default)]
 struct Queues {
-    anonymous: BTreeMap<u64, CancellationToken>,
-    authenticated: BTreeMap<u64, CancellationToken>,
-    last_position: u64,
+    anonymous: EvictionQueue<(), CancellationToken>,
+    authenticated: EvictionQueue<TenantName, CancellationToken>,
+}
+
+/// A connection's place in the [`Queues`].
+#[derive(Clone, Copy)]
+enum Position {
+    Anonymous(Ticket),
+    Authenticated(Ticket),
 }
 
 impl Queues {
-    fn next_position(&mut self) -> u64 {
-        self.last_position += 1;
-        self.last_position
-    }
-
-    fn remove(&mut self, position: u64) -> Option<CancellationToken> {
-        self.authenticated.remove(&position).or_else(|| self.anonymous.remove(&position))
+    fn remove(&mut self, position: Position) -> Option<CancellationToken> {
+        match position {
+            Position::Anonymous(ticket) => self.anonymous.remove(ticket),
+            Position::Authenticated(ticket) => self.authenticated.remove(ticket),
+        }
     }
 }
 
@@ -59,16 +63,16 @@ impl Connections {
     pub(super) fn insert(self: &Arc<Self>, peer: SocketAddr, descriptor: OwnedSemaphorePermit) -> Arc<Connection> {
         let mut queues = self.queues.lock();
         let Queues { anonymous, authenticated, .. } = &mut *queues;
-        if anonymous.len() + authenticated.len() >= self.connections_max {
-            let longer = if authenticated.len() > anonymous.len() { authenticated } else { anonymous };
-            if let Some((_, oldest)) = longer.pop_first() {
+        if anonymous.total() + authenticated.total() >= self.connections_max as u64 {
+            let evicted =
+                if authenticated.total() > anonymous.total() { authenticated.evict() } else { anonymous.evict() };
+            if let Some(eviction) = evicted {
                 self.evicted.increment(1);
-                oldest.cancel();
+                eviction.cancel();
             }
         }
-        let position = queues.next_position();
         let eviction = CancellationToken::new();
-        queues.anonymous.insert(position, eviction.clone());
+        let position = Position::Anonymous(anonymous.insert((), 1, eviction.clone()));
         self.open.increment(1.0);
         let account = Account::Listener { _descriptor: descriptor };
         let state = Mutex::new(State { position, account, is_handling: false, unauthenticated_requests: 0 });
@@ -85,7 +89,7 @@ pub struct Connection {
 }
 
 struct State {
-    position: u64,
+    position: Position,
     account: Account,
     is_handling: bool,
     unauthenticated_requests: u32,
@@ -108,14 +112,13 @@ impl Connection {
         self.eviction.cancelled().await;
     }
 
-    /// Records that the current request is authenticated, which moves the connection to the back of that queue.
-    pub fn authenticate(&self) {
+    /// Records that the current request is authenticated, which makes the connection the newest of `tenant`.
+    pub fn authenticate(&self, tenant: &TenantName) {
         let mut state = self.state.lock();
         state.unauthenticated_requests = 0;
         let mut queues = self.connections.queues.lock();
         if let Some(eviction) = queues.remove(state.position) {
-            state.position = queues.next_position();
-            queues.authenticated.insert(state.position, eviction);
+            state.position = Position::Authenticated(queues.authenticated.insert(tenant.clone(), 1, eviction));
         }
     }
 
@@ -144,7 +147,7 @@ impl Connection {
         let mut state = self.state.lock();
         state.is_handling = false;
         // Nothing evicts a transferred connection, so it must not idle while others need its permit.
-        let keeps_others_out = matches!(&state.account, Account::Quota(permit) if permit.is_scarce());
+        let keeps_others_out = matches!(&state.account, Account::Quota(permit) if permit.is_excess());
         !keeps_others_out && state.unauthenticated_requests < UNAUTHENTICATED_REQUESTS_MAX
     }
 
@@ -172,14 +175,28 @@ mod tests {
         connections.insert(([127, 0, 0, 1], 1).into(), descriptor)
     }
 
-    // ADM-8
+    // ADM-8, SHR-5
     #[test]
-    fn authenticated_flood_does_not_evict_new_clients() {
+    fn authenticated_flood_evicts_neither_new_clients_nor_other_tenants() {
         let connections = Connections::new(8, Gauge::noop(), Counter::noop());
         let newcomer = connect(&connections);
-        let flood: Vec<_> = (0..100).map(|_| connect(&connections)).inspect(|client| client.authenticate()).collect();
-        assert!(!newcomer.eviction.is_cancelled());
-        assert_eq!(flood.iter().position(|client| !client.eviction.is_cancelled()), Some(93));
+        let (quiet, noisy) = (connect(&connections), "noisy".parse().unwrap());
+        quiet.authenticate(&"quiet".parse().unwrap());
+        let flood: Vec<_> =
+            (0..100).map(|_| connect(&connections)).inspect(|client| client.authenticate(&noisy)).collect();
+        assert!(!newcomer.eviction.is_cancelled() && !quiet.eviction.is_cancelled());
+        assert_eq!(flood.iter().position(|client| !client.eviction.is_cancelled()), Some(94));
+    }
+
+    // ACC-8
+    #[test]
+    fn only_a_tenant_above_its_share_loses_keep_alive() {
+        let (connections, quota) = (Connections::new(2, Gauge::noop(), Counter::noop()), Quota::new(16, Gauge::noop()));
+        let [noisy, quiet] = [("noisy", 12), ("quiet", 2)].map(|(tenant, count)| {
+            let transfer = |client: &Arc<Connection>| client.transfer(&quota, tenant.parse().ok().as_ref()).unwrap();
+            (0..count).map(|_| connect(&connections)).inspect(transfer).collect::<Vec<_>>()
+        });
+        assert_eq!((noisy[0].end_request(), quiet[0].end_request()), (false, true));
     }
 
     // ACC-7

@@ -63,6 +63,9 @@ pub trait Handler: Send + Sync + 'static {
     /// lets a listener with a low limit answer a burst, but slows the eviction of a flood.
     const EVICTION_GRACE: Option<Duration> = None;
 
+    /// Time for which a client may leave a response unread. One that keeps reading gets longer.
+    const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
     /// The body of a response.
     type Body: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static;
 
@@ -119,7 +122,7 @@ pub async fn serve<H: Handler>(
     let accept = async {
         loop {
             let descriptor = descriptors.clone().acquire_owned().await.expect("the semaphore is never closed");
-            match listener.accept().await {
+            match listener.accept(H::WRITE_TIMEOUT).await {
                 Ok((stream, peer)) => {
                     let task = server.clone().serve_connection(stream, connections.insert(peer, descriptor));
                     drop(env::spawn("connection", tasks.track_future(task)));

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Number of open connections of a dialer. Clones share the counter.
+/// Number of open connections of a dialer or to a host. Clones share the counter.
 #[derive(Debug, Clone, Default)]
 pub struct Channels(Arc<AtomicUsize>);
 
@@ -21,9 +21,20 @@ impl Channels {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(super) fn track(&self, stream: TcpStream) -> Channel {
+    /// Counts a connection until the result is dropped.
+    pub(super) fn count(&self) -> Counted {
         self.0.fetch_add(1, Ordering::Relaxed);
-        Channel { stream, channels: self.clone() }
+        Counted(self.clone())
+    }
+}
+
+/// One of the [`Channels`].
+#[derive(Debug)]
+pub(super) struct Counted(Channels);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -31,12 +42,13 @@ impl Channels {
 #[derive(Debug)]
 pub struct Channel {
     stream: TcpStream,
-    channels: Channels,
+    _counts: [Counted; 2],
 }
 
-impl Drop for Channel {
-    fn drop(&mut self) {
-        self.channels.0.fetch_sub(1, Ordering::Relaxed);
+impl Channel {
+    /// Wraps a stream that is counted for its dialer and for its host.
+    pub(super) fn new(stream: TcpStream, counts: [Counted; 2]) -> Self {
+        Self { stream, _counts: counts }
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use forebay_core::model::names::TenantName;
 use http::header::HeaderMap;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -80,16 +81,17 @@ impl Client {
         Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, options.pool)) })
     }
 
-    /// Sends a request and reads a response body of at most `body_bytes_max` bytes.
+    /// Sends a request and reads a response body of at most `body_bytes_max` bytes. A lookup counts against `tenant`.
     pub async fn call(
         &self,
+        tenant: Option<&TenantName>,
         request: Request<Full<Bytes>>,
         body_bytes_max: usize,
         deadline: Instant,
     ) -> Result<Response, CallFailure> {
         let url = request.uri().clone();
         let exchange = async {
-            let response = self.pool.request(request).await.map_err(|error| classify_error(&error))?;
+            let response = self.pool.request(tenant, request).await.map_err(|error| classify_error(&error))?;
             let (head, body) = response.into_parts();
             let body = read_body(body, body_bytes_max).await?;
             Ok(Response { status: head.status, headers: head.headers, body })

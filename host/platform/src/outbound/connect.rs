@@ -6,33 +6,32 @@
 //! - Proxy environment variables are ignored.
 //! - Connecting has its own timeout, because the pool continues it after the request is cancelled.
 
-use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::future::Future;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use forebay_core::model::hash::fnv1a;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::url::{Host, UrlError, port_or_default};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Uri;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
-use super::channel::{ChannelIo, Channels};
+use super::channel::{Channel, ChannelIo, Channels};
 use super::guard::{AddressDenied, Guard, canonical};
 use super::proxy::Proxy;
+use super::resolver::Resolver;
 use super::{find_cause, root_cause};
 use crate::env;
 use crate::rate_limited_log::RateLimitedLog;
@@ -46,10 +45,11 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 const DIAL_STAGGER: Duration = Duration::from_millis(250);
 /// Maximum number of addresses tried per name.
 const ADDRESSES_MAX: usize = 8;
-/// Maximum concurrent lookups per name. Each blocks a thread, so a dead name server must not be able to take them all.
-const LOOKUPS_PER_NAME_MAX: usize = 2;
-/// Maximum number of distinct names that a dialer resolves concurrently.
-const NAMES_MAX: usize = 256;
+
+tokio::task_local! {
+    /// The tenant whose request is being polled. hyper starts to connect from there, but passes on only the URL.
+    pub(super) static REQUESTER: Option<TenantName>;
+}
 
 /// Number of hosts whose [hidden causes](ConnectError::detail) can be logged in one interval.
 const LOGGED_HOSTS_MAX: usize = 32;
@@ -69,9 +69,6 @@ pub enum ConnectError {
     /// The URL's host or port is invalid.
     #[error("the URL {0}")]
     Host(#[from] UrlError),
-    /// Too many names are being resolved. The request can be retried.
-    #[error("too many concurrent DNS lookups (limit: {NAMES_MAX} names)")]
-    TooManyNames,
     /// DNS resolution failed.
     #[error("{NO_ALLOWED_ADDRESS}")]
     Lookup(io::Error),
@@ -138,12 +135,15 @@ fn describe_tls_error(error: &(dyn StdError + 'static)) -> String {
 pub struct Dialer {
     guard: Arc<Guard>,
     proxy: Option<Arc<Proxy>>,
-    /// Limits the concurrent lookups of each name. Has at most [`NAMES_MAX`] entries.
-    lookups: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
+    pub(super) resolver: Arc<Resolver>,
+    /// The tenant that lookups count against.
+    tenant: Option<TenantName>,
     channels: Channels,
     /// Indexed by a hash of the host, so that one failing URL does not keep the others out of the log.
     logs: Arc<[RateLimitedLog; LOGGED_HOSTS_MAX]>,
     created_at: Instant,
+    /// Counts the connections of one host's pool, including those that are not established yet.
+    host_channels: Channels,
 }
 
 impl Dialer {
@@ -152,10 +152,12 @@ impl Dialer {
         Self {
             guard: Arc::new(guard),
             proxy: proxy.map(Arc::new),
-            lookups: Arc::default(),
+            resolver: Resolver::system(),
+            tenant: None,
             channels: Channels::default(),
             logs: Arc::default(),
             created_at: env::deadline(Duration::ZERO),
+            host_channels: Channels::default(),
         }
     }
 
@@ -206,32 +208,14 @@ impl Dialer {
         Ok(stream)
     }
 
-    fn lookup_semaphore(&self, name: &str) -> Result<Arc<Semaphore>, ConnectError> {
-        let mut lookups = self.lookups.lock();
-        if lookups.len() >= NAMES_MAX && !lookups.contains_key(name) {
-            // Evict entries without a lookup in progress.
-            lookups.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-            if lookups.len() >= NAMES_MAX {
-                return Err(ConnectError::TooManyNames);
-            }
-        }
-        Ok(Arc::clone(lookups.entry(name.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(LOOKUPS_PER_NAME_MAX)))))
-    }
-
     async fn resolve(&self, url: &Uri) -> Result<Vec<SocketAddr>, ConnectError> {
         let port = port_or_default(url)?;
-        let name = match Host::from_url(url)? {
-            Host::Address(ip) => return Ok(vec![SocketAddr::new(ip, port)]),
-            Host::Name(name) => name,
-        };
-        let lookups = self.lookup_semaphore(&name)?;
-        let permit = lookups.acquire_owned().await.expect("semaphore is never closed");
-        // The blocking task owns the permit because it outlives a cancelled caller.
-        let lookup = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            (name.as_str(), port).to_socket_addrs().map(Iterator::collect)
-        });
-        lookup.await.map_err(io::Error::other).flatten().map_err(ConnectError::Lookup)
+        match Host::from_url(url)? {
+            Host::Address(ip) => Ok(vec![SocketAddr::new(ip, port)]),
+            Host::Name(name) => {
+                self.resolver.resolve(self.tenant.as_ref(), &name, port).await.map_err(ConnectError::Lookup)
+            }
+        }
     }
 }
 
@@ -283,9 +267,9 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let channels = self.channels.clone();
-        let connecting = self.clone().connect(url);
-        Box::pin(async move { connecting.await.map(|stream| TokioIo::new(channels.track(stream))) })
+        let (channels, for_host) = (self.channels.clone(), self.host_channels.count());
+        let connecting = Self { tenant: REQUESTER.try_with(Clone::clone).unwrap_or(None), ..self.clone() }.connect(url);
+        Box::pin(async move { Ok(TokioIo::new(Channel::new(connecting.await?, [channels.count(), for_host]))) })
     }
 }
 
@@ -296,10 +280,11 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Creates a connector that uses `tls` for `https` URLs and plain TCP for `http` URLs.
-    pub(super) fn new(dialer: Dialer, tls: ClientConfig) -> Self {
+    /// Creates a connector that uses `tls` for `https` URLs and plain TCP for `http` URLs, and counts its connections in
+    /// `host_channels`.
+    pub(super) fn new(dialer: Dialer, tls: ClientConfig, host_channels: Channels) -> Self {
         let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        Self { inner: builder.wrap_connector(dialer) }
+        Self { inner: builder.wrap_connector(Dialer { host_channels, ..dialer }) }
     }
 }
 

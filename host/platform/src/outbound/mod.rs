@@ -11,6 +11,7 @@ mod connect;
 mod guard;
 mod pool;
 mod proxy;
+mod resolver;
 mod retry_after;
 mod tls;
 

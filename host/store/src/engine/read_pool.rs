@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use forebay_platform::env::{self, Env};
+use forebay_platform::semaphore::FairPermit;
 use parking_lot::{Mutex, RwLock};
 use sqlx::pool::PoolConnection;
 use sqlx::sqlite::SqlitePoolOptions;
@@ -116,6 +117,7 @@ impl Drop for PooledSession {
 pub(crate) struct ReadConnection {
     connection: PooledConnection,
     _permit: QuotaPermit,
+    _turn: Option<FairPermit>,
 }
 
 enum PooledConnection {
@@ -124,6 +126,11 @@ enum PooledConnection {
 }
 
 impl ReadConnection {
+    /// Keeps a tenant's turn at the pool for as long as the connection.
+    pub(crate) fn with_turn(self, turn: Option<FairPermit>) -> Self {
+        Self { _turn: turn, ..self }
+    }
+
     pub(crate) fn connection(&mut self) -> Connection<'_> {
         match &mut self.connection {
             PooledConnection::File(connection) => Connection::sqlite(connection),
@@ -154,7 +161,6 @@ impl ReadPool {
     }
 
     /// Returns the number of connections for queries.
-    #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn connections(&self) -> u32 {
         self.connections
     }
@@ -192,7 +198,7 @@ impl ReadPool {
 
     async fn acquire_within(&self, quota: &Quota) -> Result<ReadConnection, sqlx::Error> {
         let permit = quota.acquire(self.timeout).await?;
-        Ok(ReadConnection { connection: self.acquire_inner().await?, _permit: permit })
+        Ok(ReadConnection { connection: self.acquire_inner().await?, _permit: permit, _turn: None })
     }
 
     /// Returns and resets the wait statistics.

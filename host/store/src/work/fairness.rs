@@ -13,7 +13,8 @@
 //! Invariants:
 //! - The rows and statements of a claim are bounded, whatever the number of tenants and their backlogs.
 //! - Each tenant's rows in a tier are claimed in order (CLM-3).
-//! - A claim returns fewer rows than it asked for only if all other ready rows are locked by concurrent claims.
+//! - A claim returns fewer rows than it asked for only if all other ready rows are locked by concurrent claims,
+//!   or its [`TenantShares`] limit the rows of a tenant.
 
 use std::collections::BTreeMap;
 
@@ -127,7 +128,10 @@ impl Selection<'_> {
             }
         }
         // If the DRR's backlogs were outdated, use the rows at hand instead of leaving executors idle.
-        let spare = self.queues.into_values().flat_map(|queue| queue.rows.into_iter().skip(queue.taken));
+        let spare = |(tenant, queue): (TenantName, Queue)| {
+            queue.rows.into_iter().take(self.shares.rows_max(&tenant)).skip(queue.taken)
+        };
+        let spare = self.queues.into_iter().flat_map(spare);
         Ok(self.taken.into_iter().chain(spare).take(self.rows_max).collect())
     }
 
@@ -149,6 +153,9 @@ impl Selection<'_> {
             page.sort_unstable();
             page.truncate(SEARCH_PAGE_ROWS);
             cursor = self.report_page(&page, SEARCH_PAGE_ROWS);
+        }
+        if cursor.as_ref().is_some_and(is_before_last) {
+            self.shares.set_search_unfinished();
         }
         self.shares.tier(self.tier).cursor = cursor;
         Ok(())
@@ -186,7 +193,8 @@ impl Selection<'_> {
 
     /// Takes the next row of `tenant`, or reports that it has none.
     fn take(&mut self, tenant: &TenantName) {
-        match self.queues.get_mut(tenant).filter(|queue| queue.taken < queue.rows.len()) {
+        let rows_max = self.shares.rows_max(tenant);
+        match self.queues.get_mut(tenant).filter(|queue| queue.taken < queue.rows.len().min(rows_max)) {
             Some(queue) => {
                 self.taken.push(queue.rows[queue.taken].clone());
                 queue.taken += 1;
@@ -196,6 +204,7 @@ impl Selection<'_> {
     }
 
     fn set_backlog(&self, tenant: &TenantName, rows: usize) {
+        let rows = rows.min(self.shares.rows_max(tenant));
         self.shares.tier(self.tier).share.set_backlog(tenant, rows);
     }
 }

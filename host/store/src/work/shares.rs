@@ -1,6 +1,7 @@
 //! The scheduling state that a claimer carries from one claim to the next.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +14,13 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 ///
 /// The state only affects the order of claims. If it is lost, or outdated by a rollback or another host, later claims
 /// correct it from the claim index.
-#[derive(Debug, Clone)]
-pub struct TenantShares(Arc<Mutex<State>>);
+#[derive(Clone)]
+pub struct TenantShares {
+    state: Arc<Mutex<State>>,
+    limit: Option<Arc<RowLimit>>,
+}
+
+type RowLimit = dyn Fn(&TenantName) -> usize + Send + Sync;
 
 #[derive(Debug)]
 struct State {
@@ -23,6 +29,7 @@ struct State {
     /// The tier that last served each tenant, which is charged for its executor time.
     served_by: HashMap<TenantName, Tier>,
     is_contended: bool,
+    is_search_unfinished: bool,
 }
 
 /// A claim takes rows of its preferred classes before any others (QCL-2), so each tier is scheduled separately.
@@ -43,12 +50,36 @@ impl TenantShares {
     /// Creates the state for a claimer that has not claimed yet.
     pub fn new(tenants: &TenantDirectory) -> Self {
         let tiers = std::array::from_fn(|_| TierState { share: FairShare::new(tenants.clone()), cursor: None });
-        Self(Arc::new(Mutex::new(State { tiers, served_by: HashMap::new(), is_contended: false })))
+        let state = State { tiers, served_by: HashMap::new(), is_contended: false, is_search_unfinished: false };
+        Self { state: Arc::new(Mutex::new(state)), limit: None }
+    }
+
+    /// Makes each claim take at most `limit(tenant)` ready rows of a tenant from each tier, even if it then falls short.
+    pub fn with_limit(self, limit: impl Fn(&TenantName) -> usize + Send + Sync + 'static) -> Self {
+        Self { limit: Some(Arc::new(limit)), ..self }
+    }
+
+    /// Returns `true` if the last claim did not reach the last tenant with ready rows, so that the next one continues
+    /// the search. Otherwise, the next one starts from the first tenant.
+    pub fn take_unfinished_search(&self) -> bool {
+        let mut state = self.state.lock();
+        if !state.is_search_unfinished {
+            state.tiers.iter_mut().for_each(|tier| tier.cursor = None);
+        }
+        std::mem::take(&mut state.is_search_unfinished)
+    }
+
+    pub(super) fn set_search_unfinished(&self) {
+        self.state.lock().is_search_unfinished = true;
+    }
+
+    pub(super) fn rows_max(&self, tenant: &TenantName) -> usize {
+        self.limit.as_ref().map_or(usize::MAX, |limit| limit(tenant))
     }
 
     /// Charges `tenant` for the time that one of its rows occupied an executor.
     pub fn charge(&self, tenant: &TenantName, time: Duration) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if let Some(&tier) = state.served_by.get(tenant) {
             state.tiers[tier as usize].share.charge(tenant, time);
         }
@@ -57,20 +88,20 @@ impl TenantShares {
     /// Returns `true` if the last claim left rows because other hosts held their locks or the budget. The queue may
     /// then have rows even though the claim returned fewer than it asked for.
     pub fn was_contended(&self) -> bool {
-        self.0.lock().is_contended
+        self.state.lock().is_contended
     }
 
     pub(super) fn set_contended(&self, is_contended: bool) {
-        self.0.lock().is_contended = is_contended;
+        self.state.lock().is_contended = is_contended;
     }
 
     pub(super) fn tier(&self, tier: Tier) -> MappedMutexGuard<'_, TierState> {
-        MutexGuard::map(self.0.lock(), |state| &mut state.tiers[tier as usize])
+        MutexGuard::map(self.state.lock(), |state| &mut state.tiers[tier as usize])
     }
 
     /// Returns the tenant of each of the next `rows` rows, or of fewer if no more are known to be ready.
     pub(super) fn select(&self, tier: Tier, rows: usize) -> Vec<TenantName> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let selected: Vec<_> = std::iter::from_fn(|| state.tiers[tier as usize].share.select()).take(rows).collect();
         state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|same| (same[0].clone(), tier)));
         let State { tiers, served_by, .. } = &mut *state;
@@ -80,6 +111,12 @@ impl TenantShares {
             *served_by = tracked.filter_map(|tenant| served_by.remove_entry(tenant)).collect();
         }
         selected
+    }
+}
+
+impl fmt::Debug for TenantShares {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.state.fmt(f)
     }
 }
 

@@ -43,6 +43,7 @@ use crate::engine::witness::{LiveWitness, WitnessSlot};
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::health::Health;
+use crate::request_shares;
 use crate::sharding::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
@@ -219,6 +220,7 @@ impl Writer {
         let (reply, response) = Reply::channel(None);
         let request = variant(request, reply);
         let operation = request.name();
+        let _share = request_shares::write_share(request.rows()).await;
         self.queue(request.class()).send(request).await?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         self.health.record(operation, result.as_ref().err());

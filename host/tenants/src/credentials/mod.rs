@@ -12,11 +12,12 @@ use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::Client;
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::ResourceKey;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::oauth::{Grant, PendingAuthorization};
@@ -26,7 +27,7 @@ use crate::keyring::{CREDENTIAL_KIND, Keyring, key_id};
 use crate::resources::{Entry, Listing, ResourceCache, not_found};
 use crate::{TenantError, random_token};
 
-/// Maximum concurrent token refreshes per host.
+/// Concurrent token refreshes per host, which tenants share.
 const REFRESHES_MAX: usize = 64;
 /// Time that a user has to give consent.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -115,15 +116,18 @@ pub struct Credentials {
     clients: TokenClients,
     env: Env,
     runtime: Handle,
-    /// Limits concurrent refreshes. Closed at shutdown.
-    permits: Semaphore,
+    /// Limits concurrent refreshes.
+    permits: Arc<FairSemaphore>,
+    /// Cancelled at shutdown, after which no refresh starts.
+    stopped: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Credentials {
     pub(crate) fn new(resources: Arc<ResourceCache>, keyring: Arc<Keyring>, clients: TokenClients, env: Env) -> Self {
-        let (permits, tasks) = (Semaphore::new(REFRESHES_MAX), TaskTracker::new());
-        Self { resources, keyring, clients, env, runtime: Handle::current(), permits, tasks }
+        let permits = FairSemaphore::new(REFRESHES_MAX, resources.tenants().clone());
+        let (stopped, tasks) = (CancellationToken::new(), TaskTracker::new());
+        Self { resources, keyring, clients, env, runtime: Handle::current(), permits, stopped, tasks }
     }
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {
@@ -211,9 +215,8 @@ impl Credentials {
         };
         self.modify(&key, take).await?;
         let (spec, pending) = claimed.expect("a successful update has run the closure");
-        let tokens =
-            oauth::exchange(self.client(&key), &spec, Grant::Code(code, &pending), env::deadline(REQUEST_TIMEOUT))
-                .await;
+        let (grant, deadline) = (Grant::Code(code, &pending), env::deadline(REQUEST_TIMEOUT));
+        let tokens = oauth::exchange(self.client(&key), key.tenant.as_ref(), &spec, grant, deadline).await;
         let tokens = tokens.map_err(|error| TenantError::Conflict(error.to_string()))?;
         // The old refresh token is not kept, because it may belong to another user.
         let session = self.next_session(Session::default(), Ok(tokens), now);

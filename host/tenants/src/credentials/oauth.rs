@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_api::{ClientAuth, OAuth2Spec};
+use forebay_core::model::names::TenantName;
 use forebay_platform::outbound::{Client, Response};
 use futures_util::future::BoxFuture;
 use http::HeaderValue;
@@ -77,12 +78,13 @@ pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -
 /// Calls the token endpoint once.
 pub(super) async fn exchange(
     client: &Client,
+    tenant: Option<&TenantName>,
     spec: &OAuth2Spec,
     grant: Grant<'_>,
     deadline: Instant,
 ) -> Result<Tokens, TokenError> {
     let extra_fields = Serializer::new(String::new()).extend_pairs(&spec.token_params).finish();
-    let http = TokenEndpoint { client: client.clone(), extra_fields, deadline };
+    let http = TokenEndpoint { client: client.clone(), tenant: tenant.cloned(), extra_fields, deadline };
     let client = oauth_client(spec).set_token_uri(TokenUrl::new(spec.token_url.clone()).map_err(failed)?);
     let response = match grant {
         Grant::ClientCredentials => {
@@ -125,6 +127,7 @@ fn scopes(spec: &OAuth2Spec) -> Vec<Scope> {
 
 struct TokenEndpoint {
     client: Client,
+    tenant: Option<TenantName>,
     /// Form-encoded fields to append to the request.
     extra_fields: String,
     deadline: Instant,
@@ -141,7 +144,8 @@ impl<'c> AsyncHttpClient<'c> for TokenEndpoint {
         if !self.extra_fields.is_empty() {
             request.body_mut().extend(format!("&{}", self.extra_fields).bytes());
         }
-        let response = self.client.call(request.map(Full::from), RESPONSE_BYTES_MAX, self.deadline);
+        let response =
+            self.client.call(self.tenant.as_ref(), request.map(Full::from), RESPONSE_BYTES_MAX, self.deadline);
         Box::pin(async move { normalize(&response.await.map_err(failed)?) })
     }
 }

@@ -165,7 +165,7 @@ impl Credentials {
             self.refresh_idle().await;
             stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
         }
-        self.permits.close();
+        self.stopped.cancel();
         self.drain().await;
     }
 
@@ -182,7 +182,7 @@ impl Credentials {
                 && active.access_token().is_none_or(|token| token.age(self.env.now()) >= IDLE_AGE_MAX)
             {
                 // Queue one at a time, so that requests that need a token do not wait behind the scan.
-                drop(self.permits.acquire().await);
+                drop(self.permits.acquire(entry.resource.key.tenant.as_ref(), 1).await);
                 self.start_refresh(&entry, &Arc::new(active));
             }
             tokio::task::yield_now().await;
@@ -211,7 +211,8 @@ impl Credentials {
     }
 
     async fn refresh(&self, entry: &Entry, active: &ActiveCredential) -> Result<(), TenantError> {
-        let Ok(_permit) = self.permits.acquire().await else { return Ok(()) };
+        let permit = self.permits.acquire(entry.resource.key.tenant.as_ref(), 1);
+        let Some(_permit) = self.stopped.run_until_cancelled(permit).await else { return Ok(()) };
         let Some(spec) = active.document.spec.oauth2() else { return Ok(()) };
         let (key, session) = (&entry.resource.key, &active.document.session);
         let (deadline, started_at) = (env::deadline(REQUEST_TIMEOUT), self.env.clock.monotonic());
@@ -227,6 +228,7 @@ impl Credentials {
         let requested_at = self.env.now();
         let mut result = oauth::exchange(
             self.client(key),
+            key.tenant.as_ref(),
             spec,
             grant.map_or(Grant::ClientCredentials, Grant::RefreshToken),
             deadline,

@@ -189,7 +189,7 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let (flow, tenant) = (Arc::clone(&first.request.flow), first.request.tenant.clone());
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = partition.iter().map(|waiter| waiter.request.deadline).max().unwrap_or(first.request.deadline);
-    let context = ReadContext { now, settings: first.request.settings.clone() };
+    let context = ReadContext { tenant: Some(tenant.clone()), now, settings: first.request.settings.clone() };
     let manifest = Arc::clone(flow.manifest());
     let mut pending = PendingReads::new(partition);
     let mut calls = SelectAll::new();

@@ -47,10 +47,11 @@ impl DestinationTransport {
             ReadCallError::transient(CallOutcome::Denied, reader, None, reason)
         })?;
         let access = self.access(&call, destination, deadline).await?;
+        let tenant = call.tenant;
         let request = build_request(call, destination, &access)?;
         let deadline = reader.timeout.map_or(deadline, |timeout| env::deadline(timeout).min(deadline));
         let bytes_max = usize::try_from(reader.response_bytes_max).unwrap_or(usize::MAX);
-        let result = self.client.call(request, bytes_max, deadline).await;
+        let result = self.client.call(Some(tenant), request, bytes_max, deadline).await;
         let mut response = result.map_err(|failure| classify(failure, reader))?;
         if response.status == StatusCode::UNAUTHORIZED {
             access.report_unauthorized();

@@ -10,6 +10,7 @@ use forebay_core::model::names::{PackName, ReaderName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_wasm::{DecodedRecords, ReadContext};
 use futures_util::stream::{Stream, unfold};
 use metrics::{counter, histogram};
@@ -17,11 +18,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::bisect::{Bisection, SuspectedCause, TimeFraction};
-use super::permits::FairSemaphore;
 use super::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall, check_status};
 use crate::execute::flow::Flow;
 
-/// Maximum concurrent calls per reader.
+/// Concurrent calls per reader, which tenants share.
 const CONCURRENT_CALLS_MAX: usize = 8;
 /// Number of per-reader semaphores at which idle ones are evicted.
 const CACHED_SEMAPHORES_MAX: usize = 64;
@@ -69,7 +69,7 @@ impl BatchReader {
         if semaphores.len() >= CACHED_SEMAPHORES_MAX {
             semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         }
-        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, self.tenants.clone(), self.env.clone());
+        let create = || FairSemaphore::new(CONCURRENT_CALLS_MAX, self.tenants.clone());
         Arc::clone(semaphores.entry(reader.clone()).or_insert_with(create))
     }
 
@@ -135,8 +135,7 @@ impl BatchReader {
         let semaphore = self.semaphore(&reader.name);
         let timeout_error =
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
-        let permit = timeout_at(deadline, semaphore.acquire(tenant)).await.map_err(|_| timeout_error())?;
-        let _permit = permit.expect("the semaphore outlives its waiters");
+        let _permit = timeout_at(deadline, semaphore.acquire(Some(tenant), 1)).await.map_err(|_| timeout_error())?;
         let call = ReaderCall { tenant, reader, request };
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response = self.transport.call(call, env::partial_deadline(deadline, numerator, denominator)).await?;

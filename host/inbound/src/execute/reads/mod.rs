@@ -17,7 +17,6 @@ mod batcher;
 mod bisect;
 mod destination;
 mod group;
-mod permits;
 #[cfg(test)]
 mod tests;
 mod transport;

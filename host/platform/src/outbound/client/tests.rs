@@ -12,7 +12,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn call(client: &Client, url: &str, timeout: Duration) -> Result<Response, CallFailure> {
     let request = Request::get(url).body(Full::default()).unwrap();
-    client.call(request, BYTES_MAX, env::deadline(timeout)).await
+    client.call(None, request, BYTES_MAX, env::deadline(timeout)).await
 }
 
 async fn call_sink(reply: SinkResponse, timeout: Duration) -> Result<Response, CallFailure> {

@@ -103,19 +103,6 @@ fn certificate_errors_are_readable() {
     assert!(other.starts_with("TLS handshake failed: ") && !other.contains("certificate"), "{other}");
 }
 
-#[tokio::test]
-async fn name_limit_rejects_until_lookups_finish() {
-    let dialer = Dialer::new(Guard::new(&[], &[]).unwrap(), None);
-    // Holding a name's semaphore simulates a lookup in progress.
-    let in_progress: Vec<_> =
-        (0..NAMES_MAX).map(|number| dialer.lookup_semaphore(&format!("name-{number}")).unwrap()).collect();
-    let url: Uri = "http://localhost/".parse().unwrap();
-    let error = dialer.clone().connect(url.clone()).await.unwrap_err();
-    assert!(matches!(error, ConnectError::TooManyNames), "{error}");
-    drop(in_progress);
-    assert!(matches!(dialer.connect(url).await, Err(ConnectError::Denied(_))), "localhost is not public");
-}
-
 // ACC-11
 #[tokio::test]
 async fn refusing_proxy_does_not_name_the_address() {

@@ -1,0 +1,45 @@
+//! Decides when the scheduler claims beyond a pack's slots, for tenants that hold less than their share (SHR-6).
+//!
+//! A freed slot goes to the tenant whose turn it is, but slow flows may free none for a whole deadline. Once none has
+//! been freed for [`OVERDRAFT_DELAY`], the scheduler looks for rows of tenants that the share rule still admits.
+//!
+//! One claim searches only some of the tenants with a backlog. The scheduler therefore sleeps only after a *pass* over
+//! all of them, during which no work has arrived.
+
+use std::time::Duration;
+
+/// Time after a claim that filled its slots before the first overdraft claim. Fast flows never cause one.
+pub(super) const OVERDRAFT_DELAY: Duration = Duration::from_millis(10);
+
+/// The progress of the overdraft claims of one pack.
+#[derive(Debug, Default)]
+pub(super) struct Overdraft {
+    /// Monotonic time.
+    allowed_at: Duration,
+    is_mid_pass: bool,
+    /// Whether work may have arrived for a tenant that the current pass has left behind.
+    is_outdated: bool,
+}
+
+impl Overdraft {
+    pub(super) fn is_allowed(&self, now: Duration) -> bool {
+        now >= self.allowed_at
+    }
+
+    /// Makes no claim for [`OVERDRAFT_DELAY`].
+    pub(super) fn postpone(&mut self, now: Duration) {
+        self.allowed_at = now + OVERDRAFT_DELAY;
+        self.is_outdated = true;
+    }
+
+    pub(super) fn record_work(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Records a claim, and returns `true` if another is needed to complete a pass.
+    pub(super) fn record_claim(&mut self, is_search_unfinished: bool) -> bool {
+        self.is_outdated &= self.is_mid_pass;
+        self.is_mid_pass = is_search_unfinished;
+        self.is_mid_pass || self.is_outdated
+    }
+}

@@ -1,0 +1,309 @@
+//! A semaphore at which no tenant waits for what other tenants hold on to (SHR-4).
+//!
+//! It is the waiting counterpart of a [`Quota`](crate::quota::Quota).
+//!
+//! Invariants:
+//! - The requests of one tenant are granted in order. Among tenants, the one that holds least for its weight goes
+//!   first, and equal ones take turns.
+//! - Free capacity is granted to anyone, so a lone tenant can use all of it.
+//! - Unless the semaphore is [strict](FairSemaphore::strict), it also grants what the
+//!   [share rule](forebay_core::share) admits, even if that overdraws it.
+//! - While a large first request waits for room, later ones are granted only within their tenants' shares.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use forebay_core::lanes::WEIGHT_MAX;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::share::Ledger;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+/// Work that belongs to no tenant counts as one more.
+type Holder = Option<TenantName>;
+
+/// Bounds how much of a resource is held, and queues the requests that exceed it by tenant.
+pub struct FairSemaphore {
+    capacity: u64,
+    tenants: TenantDirectory,
+    state: Mutex<State>,
+}
+
+struct State {
+    is_strict: bool,
+    ledger: Ledger<Holder>,
+    /// Only holders that are waiting have an entry.
+    queues: HashMap<Holder, Queue>,
+    last_ticket: u64,
+}
+
+struct Queue {
+    weight: u32,
+    /// Drawn when the holder starts to wait, and after each grant.
+    turn: u64,
+    /// Keyed by ticket. Never empty.
+    waiters: BTreeMap<u64, Waiter>,
+}
+
+struct Waiter {
+    amount: u64,
+    grant: oneshot::Sender<FairPermit>,
+}
+
+/// An amount held from a [`FairSemaphore`]. Released on drop.
+pub struct FairPermit {
+    semaphore: Arc<FairSemaphore>,
+    holder: Holder,
+    amount: u64,
+}
+
+impl FairSemaphore {
+    /// Creates a semaphore that `tenants` share by weight. Use it where a tenant can influence how long it holds.
+    pub fn new(capacity: usize, tenants: TenantDirectory) -> Arc<Self> {
+        let capacity = capacity.max(1) as u64;
+        let state = State { is_strict: false, ledger: Ledger::new(capacity), queues: HashMap::new(), last_ticket: 0 };
+        Arc::new(Self { capacity, tenants, state: Mutex::new(state) })
+    }
+
+    /// Creates a semaphore that is never overdrawn, for turns on a core or a connection. Each turn must be short,
+    /// because a newcomer waits for up to one turn of every other tenant.
+    pub fn strict(turns: usize) -> Arc<Self> {
+        let semaphore = Self::new(turns, TenantDirectory::default());
+        semaphore.state.lock().is_strict = true;
+        semaphore
+    }
+
+    /// Returns the amount that is held.
+    pub fn held(&self) -> u64 {
+        self.state.lock().ledger.total()
+    }
+
+    /// Like [`Self::acquire`], but returns `None` instead of waiting.
+    pub fn try_acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64) -> Option<FairPermit> {
+        let (holder, weight, amount) = (tenant.cloned(), self.weight(tenant), self.cost(amount));
+        let mut state = self.state.lock();
+        let is_granted = if state.queues.is_empty() {
+            state.admits(&holder, weight, amount)
+        } else {
+            !state.queues.contains_key(&holder) && state.is_within_share(&holder, weight, amount)
+        };
+        is_granted.then(|| {
+            state.ledger.take(&holder, weight, amount);
+            FairPermit { semaphore: Arc::clone(self), holder, amount }
+        })
+    }
+
+    /// Waits for `amount`, which counts as at least one unit and at most the capacity. Cancel safe.
+    pub async fn acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64) -> FairPermit {
+        if let Some(permit) = self.try_acquire(tenant, amount) {
+            return permit;
+        }
+        let (grant, granted) = oneshot::channel();
+        let _waiting = self.enqueue(tenant, Waiter { amount: self.cost(amount), grant });
+        granted.await.expect("a waiter leaves its queue only when it is granted or cancelled")
+    }
+
+    fn cost(&self, amount: u64) -> u64 {
+        amount.clamp(1, self.capacity)
+    }
+
+    fn weight(&self, tenant: Option<&TenantName>) -> u32 {
+        tenant.map_or(1, |tenant| self.tenants.weight(tenant))
+    }
+
+    fn enqueue(self: &Arc<Self>, tenant: Option<&TenantName>, waiter: Waiter) -> Waiting<'_> {
+        let weight = self.weight(tenant);
+        let mut state = self.state.lock();
+        let ticket = state.next_ticket();
+        let queue = Queue { weight, turn: ticket, waiters: BTreeMap::new() };
+        state.queues.entry(tenant.cloned()).or_insert(queue).waiters.insert(ticket, waiter);
+        self.grant(state);
+        Waiting { semaphore: self, holder: tenant.cloned(), ticket }
+    }
+
+    /// Grants every request that can be granted now.
+    fn grant(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let granted: Vec<_> = std::iter::from_fn(|| state.take_next()).collect();
+        drop(state);
+        for (holder, Waiter { amount, grant }) in granted {
+            // If the waiter has just given up, dropping the permit passes it on. The lock must not be held here.
+            drop(grant.send(FairPermit { semaphore: Arc::clone(self), holder, amount }));
+        }
+    }
+}
+
+impl State {
+    fn next_ticket(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.last_ticket
+    }
+
+    fn admits(&self, holder: &Holder, weight: u32, amount: u64) -> bool {
+        self.ledger.total() + amount <= self.ledger.capacity()
+            || (!self.is_strict && self.ledger.admits(holder, weight, amount))
+    }
+
+    fn is_within_share(&self, holder: &Holder, weight: u32, amount: u64) -> bool {
+        !self.is_strict && self.ledger.held(holder) + amount <= self.ledger.limit(holder, weight)
+    }
+
+    /// Dequeues the next request that can be granted, and records it as held.
+    fn take_next(&mut self) -> Option<(Holder, Waiter)> {
+        let mut queues: Vec<_> = self.queues.iter().collect();
+        queues.sort_by_cached_key(|(holder, queue)| {
+            (self.ledger.held(holder) * u64::from(WEIGHT_MAX) / u64::from(queue.weight.max(1)), queue.turn)
+        });
+        let mut is_making_room = false;
+        let (holder, ticket, weight) = queues.into_iter().find_map(|(holder, Queue { weight, waiters, .. })| {
+            let (ticket, Waiter { amount, .. }) = waiters.first_key_value()?;
+            let rule = if is_making_room { Self::is_within_share } else { Self::admits };
+            let is_granted = rule(self, holder, *weight, *amount);
+            is_making_room |= self.ledger.held(holder) == 0;
+            is_granted.then(|| (holder.clone(), *ticket, *weight))
+        })?;
+        let turn = self.next_ticket();
+        self.queues.get_mut(&holder)?.turn = turn;
+        let waiter = self.dequeue(&holder, ticket)?;
+        self.ledger.take(&holder, weight, waiter.amount);
+        Some((holder, waiter))
+    }
+
+    fn dequeue(&mut self, holder: &Holder, ticket: u64) -> Option<Waiter> {
+        let waiters = &mut self.queues.get_mut(holder)?.waiters;
+        let waiter = waiters.remove(&ticket)?;
+        if waiters.is_empty() {
+            self.queues.remove(holder);
+        }
+        Some(waiter)
+    }
+}
+
+/// Takes a cancelled request out of its queue, where it could hold up smaller ones.
+struct Waiting<'a> {
+    semaphore: &'a Arc<FairSemaphore>,
+    holder: Holder,
+    ticket: u64,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut state = self.semaphore.state.lock();
+        if state.dequeue(&self.holder, self.ticket).is_some() {
+            self.semaphore.grant(state);
+        }
+    }
+}
+
+impl FairPermit {
+    /// Releases what exceeds `amount`, but keeps at least one unit.
+    pub fn shrink_to(&mut self, amount: u64) {
+        self.release(self.amount.saturating_sub(amount.max(1)));
+    }
+
+    fn release(&mut self, amount: u64) {
+        self.amount -= amount;
+        let mut state = self.semaphore.state.lock();
+        state.ledger.release(&self.holder, amount);
+        self.semaphore.grant(state);
+    }
+}
+
+impl Drop for FairPermit {
+    fn drop(&mut self) {
+        self.release(self.amount);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+
+    fn take(semaphore: &Arc<FairSemaphore>, tenant: &str, amount: u64) -> Option<FairPermit> {
+        semaphore.try_acquire(Some(&tenant.parse().unwrap()), amount)
+    }
+
+    fn fill(semaphore: &Arc<FairSemaphore>, tenant: &str) -> Vec<FairPermit> {
+        std::iter::from_fn(|| take(semaphore, tenant, 1)).collect()
+    }
+
+    /// Queues a request that cannot be granted yet.
+    fn wait(semaphore: &Arc<FairSemaphore>, tenant: &str, amount: u64) -> BoxFuture<'static, FairPermit> {
+        let (semaphore, tenant) = (Arc::clone(semaphore), tenant.parse().unwrap());
+        let mut request = async move { semaphore.acquire(Some(&tenant), amount).await }.boxed();
+        assert!(request.as_mut().now_or_never().is_none());
+        request
+    }
+
+    // SHR-4, CLM-10
+    #[test]
+    fn lone_tenant_gets_everything_and_newcomers_do_not_wait_for_it() {
+        let semaphore = FairSemaphore::new(64, TenantDirectory::default());
+        let mut waiting = Vec::new();
+        let permits = ["a", "b", "c", "d", "e", "quiet"].map(|tenant| {
+            let permits = fill(&semaphore, tenant);
+            waiting.push(wait(&semaphore, tenant, 1));
+            permits
+        });
+        assert_eq!(permits.map(|permits| permits.len()), [64, 16, 10, 8, 6, 5]);
+        drop(waiting);
+        let state = semaphore.state.lock();
+        assert_eq!((state.ledger.total(), state.queues.len()), (0, 0));
+    }
+
+    // CLM-10
+    #[test]
+    fn released_capacity_is_divided_by_weight() {
+        let semaphore = FairSemaphore::new(8, TenantDirectory::from_iter([("b".parse().unwrap(), 3)]));
+        let first = take(&semaphore, "first", 8);
+        let _guaranteed = [fill(&semaphore, "a"), fill(&semaphore, "b")];
+        let _waiting = [["a"; 8], ["b"; 8]].map(|tenants| tenants.map(|tenant| wait(&semaphore, tenant, 1)));
+        drop(first);
+        let state = semaphore.state.lock();
+        assert_eq!(["a", "b"].map(|tenant| state.ledger.held(&tenant.parse().ok())), [2, 6]);
+    }
+
+    // SHR-4
+    #[test]
+    fn tenants_take_turns_at_a_strict_semaphore() {
+        let semaphore = FairSemaphore::strict(1);
+        let first = take(&semaphore, "a", 1);
+        let mut waiting = Vec::from(["a", "a", "a", "b", "b", "c"].map(|tenant| (tenant, wait(&semaphore, tenant, 1))));
+        drop(first);
+        let mut order = String::new();
+        while let Some(granted) = waiting.iter_mut().position(|(_, request)| request.now_or_never().is_some()) {
+            assert!(semaphore.held() <= 1);
+            order.push_str(waiting.remove(granted).0);
+        }
+        assert_eq!(order, "abcaba");
+    }
+
+    // SHR-4
+    #[test]
+    fn large_first_request_is_not_overtaken_for_ever() {
+        let semaphore = FairSemaphore::new(100, TenantDirectory::default());
+        let [a, b, _c] = ["a", "b", "c"].map(|tenant| take(&semaphore, tenant, 60).unwrap());
+        let large = wait(&semaphore, "large", 100);
+        drop(a);
+        let _later = wait(&semaphore, "a", 60);
+        assert!(take(&semaphore, "quiet", 10).is_some());
+        drop(b);
+        assert!(large.now_or_never().is_some());
+    }
+
+    #[test]
+    fn requests_of_a_tenant_stay_in_order_until_cancelled() {
+        let semaphore = FairSemaphore::new(4, TenantDirectory::default());
+        let mut first = take(&semaphore, "a", u64::MAX).unwrap();
+        first.shrink_to(2);
+        let (large, small) = (wait(&semaphore, "a", 4), wait(&semaphore, "a", 0));
+        assert_eq!(semaphore.held(), 2);
+        drop(large);
+        assert_eq!(semaphore.held(), 3);
+        drop((small, first));
+        assert_eq!(semaphore.held(), 0);
+    }
+}
