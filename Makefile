@@ -178,7 +178,7 @@ cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker unde
 .PHONY: cluster-long
 cluster-long: test-setup pack-github pack-hostile ## Run the full sequence of cluster faults on every database server
 	FOREBAY_CLUSTER_LONG=1 cargo test --locked --workspace --test it cluster::
-	cargo test --locked --workspace --test it failover:: -- --ignored
+	FOREBAY_CLUSTER_LONG=1 cargo test --locked --workspace --test it failover::
 
 .PHONY: power-loss
 power-loss: pack-github pack-hostile ## Cut the power under a host on SQLite, four times per round (ROUNDS=50)

@@ -20,6 +20,11 @@ use crate::startup::assert_startup_fails;
 const POSTGRES: Topology = Topology::Postgres(Replication::Asynchronous);
 const MARIADB: Topology = Topology::MariaDb(Replication::Asynchronous);
 
+/// Starting a cluster is slow, so only `make cluster-long` runs the variations.
+fn is_long_run() -> bool {
+    std::env::var_os("FOREBAY_CLUSTER_LONG").is_some()
+}
+
 fn prepare(sink: &Arc<Sink>, url: &str) -> anyhow::Result<Harness> {
     let ordered = destination("ordered", sink.address(), &format!("ordering = 'exact'\n{DESTINATION_SETTINGS}"));
     let settings = format!("{ordered}[database]\nurl = '{url}'\n[store]\nshards = 2\n");
@@ -171,8 +176,10 @@ async fn multi_primary_group_has_one_writer_node_and_survives_its_loss() -> anyh
 
 // SQL-6
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow, and differs from the multi-primary group only in who elects the writer node"]
 async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Result<()> {
+    if !is_long_run() {
+        return Ok(());
+    }
     let Some(mut cluster) = Cluster::start_or_skip(Topology::GroupReplication)? else { return Ok(()) };
     let host = start(&cluster.multi_host_url()).await?;
     send(&host, 0..5).await?;
@@ -190,8 +197,10 @@ async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Resul
 
 // SQL-4, SQL-6
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: it waits for the lease of the writer node"]
 async fn host_follows_a_proxy_to_another_writable_galera_node() -> anyhow::Result<()> {
+    if !is_long_run() {
+        return Ok(());
+    }
     let Some(mut cluster) = Cluster::start_or_skip(Topology::Galera)? else { return Ok(()) };
     let host = start(&cluster.url()).await?;
     send(&host, 0..5).await?;
