@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use rustix::process::Pid;
 use tempfile::TempDir;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -22,7 +23,8 @@ const TMPFS: &str = "/dev/shm";
 /// Free space below which tmpfs is not used. Containers often have only 64 MiB.
 const TMPFS_BYTES_MIN: u64 = 6 << 30;
 
-const STOP_SCRIPT: &str = r#"signal=$1; shift; "$@" & read -r _; kill -s "$signal" $!; wait"#;
+/// A stopped process handles the signal only once it continues.
+const STOP_SCRIPT: &str = r#"signal=$1; shift; "$@" & read -r _; kill -s "$signal" $!; kill -s CONT $! 2>&-; wait"#;
 /// Retries once, because the server may still have been writing.
 const REMOVE_SCRIPT: &str = r#"read -r _; rm -rf "$1" || { sleep 5; rm -rf "$1"; }"#;
 
@@ -92,14 +94,28 @@ impl Home {
 
     /// Starts a server and waits until it answers queries at `url`. Dropping the guard sends it `signal`.
     pub(super) fn serve(&self, program: &Path, arguments: &[String], signal: &str, url: &str) -> anyhow::Result<Guard> {
-        let log = self.path.join("log");
-        let mut command = self.command(Path::new("/bin/sh"));
-        command.args(["-c", STOP_SCRIPT, "sh", signal]).arg(program).args(arguments);
-        let guard = Guard::spawn(command.stderr(std::fs::File::options().create(true).append(true).open(&log)?))?;
+        let guard = self.spawn(program, arguments, signal)?;
         if let Err(error) = wait_until(|| super::execute(url, "SELECT 1")) {
-            bail!("{} did not start ({error}):\n{}", program.display(), std::fs::read_to_string(&log)?);
+            bail!(
+                "{} did not start ({error}):\n{}",
+                program.display(),
+                std::fs::read_to_string(self.path.join("log"))?
+            );
         }
         Ok(guard)
+    }
+
+    /// Starts a program that writes to the file `log`. Dropping the guard sends it `signal`.
+    pub(super) fn spawn(&self, program: &Path, arguments: &[String], signal: &str) -> anyhow::Result<Guard> {
+        let mut command = self.command(Path::new("/bin/sh"));
+        command.args(["-c", STOP_SCRIPT, "sh", signal]).arg(program).args(arguments);
+        Guard::spawn(command.stderr(std::fs::File::options().create(true).append(true).open(self.path.join("log"))?))
+    }
+
+    /// Reads the process ID in the first line of a file.
+    pub(super) fn read_pid(&self, name: &str) -> anyhow::Result<Pid> {
+        let text = std::fs::read_to_string(self.path.join(name))?;
+        Pid::from_raw(text.lines().next().unwrap_or_default().parse()?).context("invalid process ID")
     }
 
     fn command(&self, program: &Path) -> Command {

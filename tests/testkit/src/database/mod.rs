@@ -10,6 +10,7 @@ mod server;
 mod shared;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::Context;
 use sqlx::mysql::MySqlRow;
@@ -20,6 +21,9 @@ use url::Url;
 pub use self::backend::Backend;
 pub use self::pgbouncer::PgBouncer;
 pub use self::server::{DatabaseServer, Product, ServerOptions, Snapshot};
+
+/// Keeps a statement that hangs from blocking a test forever.
+const TASK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Executes `sql`, which may consist of several statements, on a new connection to `url`.
 pub fn execute(url: &str, sql: &str) -> anyhow::Result<()> {
@@ -87,6 +91,7 @@ fn is_postgres(url: &str) -> bool {
 
 /// Runs `task` on a new thread, because the caller's thread may already be driving a runtime.
 fn block_on<T: Send>(task: impl AsyncFnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task());
+    let bounded = async || tokio::time::timeout(TASK_TIMEOUT, task()).await.context("the server does not answer")?;
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(bounded());
     std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

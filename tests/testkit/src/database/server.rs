@@ -36,7 +36,7 @@ impl Product {
         self.binary().is_ok()
     }
 
-    fn binary(self) -> anyhow::Result<PathBuf> {
+    pub(super) fn binary(self) -> anyhow::Result<PathBuf> {
         let binary = match self {
             Self::MariaDb => find_binary("mariadbd"),
             Self::MySql => std::env::var_os("MYSQLD").map(PathBuf::from).filter(|path| path.is_file()),
@@ -146,8 +146,7 @@ impl DatabaseServer {
             copy.run(&self.product.binary()?.with_file_name("pg_basebackup"), &self.expand(&arguments))?;
         } else {
             // The files of a stopped process are what a crash would leave.
-            let pid = std::fs::read_to_string(self.home.path.join("pid"))?.trim().parse()?;
-            let pid = Pid::from_raw(pid).context("invalid process ID")?;
+            let pid = self.home.read_pid("pid")?;
             kill_process(pid, Signal::STOP)?;
             let copied = wait_until(|| ensure_stopped(pid))
                 .and_then(|()| copy.run(Path::new("cp"), &self.expand("-a ~/data data")));
@@ -188,10 +187,15 @@ impl DatabaseServer {
         self.process = None;
     }
 
+    /// Kills the server and deletes its data directory.
+    pub(super) fn erase_data(&mut self) -> anyhow::Result<()> {
+        self.kill();
+        self.home.run(Path::new("rm"), &self.expand("-rf data"))
+    }
+
     /// Kills the server and gives it the data of `snapshot`.
     pub(super) fn replace_data(&mut self, snapshot: &Snapshot) -> anyhow::Result<()> {
-        self.kill();
-        self.home.run(Path::new("rm"), &self.expand("-rf data"))?;
+        self.erase_data()?;
         let source = snapshot.0.path.join("data").display().to_string();
         self.home.run(Path::new("cp"), &["-a".to_owned(), source, "data".to_owned()])
     }
@@ -257,7 +261,12 @@ impl DatabaseServer {
         let (tls, port) = (if self.options.tls { tls } else { "" }, self.address.port());
         let mut arguments = self.expand(&format!("{base} {specific} {tls} --port={port} --max-connections=1000"));
         arguments.extend_from_slice(&self.options.arguments);
-        self.process = Some(self.home.serve(&self.product.binary()?, &arguments, signal, &self.superuser_url())?);
+        self.launch_program(&self.product.binary()?, &arguments, signal)
+    }
+
+    /// Starts `program`, which is the server or starts it, and waits until the server accepts queries.
+    pub(super) fn launch_program(&mut self, program: &Path, arguments: &[String], signal: &str) -> anyhow::Result<()> {
+        self.process = Some(self.home.serve(program, arguments, signal, &self.superuser_url())?);
         Ok(())
     }
 

@@ -34,9 +34,9 @@ pub(super) fn start() -> anyhow::Result<Started> {
 
 impl Replicator for Galera {
     fn join(&self, node: &mut Node, primary: &Node) -> anyhow::Result<()> {
-        node.server.kill();
         // With an empty data directory, the node asks another one for a copy.
-        node.server.home.run(Path::new("sh"), &["-c".to_owned(), "rm -rf data && mkdir data".to_owned()])?;
+        node.server.erase_data()?;
+        node.server.home.run(Path::new("mkdir"), &["data".to_owned()])?;
         node.server.launch()?;
         let state = "SELECT variable_value FROM information_schema.global_status \
              WHERE variable_name = 'wsrep_local_state_comment'";
@@ -48,14 +48,14 @@ impl Replicator for Galera {
         node.wait_for("SET wsrep_sync_wait = 1; SELECT count(*) > 0 FROM mysql.wsrep_cluster", "1")
     }
 
-    fn promote(&self, node: &Node) -> anyhow::Result<()> {
+    fn promote(&self, node: &Node, _primary: &mut Node) -> anyhow::Result<()> {
         node.server.execute("SET GLOBAL read_only = OFF")?;
         // This also waits until the cluster has evicted a dead node.
         self.catch_up(node, node)
     }
 
-    fn switch_over(&self, node: &Node, primary: &Node) -> anyhow::Result<()> {
+    fn switch_over(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()> {
         primary.server.execute("SET GLOBAL read_only = ON")?;
-        self.promote(node)
+        self.promote(node, primary)
     }
 }

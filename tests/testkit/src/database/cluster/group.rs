@@ -64,7 +64,7 @@ impl Replicator for Group {
         node.wait_for(&format!("SELECT GTID_SUBSET('{executed}', @@gtid_executed)"), "1")
     }
 
-    fn promote(&self, node: &Node) -> anyhow::Result<()> {
+    fn promote(&self, node: &Node, _primary: &mut Node) -> anyhow::Result<()> {
         // The request fails until the group has expelled a dead member and finished its own election.
         crate::database::daemon::wait_until(|| {
             let role = node.value(&format!("SELECT member_role FROM {MEMBERS} WHERE member_id = @@server_uuid"))?;
@@ -78,11 +78,11 @@ impl Replicator for Group {
         node.server.execute("SET GLOBAL read_only = OFF")
     }
 
-    fn switch_over(&self, node: &Node, primary: &Node) -> anyhow::Result<()> {
+    fn switch_over(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()> {
         if primary.value("SELECT @@group_replication_single_primary_mode")? == "0" {
             primary.server.execute("SET GLOBAL read_only = ON")?;
             self.catch_up(node, primary)?;
         }
-        self.promote(node)
+        self.promote(node, primary)
     }
 }

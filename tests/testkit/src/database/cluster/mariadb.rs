@@ -3,9 +3,9 @@
 use super::{Node, Product, Replication, Replicator, SMALL_MARIADB, Started};
 use crate::database::query_column;
 
-struct Binlog(Replication);
+struct Binlog;
 
-pub(super) fn start(replication: Replication) -> anyhow::Result<Started> {
+pub(super) fn start() -> anyhow::Result<Started> {
     // After its timeout, semi-synchronous replication would silently become asynchronous.
     let arguments = |node| {
         format!(
@@ -17,24 +17,31 @@ pub(super) fn start(replication: Replication) -> anyhow::Result<Started> {
     };
     let nodes = Node::create_all(Product::MariaDb, 2, arguments)?;
     nodes[0].server.execute("SET GLOBAL read_only = OFF")?;
-    Ok((Box::new(Binlog(replication)), nodes))
+    Ok((Box::new(Binlog), nodes))
 }
 
 impl Replicator for Binlog {
     fn join(&self, node: &mut Node, primary: &Node) -> anyhow::Result<()> {
         node.server.restore(&primary.server.snapshot()?)?;
-        if self.0 == Replication::Synchronous {
-            primary.server.execute("SET GLOBAL rpl_semi_sync_master_enabled = ON")?;
-            node.server.execute("SET GLOBAL rpl_semi_sync_slave_enabled = ON")?;
-        }
         node.server.execute(&format!(
             "SET GLOBAL gtid_slave_pos = @@gtid_binlog_pos; \
              CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', \
              master_use_gtid = slave_pos; START SLAVE",
             primary.link.address().port()
         ))?;
-        primary
-            .wait_for("SELECT count(*) > 0 FROM information_schema.processlist WHERE command = 'Binlog Dump'", "1")?;
+        self.catch_up(node, primary)
+    }
+
+    fn set_replication(&self, node: &Node, primary: &Node, replication: Replication) -> anyhow::Result<()> {
+        let enabled = u8::from(replication == Replication::Synchronous);
+        // The replica decides whether to acknowledge when it connects. It never acknowledges what it received before,
+        // so no commit may start to wait until its old connection has ended.
+        primary.server.execute("SET GLOBAL rpl_semi_sync_master_enabled = 0")?;
+        node.server.execute(&format!("STOP SLAVE IO_THREAD; SET GLOBAL rpl_semi_sync_slave_enabled = {enabled}"))?;
+        primary.server.execute(&format!("SET GLOBAL rpl_semi_sync_master_enabled = {enabled}"))?;
+        node.server.execute("START SLAVE IO_THREAD")?;
+        // Any statement that is replicated shows that it has connected.
+        primary.server.execute("FLUSH PRIVILEGES")?;
         self.catch_up(node, primary)
     }
 
@@ -42,7 +49,7 @@ impl Replicator for Binlog {
         wait_until_applied(node, &primary.value("SELECT @@gtid_binlog_pos")?)
     }
 
-    fn promote(&self, node: &Node) -> anyhow::Result<()> {
+    fn promote(&self, node: &Node, _primary: &mut Node) -> anyhow::Result<()> {
         // Stopping both threads at once would discard what has been received and not yet applied.
         node.server.execute("STOP SLAVE IO_THREAD")?;
         let received = query_column(&node.server.superuser_url(), "SHOW SLAVE STATUS", "Gtid_IO_Pos")?;
@@ -50,10 +57,10 @@ impl Replicator for Binlog {
         node.server.execute("STOP SLAVE; RESET SLAVE ALL; SET GLOBAL read_only = OFF")
     }
 
-    fn switch_over(&self, node: &Node, primary: &Node) -> anyhow::Result<()> {
+    fn switch_over(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()> {
         primary.server.execute("SET GLOBAL read_only = ON")?;
         self.catch_up(node, primary)?;
-        self.promote(node)
+        self.promote(node, primary)
     }
 }
 

@@ -20,6 +20,7 @@
 mod galera;
 mod group;
 mod mariadb;
+mod patroni;
 mod postgres;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -43,6 +44,8 @@ const SMALL_MARIADB: &str = "--innodb-buffer-pool-size=64M --innodb-log-file-siz
 pub enum Topology {
     /// A PostgreSQL primary and a hot standby, with streaming replication.
     Postgres(Replication),
+    /// The same, managed by Patroni. A switchover restarts the old primary as the standby.
+    Patroni(Replication),
     /// A MariaDB primary and a read-only replica. Its synchronous form is semi-synchronous replication.
     MariaDb(Replication),
     /// Three MariaDB nodes with Galera. All of them accept writes; the primary is the one that the proxy leads to.
@@ -67,7 +70,7 @@ impl Topology {
     /// Returns the product that the nodes run.
     pub fn product(self) -> Product {
         match self {
-            Self::Postgres(_) => Product::Postgres,
+            Self::Postgres(_) | Self::Patroni(_) => Product::Postgres,
             Self::MariaDb(_) | Self::Galera => Product::MariaDb,
             Self::GroupReplication | Self::MultiPrimaryGroupReplication => Product::MySql,
         }
@@ -75,7 +78,12 @@ impl Topology {
 
     /// Returns whether all programs that the topology needs are installed.
     pub fn is_installed(self) -> bool {
-        self.product().is_installed() && (self != Self::Galera || galera::is_installed())
+        self.product().is_installed()
+            && match self {
+                Self::Patroni(_) => patroni::is_installed(),
+                Self::Galera => galera::is_installed(),
+                _ => true,
+            }
     }
 }
 
@@ -84,8 +92,9 @@ pub struct Cluster {
     topology: Topology,
     primary: usize,
     proxy: Proxy,
-    replicator: Box<dyn Replicator>,
     nodes: Vec<Node>,
+    /// Dropped last, because Patroni needs its controller to shut down.
+    replicator: Box<dyn Replicator>,
 }
 
 struct Node {
@@ -99,22 +108,34 @@ trait Replicator: Send + Sync {
     /// Restarts `node` as a follower of `primary`, and waits until it has caught up.
     fn join(&self, node: &mut Node, primary: &Node) -> anyhow::Result<()>;
 
+    /// Sets whether `primary` waits for its standby `node`, in topologies that have that choice.
+    fn set_replication(&self, _node: &Node, _primary: &Node, _replication: Replication) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Ends the server of `node` as a crash would.
+    fn kill(&self, node: &mut Node) -> anyhow::Result<()> {
+        node.server.kill();
+        Ok(())
+    }
+
     /// Waits until `node` has applied everything that `primary` had committed before the call.
     fn catch_up(&self, node: &Node, primary: &Node) -> anyhow::Result<()>;
 
-    /// Makes `node` accept writes.
-    fn promote(&self, node: &Node) -> anyhow::Result<()>;
+    /// Makes `node` accept writes in place of `primary`, which may be dead.
+    fn promote(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()>;
 
     /// Makes `primary` read-only and promotes `node`, without losing a commit.
-    fn switch_over(&self, node: &Node, primary: &Node) -> anyhow::Result<()>;
+    fn switch_over(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()>;
 }
 
 impl Cluster {
     /// Starts a cluster and waits until all nodes replicate.
     pub fn start(topology: Topology) -> anyhow::Result<Self> {
         let (replicator, nodes) = match topology {
-            Topology::Postgres(replication) => postgres::start(replication)?,
-            Topology::MariaDb(replication) => mariadb::start(replication)?,
+            Topology::Postgres(_) => postgres::start()?,
+            Topology::Patroni(_) => patroni::start()?,
+            Topology::MariaDb(_) => mariadb::start()?,
             Topology::Galera => galera::start()?,
             Topology::GroupReplication | Topology::MultiPrimaryGroupReplication => group::start(topology)?,
         };
@@ -190,7 +211,17 @@ impl Cluster {
         self.replicator.catch_up(&self.nodes[node], &self.nodes[self.primary])
     }
 
-    /// Disconnects the standby from the primary, until one of them rejoins.
+    /// Changes whether the primary waits for its standby, which must have joined. Has no effect without a standby.
+    pub fn set_replication(&mut self, replication: Replication) -> anyhow::Result<()> {
+        if let Topology::Postgres(current) | Topology::Patroni(current) | Topology::MariaDb(current) =
+            &mut self.topology
+        {
+            *current = replication;
+        }
+        self.replicator.set_replication(&self.nodes[self.standby()], &self.nodes[self.primary], replication)
+    }
+
+    /// Silently drops the traffic between the primary and its standby, until one of them rejoins.
     ///
     /// The standby has every commit that ended before the call, and none that begins after it. With synchronous
     /// replication, those later commits hang.
@@ -201,21 +232,21 @@ impl Cluster {
     pub fn cut_replication(&self) -> anyhow::Result<()> {
         ensure!(self.nodes.len() == 2, "{:?} has no standby to disconnect", self.topology);
         self.catch_up(self.standby())?;
-        let link = &self.nodes[self.primary].link;
-        link.set_target(NOWHERE.into());
-        link.drop_connections();
+        self.nodes[self.primary].link.freeze();
         Ok(())
     }
 
     /// Promotes [`Cluster::standby`] without losing a commit.
     ///
-    /// The old primary stays up and keeps its connections, but is read-only (on PostgreSQL, through
-    /// `default_transaction_read_only`). In a cluster of two, it receives nothing more until it rejoins.
+    /// Unless Patroni restarts it, the old primary keeps its connections, but is read-only (on PostgreSQL, through
+    /// `default_transaction_read_only`). In a cluster of two, it receives nothing more until
+    /// it rejoins.
     pub fn switch_over(&mut self) -> anyhow::Result<()> {
         let standby = self.standby();
-        self.replicator.switch_over(&self.nodes[standby], &self.nodes[self.primary])?;
+        let [node, primary] = self.nodes.get_disjoint_mut([standby, self.primary])?;
+        self.replicator.switch_over(node, primary)?;
         self.route_to(standby);
-        Ok(())
+        if let Topology::Patroni(replication) = self.topology { self.set_replication(replication) } else { Ok(()) }
     }
 
     /// Kills the primary and promotes [`Cluster::standby`].
@@ -225,15 +256,21 @@ impl Cluster {
     }
 
     /// Kills a node. Nothing is promoted in its place, unless the cluster holds an election of its own.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a node under Patroni is already dead.
     pub fn kill(&mut self, node: usize) {
-        self.nodes[node].server.kill();
+        self.replicator.kill(&mut self.nodes[node]).expect("failed to kill the node");
     }
 
     /// Makes `node` the primary, and sends new connections to it.
     ///
-    /// Except in a single-primary group, an old primary that is still running continues to accept writes.
+    /// An old primary that is still running stays writable, except under Patroni and in a single-primary group.
     pub fn promote(&mut self, node: usize) -> anyhow::Result<()> {
-        self.replicator.promote(&self.nodes[node])?;
+        let [standby, primary] = self.nodes.get_disjoint_mut([node, self.primary]).context("it is the primary")?;
+        primary.reset_link(NOWHERE.into());
+        self.replicator.promote(standby, primary)?;
         self.route_to(node);
         Ok(())
     }
@@ -242,8 +279,15 @@ impl Cluster {
     /// are discarded.
     pub fn rejoin(&mut self, node: usize) -> anyhow::Result<()> {
         let [node, primary] = self.nodes.get_disjoint_mut([node, self.primary]).context("the primary cannot rejoin")?;
-        primary.link.set_target(primary.server.address());
-        self.replicator.join(node, primary)
+        node.reset_link(node.server.address());
+        primary.reset_link(primary.server.address());
+        self.replicator.join(node, primary)?;
+        match self.topology {
+            Topology::Postgres(replication) | Topology::Patroni(replication) | Topology::MariaDb(replication) => {
+                self.set_replication(replication)
+            }
+            _ => Ok(()),
+        }
     }
 
     fn route_to(&mut self, node: usize) {
@@ -267,6 +311,13 @@ impl Node {
             Ok(Self { link: Proxy::start(server.address())?, server })
         };
         (0..count).map(create).collect()
+    }
+
+    /// Discards what a cut has held back, and sends the standby's next connection to `target`.
+    fn reset_link(&self, target: SocketAddr) {
+        self.link.set_target(target);
+        self.link.drop_connections();
+        self.link.thaw();
     }
 
     /// Executes `sql` as the superuser. Returns the first value of its result, which is empty if there is none.

@@ -19,7 +19,7 @@ fn moves_primary(topology: Topology) -> anyhow::Result<()> {
     cluster.switch_over()?;
     assert!(insert(&cluster.node_url(0), 2).is_err(), "the old primary accepts writes");
     insert(&url, 3)?;
-    if cluster.nodes().len() == 2 {
+    if matches!(topology, Topology::Postgres(_) | Topology::MariaDb(_)) {
         cluster.rejoin(0)?;
     }
 
@@ -51,6 +51,13 @@ fn mariadb_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
 fn synchronous_topologies_lose_nothing() -> anyhow::Result<()> {
     moves_primary(Topology::Postgres(Replication::Synchronous))?;
     moves_primary(Topology::MariaDb(Replication::Synchronous))
+}
+
+#[test]
+#[ignore = "slow, and the tests of the host use the same operations"]
+fn patroni_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
+    moves_primary(Topology::Patroni(Replication::Asynchronous))?;
+    moves_primary(Topology::Patroni(Replication::Synchronous))
 }
 
 #[test]
