@@ -155,7 +155,7 @@ chaos: chaos-driver ## Run hosts under random faults and check the history (FAUL
 
 .PHONY: chaos-short
 chaos-short: chaos-driver ## Inject each kind of fault at least once, into the debug build
-	$(CHAOS) --binary $(FOREBAY) --faults 24 --engines sqlite,mariadb
+	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines sqlite,mariadb,patroni,mariadb-replication,galera
 
 .PHONY: chaos-bugs
 chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it

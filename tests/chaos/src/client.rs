@@ -6,17 +6,18 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use forebay_platform::env;
 use forebay_testkit::http::{Connection, HttpResponse};
+use http::header::AUTHORIZATION;
 use http::{Method, Request};
 use http_body_util::Full;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::{ADMIN_TOKEN, Cluster};
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 /// Shorter than many faults, so that an abandoned request can take effect after its retry.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 pub(crate) struct Client<'a> {
     pub(crate) cluster: &'a Cluster,
@@ -36,24 +37,38 @@ pub(crate) fn api(method: Method, path: &str, body: &Value) -> anyhow::Result<Re
     Ok(request.header("content-type", "application/json").body(body.to_string().into())?)
 }
 
+/// A version conflict is caused by the client's own abandoned attempt.
+fn asks_for_retry(response: &HttpResponse) -> bool {
+    [429, 503].contains(&response.status.as_u16())
+        || response.json().is_ok_and(|body| body["error"]["code"] == "version_conflict")
+}
+
 impl Client<'_> {
     /// Repeats `request` until the response has one of the `expected` statuses.
     ///
     /// # Errors
     ///
     /// Fails after [`RECOVERY_TIMEOUT`], and on any other status that does not ask for a retry.
-    pub(crate) async fn call(&mut self, request: Request<Full<Bytes>>, expected: &[u16]) -> anyhow::Result<Outcome> {
+    pub(crate) async fn call(
+        &mut self,
+        mut request: Request<Full<Bytes>>,
+        expected: &[u16],
+    ) -> anyhow::Result<Outcome> {
+        let is_webhook = request.uri().path().starts_with("/in/");
+        if !is_webhook {
+            request.headers_mut().insert(AUTHORIZATION, format!("Bearer {ADMIN_TOKEN}").try_into()?);
+        }
         let mut last = None;
         let attempts = within(RECOVERY_TIMEOUT, async {
             loop {
                 let host = self.cluster.hosts.choose(&mut self.rng).context("no hosts")?.command();
-                let address = if request.uri().path().starts_with("/in/") { host.intake } else { host.admin };
+                let address = if is_webhook { host.intake } else { host.admin };
                 let attempt = async { Connection::open(address).await?.send(request.clone()).await };
                 match within(ATTEMPT_TIMEOUT, attempt).await.flatten() {
                     Ok(response) if expected.contains(&response.status.as_u16()) => {
                         return Ok(Outcome { response, was_retried: last.is_some() });
                     }
-                    Ok(response) if ![429, 503].contains(&response.status.as_u16()) => bail!("{response:?}"),
+                    Ok(response) if !asks_for_retry(&response) => bail!("{response:?}"),
                     failure => last = Some(failure),
                 }
                 env::sleep(POLL_INTERVAL).await;

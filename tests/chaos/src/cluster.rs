@@ -1,4 +1,4 @@
-//! The system under test: one host on SQLite, or several that reach a database server through proxies.
+//! The system under test: one host on SQLite, or several that reach a database through proxies.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,17 +6,25 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
-use forebay_testkit::database::{DatabaseServer, Product};
+use forebay_testkit::database::{self, DatabaseServer, Product, cluster as replicated};
 use forebay_testkit::deployment::{Deployment, TENANT, destination};
 use forebay_testkit::http;
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
+use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::Mutex;
 
+use crate::client::ATTEMPT_TIMEOUT;
+use crate::failover::Replicas;
 use crate::history::Engine;
 use crate::machine::Machine;
+use crate::receiver::OPERATIONS;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, RunOptions, within};
+
+pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-chaos-driver";
+/// Part of the line that a host logs when the database has lost commits.
+const REWIND_LOG: &str = "back in time";
 
 /// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
 const SETTINGS: &str = r#"
@@ -31,7 +39,9 @@ forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], or
 
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
+    /// A single server.
     pub(crate) database: Option<Database>,
+    pub(crate) replicas: Option<Replicas>,
 }
 
 pub(crate) struct Database {
@@ -43,7 +53,8 @@ pub(crate) struct Database {
 /// A fault locks the part that it manipulates.
 pub(crate) struct Host {
     pub(crate) process: Mutex<Process>,
-    pub(crate) proxy: Option<Mutex<Proxy>>,
+    /// One for each address in the host's database URL.
+    pub(crate) proxies: Mutex<Vec<Proxy>>,
     pub(crate) machine: Machine,
     deployment: Deployment,
 }
@@ -63,20 +74,40 @@ impl Cluster {
         receiver: SocketAddr,
     ) -> anyhow::Result<Self> {
         let database = match engine {
-            Engine::Sqlite => None,
             Engine::Postgres => Some(Database::start(Product::Postgres)?),
             Engine::Mariadb => Some(Database::start(Product::MariaDb)?),
             Engine::Mysql => Some(Database::start(Product::MySql)?),
+            _ => None,
         };
-        let mut settings =
-            format!("{SETTINGS}[checkpoints]\ninterval_seconds = 5\nlocation = {:?}\n", dir.join("checkpoints"));
-        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact")] {
+        let nodes = engine.topology().map(replicated::Cluster::start).transpose()?;
+        let urls = |host: usize| match &nodes {
+            // Every other host finds the primary by itself.
+            Some(nodes) if engine == Engine::Patroni && host % 2 == 1 => {
+                nodes.nodes().map(|node| nodes.node_url(node)).collect()
+            }
+            Some(nodes) => vec![nodes.url()],
+            None => database.iter().map(|database| database.url.clone()).collect(),
+        };
+        let mut settings = format!(
+            "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
+             operational_events = {{ destination = '{OPERATIONS}', interval_seconds = 1 }}\n\
+             checkpoints = {{ interval_seconds = 5, location = {:?} }}\n",
+            dir.join("checkpoints")
+        );
+        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
             let extra = format!("ordering = '{ordering}'\nretry_initial_ms = 300\nretry_max_ms = 600");
             settings += &destination(name, receiver, &extra);
         }
-        let count = if database.is_some() { options.hosts.get() } else { 1 };
-        let start = |index| Host::start(options, &settings, database.as_ref(), &dir.join(format!("host-{index}.log")));
-        Ok(Self { hosts: (0..count).map(start).collect::<Result<_, _>>()?, database })
+        let count = if engine == Engine::Sqlite { 1 } else { options.hosts.get() };
+        let start = |index| Host::start(options, &settings, &urls(index), &dir.join(format!("host-{index}.log")));
+        let hosts = (0..count).map(start).collect::<Result<_, _>>()?;
+        Ok(Self { hosts, database, replicas: nodes.map(Replicas::new) })
+    }
+
+    /// Returns whether `/readyz` succeeds on every host.
+    pub(crate) async fn is_ready(&self) -> bool {
+        let probes = self.hosts.iter().map(|host| within(ATTEMPT_TIMEOUT, http::get(host.command().admin, "/readyz")));
+        join_all(probes).await.into_iter().all(|probe| probe.flatten().is_ok_and(|response| response.status == 200))
     }
 
     /// Waits until every host serves webhooks. Its shards and leases may still be recovering.
@@ -117,6 +148,14 @@ impl Cluster {
         }
         Ok(())
     }
+
+    /// Returns how often hosts have logged that the database went back in time.
+    pub(crate) fn logged_rewinds(&self) -> anyhow::Result<usize> {
+        self.hosts
+            .iter()
+            .map(|host| Ok(std::fs::read_to_string(&host.command().log)?.matches(REWIND_LOG).count()))
+            .sum()
+    }
 }
 
 impl Database {
@@ -130,15 +169,23 @@ impl Database {
 }
 
 impl Host {
-    fn start(options: &RunOptions, settings: &str, database: Option<&Database>, log: &Path) -> anyhow::Result<Self> {
-        let (proxy, url) = database.map(|database| Proxy::for_url(&database.url)).transpose()?.unzip();
-        let settings = url.map(|url| format!("database.url = '{url}'\n")).unwrap_or_default() + settings;
+    fn start(options: &RunOptions, settings: &str, urls: &[String], log: &Path) -> anyhow::Result<Self> {
+        let proxies: Vec<_> = urls.iter().map(|url| Ok(Proxy::for_url(url)?.0)).collect::<anyhow::Result<_>>()?;
+        let settings = match &proxies[..] {
+            [] => settings.to_owned(),
+            [first, others @ ..] => {
+                let list: Vec<_> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
+                let url = database::with_address(&urls[0], first.address()).replace(&list[0], &list.join(","));
+                let query = if others.is_empty() { "" } else { "?target_session_attrs=read-write" };
+                format!("database.url = '{url}{query}'\n{settings}")
+            }
+        };
         let mut deployment = Deployment::new(options.binary.clone(), vec![options.pack.clone()], &settings)?;
         let machine = Machine::new(&deployment.host.data)?;
         deployment.host.env = machine.env();
         deployment.host.log = log.to_owned();
         let process = Mutex::new(Process { child: deployment.host.spawn()?, may_fail_to_start: false });
-        Ok(Self { process, proxy: proxy.map(Mutex::new), machine, deployment })
+        Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment })
     }
 
     pub(crate) fn command(&self) -> &HostCommand {

@@ -8,16 +8,20 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_platform::env;
 use forebay_testkit::database::DatabaseServer;
+use forebay_testkit::hostile::{Attack, HostileTenant};
 use forebay_testkit::proxy::Proxy;
-use http::Request;
+use forebay_testkit::tenant::{Target, Tenant};
+use futures_util::future::select_all;
+use http::{Method, Request};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::client::Client;
-use crate::cluster::{Database, Host, Process};
+use crate::client::{Client, api};
+use crate::cluster::{ADMIN_TOKEN, Database, Host, Process};
 use crate::history::{Engine, Entry, Fault, FaultKind};
 use crate::machine::Machine;
 use crate::run::Run;
@@ -29,31 +33,76 @@ const ROUND_SIZE_MAX: usize = 7;
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Duration of some pauses and partitions. It exceeds the lease of a work item.
 const LONG_FAULT_MS: u64 = 7_500;
+/// The faults that accompany a failover start within this time, which is roughly what it takes.
+const FAILOVER_MS: u64 = 6_000;
+/// Time that a hostile tenant has for its setup and for its first successes.
+const ATTACK_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a hostile tenant is set up if other faults interrupt that.
+const ATTACK_ATTEMPTS: usize = 3;
+/// Number of attacks that must have had a request accepted. Quotas may refuse the others.
+const ATTACKS_MIN: usize = 4;
+/// Start of the names of hostile tenants.
+pub(crate) const HOSTILE_PREFIX: &str = "hostile-";
 
 /// Evidence that a fault took effect, if it did.
-type Evidence = Option<String>;
+pub(crate) type Evidence = Option<String>;
 
-/// The seeded sequence of faults. Kinds are drawn from a shuffled deck, so all occur equally often.
+/// The seeded sequence of faults.
 pub(crate) struct Plan {
     engine: Engine,
     hosts: usize,
-    deck: Vec<FaultKind>,
+    overlapping: Deck,
+    replication: Deck,
     rng: StdRng,
+}
+
+/// Kinds are drawn from a shuffled deck, so all occur equally often.
+struct Deck {
+    kinds: Vec<FaultKind>,
+    remaining: Vec<FaultKind>,
+    drawn: usize,
+}
+
+impl Deck {
+    fn new(kinds: Vec<FaultKind>) -> Self {
+        Self { kinds, remaining: Vec::new(), drawn: 0 }
+    }
+
+    /// Returns up to `count` distinct kinds.
+    fn draw(&mut self, count: usize, rng: &mut StdRng) -> Vec<FaultKind> {
+        if self.remaining.is_empty() {
+            self.remaining.clone_from(&self.kinds);
+            self.remaining.shuffle(rng);
+        }
+        let kinds = self.remaining.split_off(self.remaining.len().saturating_sub(count));
+        self.drawn += kinds.len();
+        kinds
+    }
 }
 
 impl Plan {
     pub(crate) fn new(engine: Engine, hosts: usize, rng: StdRng) -> Self {
-        Self { engine, hosts, deck: Vec::new(), rng }
+        let (overlapping, replication) =
+            (Deck::new(engine.overlapping_faults()), Deck::new(engine.replication_faults()));
+        Self { engine, hosts, overlapping, replication, rng }
     }
 
-    /// Returns faults of distinct kinds, to be injected concurrently.
+    /// Returns whether each required kind has been part of a round.
+    pub(crate) fn has_tried_all(&self) -> bool {
+        let deck = if self.engine.topology().is_some() { &self.replication } else { &self.overlapping };
+        deck.drawn >= deck.kinds.len()
+    }
+
+    /// Returns faults of distinct kinds, to be injected concurrently. A fault of replication comes first.
     pub(crate) fn next_round(&mut self) -> Vec<Fault> {
-        if self.deck.is_empty() {
-            self.deck = self.engine.fault_kinds();
-            self.deck.shuffle(&mut self.rng);
+        // A restart or a dropped connection can rescue a host that missed a failover, so some failovers occur alone.
+        let is_alone = self.engine.topology().is_some() && (!self.has_tried_all() || self.rng.random_ratio(1, 5));
+        let mut kinds = self.replication.draw(1, &mut self.rng);
+        if !is_alone {
+            let count = self.rng.random_range(3..=ROUND_SIZE_MAX);
+            kinds.extend(self.overlapping.draw(count, &mut self.rng));
         }
-        let remaining = self.deck.len().saturating_sub(self.rng.random_range(3..=ROUND_SIZE_MAX));
-        self.deck.split_off(remaining).into_iter().map(|kind| self.fault(kind)).collect()
+        kinds.into_iter().map(|kind| self.fault(kind)).collect()
     }
 
     pub(crate) fn fault(&mut self, kind: FaultKind) -> Fault {
@@ -65,10 +114,11 @@ impl Plan {
             FaultKind::ClockStep => &[-86_400, -600, -5, 5, 600, 86_400],
             _ => &[],
         };
+        let accompanies_failover = self.engine.topology().is_some() && !self.replication.kinds.contains(&kind);
         Fault {
             kind,
             host: rng.random_range(0..self.hosts),
-            delay_ms: rng.random_range(0..1_000),
+            delay_ms: rng.random_range(0..if accompanies_failover { FAILOVER_MS } else { 1_000 }),
             duration_ms: if is_long { LONG_FAULT_MS } else { rng.random_range(200..3_000) },
             step_ms: step_seconds.choose(rng).map_or(0, |seconds| seconds * 1_000),
         }
@@ -79,8 +129,7 @@ impl Plan {
 pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
     env::sleep(Duration::from_millis(fault.delay_ms)).await;
     // The load is light, so wait for a moment at which something is in flight.
-    let is_traffic = |entry: &Entry| matches!(entry, Entry::Acknowledged(_) | Entry::Received(_));
-    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), is_traffic)).await;
+    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), Entry::is_traffic)).await;
     run.history.record(Entry::FaultStarted(fault));
     let evidence = within(RECOVERY_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
     run.history.record(Entry::FaultEnded { fault, evidence });
@@ -89,7 +138,7 @@ pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
 
 async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
     let (host, duration) = (&run.cluster.hosts[fault.host], Duration::from_millis(fault.duration_ms));
-    let proxy = || host.proxy.as_ref().context("no database proxy");
+    let replicas = || run.cluster.replicas.as_ref().context("no replicated database");
     let database = || run.cluster.database.as_ref().context("no database server");
     match fault.kind {
         FaultKind::Kill | FaultKind::IndexLoss | FaultKind::Restart => restart(host, fault.kind, duration).await,
@@ -98,11 +147,16 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
         FaultKind::Rollout => roll_out(run).await,
         FaultKind::ReceiverOutage => Ok(fail_receiver(run, duration).await),
-        FaultKind::Partition => Ok(partition(&*proxy()?.lock().await, duration).await),
-        FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&*proxy()?.lock().await).await),
+        FaultKind::Partition => Ok(partition(&host.proxies.lock().await, duration).await),
+        FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&host.proxies.lock().await).await),
         FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,
         FaultKind::DatabaseFullDisk => fill_database_disk(database()?, duration).await,
         FaultKind::DatabaseClockStep => step_clock(&database()?.machine, fault.step_ms, duration).await,
+        FaultKind::HostileTenant => attack(run, host, duration).await,
+        FaultKind::Switchover => replicas()?.switch_over().await,
+        FaultKind::SynchronousFailover => replicas()?.fail_over_synchronously(duration).await,
+        FaultKind::AsynchronousFailover => replicas()?.fail_over_asynchronously(run, duration).await,
+        FaultKind::WriterLoss | FaultKind::NodeLoss => replicas()?.lose_node(fault.kind).await,
     }
 }
 
@@ -189,20 +243,48 @@ async fn fail_receiver(run: &Run, duration: Duration) -> Evidence {
     counted(failed as u64, "requests failed")
 }
 
-async fn partition(proxy: &Proxy, duration: Duration) -> Evidence {
-    proxy.freeze();
+/// Lets a new tenant apply every attack to one host, and deletes it.
+async fn attack(run: &Run, host: &Host, duration: Duration) -> anyhow::Result<Evidence> {
+    let (intake, admin) = (host.command().intake, host.command().admin);
+    let target = Target { intake, admin, admin_token: Some(ADMIN_TOKEN.to_owned()), route: "ledger".to_owned() };
+    let nonce = run.history.position() as u64;
+    let mut client = Client { cluster: &run.cluster, rng: StdRng::seed_from_u64(nonce) };
+    for attempt in 0..ATTACK_ATTEMPTS {
+        let name = format!("{HOSTILE_PREFIX}{nonce}-{attempt}");
+        let start = within(ATTACK_TIMEOUT, async {
+            let attacker = HostileTenant::start(Tenant::create(&target, &name).await?, &Attack::ALL).await?;
+            while attacker.tallies().values().filter(|tally| tally.accepted > 0).count() < ATTACKS_MIN {
+                env::sleep(POLL_INTERVAL).await;
+            }
+            Ok(attacker)
+        });
+        let attacker = start.await.flatten();
+        env::sleep(duration).await;
+        let tallies = attacker.map(|attacker| attacker.tallies());
+        client.call(api(Method::DELETE, &format!("tenants/{name}"), &json!({}))?, &[200, 404]).await?;
+        if let Ok(tallies) = tallies {
+            return Ok(Some(format!("{tallies:?}")));
+        }
+    }
+    Ok(None)
+}
+
+async fn partition(proxies: &[Proxy], duration: Duration) -> Evidence {
+    proxies.iter().for_each(Proxy::freeze);
     env::sleep(duration).await;
-    counted(proxy.thaw() as u64, "streams were held back")
+    counted(proxies.iter().map(Proxy::thaw).sum::<usize>() as u64, "streams were held back")
 }
 
 /// Lets a commit reach the database, and closes all connections before its response arrives.
-async fn drop_commit_response(proxy: &Proxy) -> Evidence {
-    proxy.freeze_after(b"COMMIT");
-    let _ = within(TRAFFIC_TIMEOUT, proxy.wait_until_frozen()).await;
-    let frozen = proxy.frozen_connections();
+async fn drop_commit_response(proxies: &[Proxy]) -> Evidence {
+    proxies.iter().for_each(|proxy| proxy.freeze_after(b"COMMIT"));
+    let _ = within(TRAFFIC_TIMEOUT, select_all(proxies.iter().map(|proxy| Box::pin(proxy.wait_until_frozen())))).await;
+    let frozen: usize = proxies.iter().map(Proxy::frozen_connections).sum();
     env::sleep(POLL_INTERVAL).await;
-    proxy.drop_connections();
-    proxy.thaw();
+    for proxy in proxies {
+        proxy.drop_connections();
+        proxy.thaw();
+    }
     counted(frozen as u64, "commit was not confirmed")
 }
 
@@ -225,6 +307,6 @@ async fn fill_database_disk(database: &Database, duration: Duration) -> anyhow::
     Ok(evidence)
 }
 
-fn counted(count: u64, what: &str) -> Evidence {
+pub(crate) fn counted(count: u64, what: &str) -> Evidence {
     (count > 0).then(|| format!("{count} {what}"))
 }

@@ -3,6 +3,7 @@
 //! It is stored as JSON Lines, and is the checker's only input. Times are Unix milliseconds on the driver's clock,
 //! which no fault affects.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io::Write;
@@ -11,6 +12,7 @@ use std::path::Path;
 use anyhow::Context;
 use clap::ValueEnum;
 use forebay_platform::env::Env;
+use forebay_testkit::database::cluster::{Replication, Topology};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -23,6 +25,10 @@ pub(crate) enum Engine {
     Postgres,
     Mariadb,
     Mysql,
+    Patroni,
+    MariadbReplication,
+    Galera,
+    GroupReplication,
 }
 
 /// One line of the history.
@@ -48,8 +54,11 @@ pub(crate) enum Entry {
     Acknowledged(OperationId),
     /// A cancellation is about to be sent.
     Cancelling(OperationId),
-    /// A host acknowledged a cancellation.
-    Cancelled(OperationId),
+    /// A host acknowledged a cancellation. If it was retried, an earlier attempt may still be on its way.
+    Cancelled {
+        id: OperationId,
+        was_retried: bool,
+    },
     /// Every attempt at a cancellation was refused, so none can still take effect.
     NotCancelled(OperationId),
     /// A host acknowledged a later due time.
@@ -57,8 +66,22 @@ pub(crate) enum Entry {
         id: OperationId,
         due: i64,
     },
+    /// A host did not find the message of an acknowledged operation.
+    NotFound(OperationId),
     /// A request reached the receiver.
     Received(Receipt),
+    /// The receiver got the operational event that the database went back in time.
+    RewindReported {
+        key: String,
+    },
+    /// Asynchronous replication is about to be cut. The standby will have everything that was committed so far.
+    CuttingReplication {},
+    /// The primary is dead, all its effects have been recorded, and the standby is about to be promoted.
+    RolledBack(Loss),
+    /// During a recovery, the driver asked whether all hosts are ready.
+    Probed {
+        are_ready: bool,
+    },
     FaultStarted(Fault),
     /// `evidence` shows that the fault took effect. Without it, the fault does not count.
     FaultEnded {
@@ -73,6 +96,24 @@ pub(crate) enum Entry {
     },
     /// The run ended normally.
     Finished {},
+}
+
+impl Entry {
+    /// Returns whether the entry shows that a host is working.
+    pub(crate) fn is_traffic(&self) -> bool {
+        matches!(self, Self::Acknowledged(_) | Self::Received(_))
+    }
+}
+
+/// What was observed since the cut of replication, and is missing from the standby's tables.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Loss {
+    /// Acknowledged operations.
+    pub(crate) operations: BTreeSet<OperationId>,
+    /// Operations with an acknowledged cancellation or postponement. None has both.
+    pub(crate) changes: BTreeSet<OperationId>,
+    /// Keys of messages and steps that reached the receiver.
+    pub(crate) keys: BTreeSet<String>,
 }
 
 /// Identifies an operation. Each client has a stream, and submits an operation once the previous one is acknowledged.
@@ -211,15 +252,53 @@ pub(crate) enum FaultKind {
     DatabaseCrash,
     DatabaseFullDisk,
     DatabaseClockStep,
+    HostileTenant,
+    Switchover,
+    SynchronousFailover,
+    AsynchronousFailover,
+    WriterLoss,
+    NodeLoss,
 }
 
 impl Engine {
-    /// Returns the faults that apply to this engine.
-    pub(crate) fn fault_kinds(self) -> Vec<FaultKind> {
+    /// Returns the topology of a replicated database.
+    pub(crate) fn topology(self) -> Option<Topology> {
+        match self {
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => None,
+            Self::Patroni => Some(Topology::Patroni(Replication::Asynchronous)),
+            Self::MariadbReplication => Some(Topology::MariaDb(Replication::Asynchronous)),
+            Self::Galera => Some(Topology::Galera),
+            Self::GroupReplication => Some(Topology::GroupReplication),
+        }
+    }
+
+    /// Returns the faults that a run must confirm.
+    pub(crate) fn required_faults(self) -> Vec<FaultKind> {
+        if self.topology().is_some() { self.replication_faults() } else { self.overlapping_faults() }
+    }
+
+    /// Returns the faults of a replicated database, which can only occur one at a time.
+    pub(crate) fn replication_faults(self) -> Vec<FaultKind> {
+        use FaultKind::*;
+        match self {
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => Vec::new(),
+            Self::Patroni | Self::MariadbReplication => vec![Switchover, SynchronousFailover, AsynchronousFailover],
+            Self::Galera | Self::GroupReplication => vec![WriterLoss, NodeLoss],
+        }
+    }
+
+    /// Returns the other faults that apply to this engine.
+    pub(crate) fn overlapping_faults(self) -> Vec<FaultKind> {
         use FaultKind::*;
         let mut kinds = vec![Kill, IndexLoss, Restart, Pause, FullDisk, ClockStep, Rollout, ReceiverOutage];
         if self != Self::Sqlite {
-            kinds.extend([Partition, UnconfirmedCommit, DatabaseCrash, DatabaseClockStep]);
+            kinds.extend([Partition, UnconfirmedCommit]);
+        }
+        if self.topology().is_none() {
+            kinds.push(HostileTenant);
+        }
+        if matches!(self, Self::Postgres | Self::Mariadb | Self::Mysql) {
+            kinds.extend([DatabaseCrash, DatabaseClockStep]);
         }
         // InnoDB preallocates so much space that this workload rarely grows a file.
         if self == Self::Postgres {

@@ -1,18 +1,21 @@
-//! The simulated hardware under a host or database server: a disk that can fill up, and a clock that can step.
+//! The simulated hardware under a host or database server: a disk that can fill up, a clock that can step, and a
+//! resolver that never answers a hostile tenant.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::disk::Disk;
+use forebay_testkit::hostile::unanswered_resolver;
 use tempfile::TempDir;
 
 pub(crate) struct Machine {
     pub(crate) disk: Disk,
     /// The `struct control` of `clock.c`.
     clock: File,
+    resolver: PathBuf,
     dir: TempDir,
 }
 
@@ -28,14 +31,15 @@ impl Machine {
         let arguments = ["-shared", "-fPIC", "-pthread", "-o", "clock.so", "clock.c", "-ldl"];
         let status = Command::new("cc").args(arguments).current_dir(&dir).status().context("running `cc`")?;
         ensure!(status.success(), "compiling the clock shim failed");
-        Ok(Self { disk: Disk::new(data)?, clock, dir })
+        Ok(Self { disk: Disk::new(data)?, clock, resolver: unanswered_resolver(dir.path())?, dir })
     }
 
     /// Returns the environment variables that put a process on this machine.
     pub(crate) fn env(&self) -> Vec<(&'static str, String)> {
-        let dir = self.dir.path().display();
-        let add_shim =
-            |(name, value)| (name, if name == "LD_PRELOAD" { format!("{value}:{dir}/clock.so") } else { value });
+        let (dir, resolver) = (self.dir.path().display(), self.resolver.display());
+        let add_shim = |(name, value)| {
+            (name, if name == "LD_PRELOAD" { format!("{value}:{dir}/clock.so:{resolver}") } else { value })
+        };
         self.disk.env().into_iter().map(add_shim).chain([("CLOCK_CONTROL", format!("{dir}/control"))]).collect()
     }
 

@@ -6,6 +6,7 @@
 mod check;
 mod client;
 mod cluster;
+mod failover;
 mod faults;
 mod history;
 mod machine;
@@ -18,9 +19,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser};
 use forebay_platform::env;
+use forebay_testkit::optional::skip_test;
 use futures_util::future::try_join_all;
 
 use crate::check::Checker;
@@ -39,7 +41,7 @@ enum Command {
     Check { history: PathBuf },
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 struct RunOptions {
     /// The `forebay` binary to test
     #[arg(long)]
@@ -51,7 +53,7 @@ struct RunOptions {
     #[arg(long)]
     output: PathBuf,
     /// Databases to test concurrently
-    #[arg(long, value_delimiter = ',', default_value = "sqlite,postgres,mariadb")]
+    #[arg(long, value_delimiter = ',', default_value = "sqlite,postgres,mariadb,patroni,mariadb-replication,galera")]
     engines: Vec<Engine>,
     /// Minimum number of confirmed faults, divided among the engines. Each kind occurs at least once
     #[arg(long, default_value = "1000")]
@@ -69,14 +71,19 @@ async fn main() -> anyhow::Result<ExitCode> {
     let passed = match Command::parse() {
         Command::Check { history } => check_file(&history)?,
         Command::Run(options) => tokio::select! {
-            passed = run_all(&options) => passed?,
+            passed = run_all(options) => passed?,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         },
     };
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn run_all(options: &RunOptions) -> anyhow::Result<bool> {
+async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
+    for engine in options.engines.extract_if(.., |engine| engine.topology().is_some_and(|it| !it.is_installed())) {
+        skip_test(&format!("the programs for {engine:?} are not installed"));
+    }
+    ensure!(!options.engines.is_empty(), "no engine can be tested");
+    let options = &options;
     let seed = options.seed.unwrap_or_else(|| history::now().cast_unsigned());
     println!("seed {seed}, output in {}", options.output.display());
     let runs = options.engines.iter().map(async |&engine| {

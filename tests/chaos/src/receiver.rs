@@ -11,13 +11,18 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use serde_json::Value;
 
+use crate::faults::HOSTILE_PREFIX;
 use crate::history::{Cause, Effect, Entry, History, Receipt, Response};
 
 /// Share of requests that fail outside an outage.
 const FAILURE_RATE: f64 = 0.04;
 /// Keeps attempts in flight long enough for faults to hit them.
 const RESPONSE_DELAY_MS_MAX: u64 = 60;
+
+/// The destination of operational events.
+pub(crate) const OPERATIONS: &str = "operations";
 
 pub(crate) struct RecordingReceiver {
     server: Receiver,
@@ -30,6 +35,21 @@ impl RecordingReceiver {
         let is_down = Arc::<AtomicBool>::default();
         let (outage, rng) = (Arc::clone(&is_down), Mutex::new(rng));
         let server = Receiver::start(move |request| {
+            if request.path.ends_with(OPERATIONS) {
+                let event: Value = serde_json::from_slice(&request.body).unwrap_or_default();
+                if event["type"] == "forebay.database.rewound" {
+                    history.record(Entry::RewindReported { key: request.id });
+                }
+                return Reply::OK;
+            }
+            // The pack's schedule runs for hostile tenants too.
+            if request
+                .headers
+                .get("forebay-tenant")
+                .is_some_and(|name| name.as_bytes().starts_with(HOSTILE_PREFIX.as_bytes()))
+            {
+                return Reply::OK;
+            }
             let failure_rate = if outage.load(Ordering::Relaxed) { 1.0 } else { FAILURE_RATE };
             let (entry, reply) = respond(&request, failure_rate, &mut rng.lock())
                 .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));

@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, api};
+use crate::client::{Client, Outcome, api};
 use crate::history::{Entry, Feature, Operation, OperationId, Timer, now};
 use crate::run::Run;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
@@ -87,8 +87,9 @@ impl Stream<'_> {
         let delivery =
             Webhook::signed(GITHUB_SECRET.as_bytes(), id.to_string(), "push", serde_json::to_vec(&operation)?);
         self.run.history.record(Entry::Submitted(operation));
-        self.client.call(delivery.request("localhost", &format!("/in/{TENANT}/{route}"))?, &[202]).await?;
-        self.run.history.record(Entry::Acknowledged(id));
+        let request = delivery.request("localhost", &format!("/in/{TENANT}/{route}"))?;
+        let receipt = self.client.call(request, &[202]).await?.response.json()?;
+        self.acknowledge(id, receipt["events"][0].as_str().with_context(|| format!("no event in {receipt}"))?);
         Ok(())
     }
 
@@ -100,9 +101,18 @@ impl Stream<'_> {
         self.run.history.record(Entry::Submitted(operation));
         let request = api(Method::POST, &format!("messages?tenant={tenant}"), &message)?;
         let receipt = self.client.call(request, &[202]).await?.response.json()?;
-        self.run.history.record(Entry::Acknowledged(id));
         let message = receipt["items"][0]["messages"][0]["id"].as_str();
-        Ok(message.with_context(|| format!("no message in {receipt}"))?.to_owned())
+        let message = message.with_context(|| format!("no message in {receipt}"))?;
+        self.acknowledge(id, message);
+        Ok(message.to_owned())
+    }
+
+    /// Records that an operation was stored as the event or message `row`.
+    fn acknowledge(&self, id: OperationId, row: &str) {
+        if let Some(replicas) = &self.run.cluster.replicas {
+            replicas.rows.lock().insert(id.clone(), row.to_owned());
+        }
+        self.run.history.record(Entry::Acknowledged(id));
     }
 
     async fn send_delayed(&mut self, operation: Operation) -> anyhow::Result<()> {
@@ -125,8 +135,10 @@ impl Stream<'_> {
     async fn postpone(&mut self, id: OperationId, message: &str, due: i64) -> anyhow::Result<()> {
         let due = due + self.rng.random_range(DELAY_MS);
         let request = api(Method::POST, &format!("messages/{message}/reschedule"), &json!({"due_at": rfc3339(due)?}))?;
-        if self.client.call(request, &[200, 409]).await?.response.status.is_success() {
-            self.run.history.record(Entry::Postponed { id, due });
+        match self.client.call(request, &[200, 404, 409]).await?.response.status.as_u16() {
+            200 => self.run.history.record(Entry::Postponed { id, due }),
+            404 => self.run.history.record(Entry::NotFound(id)),
+            _ => {}
         }
         Ok(())
     }
@@ -134,43 +146,40 @@ impl Stream<'_> {
     async fn cancel(&mut self, id: OperationId, message: &str) -> anyhow::Result<()> {
         self.run.history.record(Entry::Cancelling(id.clone()));
         let request = api(Method::POST, &format!("messages/{message}/cancel"), &json!({}))?;
-        let outcome = self.client.call(request, &[200, 409]).await?;
-        if outcome.response.status.is_success() {
-            self.run.history.record(Entry::Cancelled(id));
-        } else if !outcome.was_retried {
-            self.run.history.record(Entry::NotCancelled(id));
+        let Outcome { response, was_retried } = self.client.call(request, &[200, 404, 409]).await?;
+        match response.status.as_u16() {
+            200 => self.run.history.record(Entry::Cancelled { id, was_retried }),
+            404 => self.run.history.record(Entry::NotFound(id)),
+            _ if was_retried => {}
+            _ => self.run.history.record(Entry::NotCancelled(id)),
         }
         Ok(())
     }
 
-    /// Creates a tenant with a destination, sends messages before and during a suspension, and deletes it.
+    /// Creates and uses a tenant, and deletes it once its messages have arrived.
     async fn cycle_tenant(&mut self, name: &str) -> anyhow::Result<()> {
-        let (history, position) = (&self.run.history, self.run.history.position());
-        let tenant = |settings| api(Method::PATCH, &format!("tenants/{name}"), &settings);
-        let url = format!("http://{}/", self.run.receiver.address());
-        let destination = json!({"url": url, "subscribe": ["chaos.*"]});
-        self.client.call(tenant(json!({"packs": []}))?, &[200]).await?;
-        self.client.call(api(Method::PUT, &format!("destinations/{name}.hooks"), &destination)?, &[200, 201]).await?;
-        for seq in 0..MESSAGES_PER_TENANT {
-            if seq == MESSAGES_PER_TENANT / 2 {
-                self.client.call(tenant(json!({"state": "suspended"}))?, &[200]).await?;
-            }
-            let message = json!({"type": "chaos.test", "ordering_key": name});
-            self.send(name, Operation::new(Feature::Tenant, name, seq), message).await?;
-            self.pause().await;
+        let run = self.run;
+        // After a rollback, the tenant or its destination may not exist.
+        let rolled_back = run.history.wait_for(run.history.position(), |entry| matches!(entry, Entry::RolledBack(_)));
+        tokio::select! {
+            biased;
+            () = rolled_back => {}
+            result = self.use_tenant(name) => result?,
         }
-        let last = OperationId { stream: name.to_owned(), seq: MESSAGES_PER_TENANT - 1 };
-        let is_last = |entry: &Entry| matches!(entry, Entry::Received(receipt) if receipt.effect.id == last && receipt.response.is_accepted());
+        let resume = json!({"state": "active"});
         let delivered = within(RECOVERY_TIMEOUT, async {
-            // Repeated, because an abandoned attempt to suspend may take effect late.
+            // Repeated, because an abandoned attempt to suspend may take effect late, and a failover may undo this.
             loop {
-                self.client.call(tenant(json!({"state": "active"}))?, &[200]).await?;
-                if within(30 * POLL_INTERVAL, history.wait_for(position, is_last)).await.is_ok() {
-                    return Ok(());
+                self.client.call(api(Method::PATCH, &format!("tenants/{name}"), &resume)?, &[200, 404]).await?;
+                for _ in 0..30 {
+                    if run.check(|checker| checker.backlog(name)) == 0 {
+                        return Ok(());
+                    }
+                    env::sleep(POLL_INTERVAL).await;
                 }
             }
         });
-        delivered.await.flatten().with_context(|| format!("waiting for {last}"))?;
+        delivered.await.flatten().with_context(|| format!("waiting for the messages of {name}"))?;
         let erased = within(RECOVERY_TIMEOUT, async {
             while self
                 .client
@@ -185,6 +194,24 @@ impl Stream<'_> {
             Ok(())
         });
         erased.await.flatten().with_context(|| format!("erasing {name}"))
+    }
+
+    /// Creates a tenant with a destination, and sends messages before and during a suspension.
+    async fn use_tenant(&mut self, name: &str) -> anyhow::Result<()> {
+        let tenant = |settings| api(Method::PATCH, &format!("tenants/{name}"), &settings);
+        let url = format!("http://{}/", self.run.receiver.address());
+        let destination = json!({"url": url, "subscribe": ["chaos.*"]});
+        self.client.call(tenant(json!({"packs": []}))?, &[200]).await?;
+        self.client.call(api(Method::PUT, &format!("destinations/{name}.hooks"), &destination)?, &[200, 201]).await?;
+        for seq in 0..MESSAGES_PER_TENANT {
+            if seq == MESSAGES_PER_TENANT / 2 {
+                self.client.call(tenant(json!({"state": "suspended"}))?, &[200]).await?;
+            }
+            let message = json!({"type": "chaos.test", "ordering_key": name});
+            self.send(name, Operation::new(Feature::Tenant, name, seq), message).await?;
+            self.pause().await;
+        }
+        Ok(())
     }
 
     fn due(&mut self) -> i64 {

@@ -3,13 +3,19 @@
 //! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
 //! first accepted, and a repetition must be identical.
 
+mod rollback;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
+use self::rollback::Window;
 use crate::history::{Cause, Effect, Entry, FaultKind, Feature, Operation, OperationId, Receipt, Record, Response};
 
 /// Number of violations of each kind that a report shows.
 const EXAMPLES_MAX: usize = 5;
+
+/// Time for which work may be overdue while all hosts are ready and no fault is active.
+const SILENT_STALL_MS: i64 = 60_000;
 
 /// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
 const REQUIRED_COUNTS: [&str; 12] = [
@@ -45,6 +51,10 @@ pub(crate) enum Violation {
     WrongAnswer,
     /// An effect that no client asked for.
     Phantom,
+    /// Work stalled while all hosts were ready (RDY-7).
+    SilentStall,
+    /// No operational event reported a failover that lost commits, or one reported a loss that did not happen.
+    WrongReport,
     /// A host crashed, panicked, responded wrongly or did not recover (RDY-5).
     Malfunction,
 }
@@ -60,17 +70,33 @@ pub(crate) struct Checker {
     requirements: Option<Requirements>,
     is_finished: bool,
     clock: TrustedClock,
+    progress: Progress,
+    window: Option<Window>,
+    rollbacks: usize,
+    rewind_reports: BTreeSet<String>,
+    /// Since when every probe has found all hosts ready.
+    ready_since: Option<i64>,
+    /// The body that was sent with each key. A receiver remembers a key even if the database has lost it.
+    keys: HashMap<String, Effect>,
+    counts: BTreeMap<&'static str, usize>,
+    faults: BTreeMap<FaultKind, usize>,
+    violations: BTreeMap<Violation, Vec<String>>,
+}
+
+/// The state that goes back in time with the database.
+#[derive(Default, Clone)]
+struct Progress {
     operations: HashMap<OperationId, Operation>,
+    /// Acknowledged operations that a failover has lost.
+    lost: BTreeSet<OperationId>,
     cancelled: BTreeSet<OperationId>,
+    /// Operations that the database knows to have possibly been processed, so that it must refuse to cancel them.
+    attempted: BTreeSet<OperationId>,
     effects: HashMap<EffectId, Attempts>,
-    keys: BTreeSet<String>,
     /// Effects that must still take place, and since when.
     outstanding: BTreeMap<EffectId, i64>,
     streams: HashMap<String, Stream>,
     latest_tick: i64,
-    counts: BTreeMap<&'static str, usize>,
-    faults: BTreeMap<FaultKind, usize>,
-    violations: BTreeMap<Violation, Vec<String>>,
 }
 
 struct Requirements {
@@ -87,12 +113,13 @@ struct TrustedClock {
     reached: i64,
 }
 
+#[derive(Clone)]
 struct Attempts {
     first: Receipt,
     responses: Vec<Response>,
 }
 
-#[derive(Default)]
+#[derive(Default, Clone)]
 struct Stream {
     count: u64,
     /// The operation that set each pending timer.
@@ -105,6 +132,9 @@ impl Checker {
         for record in &history[self.line..] {
             self.line += 1;
             self.clock.reached = self.clock.reached.max(record.at + self.clock.lead_ms);
+            if let Some(window) = &mut self.window {
+                window.records.push(record.clone());
+            }
             self.apply(record);
         }
         self
@@ -115,14 +145,19 @@ impl Checker {
         self.violations.keys().copied().collect()
     }
 
-    /// Returns whether everything that was acknowledged before `since` has taken effect, and a later tick has run.
+    /// Returns whether nothing that happened before `since` is still waiting for its effect or its report.
     pub(crate) fn is_settled(&self, since: i64) -> bool {
-        self.latest_tick >= since && self.outstanding.values().all(|at| *at >= since)
+        !self.is_behind(since) && self.rewind_reports.len() >= self.rollbacks
+    }
+
+    /// Returns the number of failovers that lost commits.
+    pub(crate) fn rollbacks(&self) -> usize {
+        self.rollbacks
     }
 
     /// Returns the number of effects of a stream that must still take place.
     pub(crate) fn backlog(&self, stream: &str) -> usize {
-        self.outstanding.keys().filter(|(id, _)| id.stream == stream).count()
+        self.progress.outstanding.keys().filter(|(id, _)| id.stream == stream).count()
     }
 
     pub(crate) fn confirmed_faults(&self) -> usize {
@@ -154,33 +189,44 @@ impl Checker {
     fn apply(&mut self, Record { at, entry }: &Record) {
         match entry {
             Entry::Started { engine, faults, .. } => {
-                self.requirements = Some(Requirements { faults: *faults, kinds: engine.fault_kinds() });
+                self.requirements = Some(Requirements { faults: *faults, kinds: engine.required_faults() });
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
             }
-            Entry::Submitted(operation) => _ = self.operations.insert(operation.id.clone(), operation.clone()),
-            Entry::Acknowledged(id) => {
-                self.count("acknowledged operations");
-                self.require(id, Cause::Request, *at);
+            Entry::Submitted(_)
+            | Entry::Acknowledged(_)
+            | Entry::Cancelling(_)
+            | Entry::NotCancelled(_)
+            | Entry::Cancelled { .. }
+            | Entry::Postponed { .. }
+            | Entry::NotFound(_) => self.apply_request(entry, *at),
+            Entry::Received(receipt) => {
+                if receipt.effect.cause == Cause::Request && receipt.response != Response::Refused {
+                    self.progress.attempted.insert(receipt.effect.id.clone());
+                }
+                self.receive(receipt, *at);
             }
-            Entry::Cancelling(id) => _ = self.outstanding.remove(&(id.clone(), Cause::Request)),
-            Entry::NotCancelled(id) => self.require(id, Cause::Request, *at),
-            Entry::Cancelled(id) => {
-                self.count("cancellations");
-                self.cancelled.insert(id.clone());
-                if self.responses(id, Cause::Request).iter().any(|response| *response != Response::Refused) {
-                    self.report(Violation::SentAfterCancel, format!("{id} was cancelled although it had arrived"));
+            Entry::CuttingReplication {} => {
+                self.window = Some(Window { before: self.progress.clone(), records: Vec::new() });
+            }
+            Entry::RolledBack(loss) => self.roll_back(loss),
+            Entry::RewindReported { key } => {
+                if self.rewind_reports.insert(key.clone()) && self.rewind_reports.len() > self.rollbacks {
+                    self.report(Violation::WrongReport, format!("{key} reported a loss that did not happen"));
                 }
             }
-            Entry::Postponed { id, due } => {
-                self.count("postponements");
-                self.operations.entry(id.clone()).and_modify(|operation| operation.due = Some(*due));
+            Entry::Probed { are_ready } => {
+                self.ready_since = are_ready.then(|| self.ready_since.unwrap_or(*at));
+                let limit = at - SILENT_STALL_MS;
+                if self.ready_since.is_some_and(|since| since < limit) && self.is_behind(limit) {
+                    self.report(Violation::SilentStall, "all hosts are ready, but work does not arrive".to_owned());
+                }
             }
-            Entry::Received(receipt) => self.receive(receipt, *at),
             Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by => {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
             Entry::FaultStarted(_) => {}
             Entry::FaultEnded { fault, evidence } => {
+                self.ready_since = None;
                 if Some(fault.kind) == self.clock.stepped_by {
                     self.clock.lead_ms = 0;
                 }
@@ -192,7 +238,7 @@ impl Checker {
             Entry::Malfunction(description) => self.report(Violation::Malfunction, description.clone()),
             Entry::Settled { since } => {
                 self.report_lost(*since);
-                if self.latest_tick < *since {
+                if self.progress.latest_tick < *since {
                     self.report(Violation::Lost, "the schedule has stopped".to_owned());
                 }
             }
@@ -200,6 +246,34 @@ impl Checker {
                 self.is_finished = true;
                 self.report_lost(i64::MAX);
             }
+        }
+    }
+
+    /// Applies what a client did or was told. Ignores other entries.
+    fn apply_request(&mut self, entry: &Entry, at: i64) {
+        match entry {
+            Entry::Submitted(operation) => _ = self.progress.operations.insert(operation.id.clone(), operation.clone()),
+            Entry::Acknowledged(id) => {
+                self.count("acknowledged operations");
+                self.require(id, Cause::Request, at);
+            }
+            Entry::Cancelling(id) => _ = self.progress.outstanding.remove(&(id.clone(), Cause::Request)),
+            Entry::NotCancelled(id) if !self.progress.lost.contains(id) => self.require(id, Cause::Request, at),
+            Entry::Cancelled { id, .. } => {
+                self.count("cancellations");
+                self.progress.cancelled.insert(id.clone());
+                if self.progress.attempted.contains(id) {
+                    self.report(Violation::SentAfterCancel, format!("{id} was cancelled although it had arrived"));
+                }
+            }
+            Entry::Postponed { id, due } => {
+                self.count("postponements");
+                self.progress.operations.entry(id.clone()).and_modify(|operation| operation.due = Some(*due));
+            }
+            Entry::NotFound(id) if !self.progress.lost.contains(id) => {
+                self.report(Violation::Lost, format!("a host did not find {id}"));
+            }
+            _ => {}
         }
     }
 
@@ -215,11 +289,11 @@ impl Checker {
             self.check_due(&receipt.effect, Some(id.seq.cast_signed()));
             if takes_place {
                 self.count("ticks");
-                self.latest_tick = self.latest_tick.max(id.seq.cast_signed());
+                self.progress.latest_tick = self.progress.latest_tick.max(id.seq.cast_signed());
             }
             return;
         }
-        let Some(operation) = self.operations.get(id).cloned() else {
+        let Some(operation) = self.progress.operations.get(id).cloned() else {
             return self.report(Violation::Phantom, format!("{id} was never submitted"));
         };
         self.check_attempt(&receipt.effect, &operation);
@@ -230,8 +304,9 @@ impl Checker {
 
     fn record_attempt(&mut self, receipt: &Receipt) {
         let Effect { id, cause, .. } = &receipt.effect;
-        let is_new_key = self.keys.insert(receipt.key.clone());
-        let attempts = self.effects.entry((id.clone(), *cause));
+        let is_reused =
+            *self.keys.entry(receipt.key.clone()).or_insert_with(|| receipt.effect.clone()) != receipt.effect;
+        let attempts = self.progress.effects.entry((id.clone(), *cause));
         let attempts = attempts.or_insert_with(|| Attempts { first: receipt.clone(), responses: Vec::new() });
         let is_retry = !attempts.responses.is_empty();
         attempts.responses.push(receipt.response);
@@ -239,7 +314,7 @@ impl Checker {
             self.report(Violation::Duplicated, format!("{id} ({cause:?}) was repeated with another key or body"));
         } else if is_retry {
             self.count("retries");
-        } else if !is_new_key {
+        } else if is_reused {
             self.report(Violation::Duplicated, format!("{id} ({cause:?}) has the key of another effect"));
         }
     }
@@ -261,14 +336,16 @@ impl Checker {
             self.report(Violation::WrongAnswer, format!("{id} saw the answers {:?}", effect.answers));
         }
         self.check_due(effect, operation.due);
-        if self.cancelled.contains(id) {
+        if self.progress.cancelled.contains(id) {
             self.report(Violation::SentAfterCancel, format!("{id} arrived after its cancellation"));
         }
-        if effect.cause == Cause::Request && operation.feature != Feature::Delayed && id.seq > 0 {
-            let previous = OperationId { seq: id.seq - 1, ..id.clone() };
-            if !self.is_accepted(&previous, Cause::Request) {
-                self.report(Violation::OutOfOrder, format!("{id} arrived before {previous} was accepted"));
-            }
+        let mut earlier = (0..id.seq).rev().map(|seq| OperationId { seq, ..id.clone() });
+        if effect.cause == Cause::Request
+            && operation.feature != Feature::Delayed
+            && let Some(previous) = earlier.find(|previous| !self.progress.lost.contains(previous))
+            && !self.is_accepted(&previous, Cause::Request)
+        {
+            self.report(Violation::OutOfOrder, format!("{id} arrived before {previous} was accepted"));
         }
     }
 
@@ -280,7 +357,7 @@ impl Checker {
 
     fn check_state(&mut self, Effect { id, count, .. }: &Effect) {
         let Some(count) = *count else { return };
-        let previous = std::mem::replace(&mut self.streams.entry(id.stream.clone()).or_default().count, count);
+        let previous = std::mem::replace(&mut self.progress.streams.entry(id.stream.clone()).or_default().count, count);
         if count != previous + 1 {
             self.report(Violation::WrongState, format!("{id} counted {count} after {previous}"));
         }
@@ -288,7 +365,7 @@ impl Checker {
 
     /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
     fn complete(&mut self, cause: Cause, Operation { id, feature, timer, .. }: Operation, at: i64) {
-        let since = self.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
+        let since = self.progress.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
         self.count(match (cause, feature) {
             (Cause::Step(_), _) => "steps",
             (Cause::Timer, _) => "timers fired",
@@ -298,7 +375,7 @@ impl Checker {
             (_, Feature::Delayed) => "delayed messages",
             (_, Feature::Tenant) => "tenant messages",
         });
-        let timers = &mut self.streams.entry(id.stream.clone()).or_default().timers;
+        let timers = &mut self.progress.streams.entry(id.stream.clone()).or_default().timers;
         if cause == Cause::Timer {
             if timers.extract_if(|_, setter| *setter == id).count() == 0 {
                 self.report(Violation::SentAfterCancel, format!("the timer of {id} fired although it was not set"));
@@ -311,26 +388,34 @@ impl Checker {
             }
             if let Some(replaced) = replaced {
                 self.count("timers cancelled or replaced");
-                self.outstanding.remove(&(replaced, Cause::Timer));
+                self.progress.outstanding.remove(&(replaced, Cause::Timer));
             }
         }
     }
 
     fn require(&mut self, id: &OperationId, cause: Cause, since: i64) {
         if !self.is_accepted(id, cause) {
-            self.outstanding.insert((id.clone(), cause), since);
+            self.progress.outstanding.insert((id.clone(), cause), since);
         }
     }
 
     fn report_lost(&mut self, since: i64) {
-        let lost: Vec<_> = self.outstanding.extract_if(.., |_, at| *at < since).collect();
+        let lost: Vec<_> = self.progress.outstanding.extract_if(.., |_, at| *at < since).collect();
         for ((id, cause), _) in lost {
             self.report(Violation::Lost, format!("{id} ({cause:?}) did not arrive"));
         }
+        if self.rewind_reports.len() < self.rollbacks {
+            self.report(Violation::WrongReport, "no operational event reported the lost commits".to_owned());
+        }
+    }
+
+    /// Returns whether an effect has been outstanding, or the schedule silent, since before `time`.
+    fn is_behind(&self, time: i64) -> bool {
+        self.progress.latest_tick < time || self.progress.outstanding.values().any(|since| *since < time)
     }
 
     fn responses(&self, id: &OperationId, cause: Cause) -> &[Response] {
-        self.effects.get(&(id.clone(), cause)).map_or(&[], |attempts| &attempts.responses)
+        self.progress.effects.get(&(id.clone(), cause)).map_or(&[], |attempts| &attempts.responses)
     }
 
     fn is_accepted(&self, id: &OperationId, cause: Cause) -> bool {

@@ -1,6 +1,6 @@
 use super::Violation::*;
 use super::*;
-use crate::history::{Engine, Fault, Timer};
+use crate::history::{Engine, Fault, Loss, Timer};
 
 const OK: Response = Response::Accepted(7);
 
@@ -13,7 +13,7 @@ struct Script {
 }
 
 fn on(engine: Engine) -> Script {
-    Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, faults: 9 })
+    Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, faults: 10 })
 }
 
 fn start() -> Script {
@@ -58,7 +58,7 @@ impl Script {
     }
 
     fn cancel(self, seq: u64) -> Self {
-        self.about(seq, Entry::Cancelling).about(seq, Entry::Cancelled)
+        self.about(seq, Entry::Cancelling).about(seq, |id| Entry::Cancelled { id, was_retried: false })
     }
 
     /// Runs a flow that sets or cancels the timer.
@@ -88,6 +88,31 @@ impl Script {
     fn step(self, answers: &[u64]) -> Self {
         let called = self.submit(Feature::Flow, 0, |operation| operation.steps = 1).accept(0, Cause::Step(0));
         called.receive_with(0, Cause::Request, |receipt| receipt.effect.answers = answers.to_vec())
+    }
+
+    fn cut(self) -> Self {
+        self.then(Entry::CuttingReplication {})
+    }
+
+    /// Fails over to a standby that lacks these operations, changes and messages. Hosts report that.
+    fn lose(self, operations: &[u64], changes: &[u64], keys: &[&str]) -> Self {
+        let ids = |seqs: &[u64]| seqs.iter().map(|&seq| OperationId { stream: self.stream.to_owned(), seq }).collect();
+        let keys = keys.iter().map(ToString::to_string).collect();
+        let loss = Loss { operations: ids(operations), changes: ids(changes), keys };
+        let key = self.records.len().to_string();
+        self.then(Entry::RolledBack(loss)).then(Entry::RewindReported { key })
+    }
+
+    fn flow(self, seq: u64) -> Self {
+        self.submit(Feature::Flow, seq, |_| ())
+    }
+
+    /// Receives the report of a flow.
+    fn counted(self, seq: u64, count: u64, key: &str) -> Self {
+        self.receive_with(seq, Cause::Request, |receipt| {
+            receipt.effect.count = Some(count);
+            receipt.key = key.to_owned();
+        })
     }
 
     #[track_caller]
@@ -200,6 +225,102 @@ fn flow_sees_the_answers_to_its_steps() {
 }
 
 #[test]
+fn failover_excuses_only_missing_operations_between_the_cut_and_the_rollback() {
+    start().cut().send(0).lose(&[0], &[], &[]).assert(&[]);
+    start().cut().send(0).lose(&[], &[], &[]).assert(&[Lost]);
+    start().send(0).cut().lose(&[0], &[], &[]).assert(&[Lost]);
+    start().cut().lose(&[0], &[], &[]).send(0).assert(&[Lost]);
+    start().send(0).lose(&[0], &[], &[]).assert(&[Lost, WrongReport, Malfunction]);
+
+    let submitted = start().cut().then(Entry::Submitted(Operation::new(Feature::Send, "a", 0)));
+    submitted.lose(&[0], &[], &[]).about(0, Entry::Acknowledged).assert(&[Lost]);
+    start().cut().send(0).lose(&[], &[], &[]).cut().lose(&[0], &[], &[]).assert(&[Lost]);
+
+    start().cut().send(0).lose(&[0], &[], &[]).about(0, Entry::NotFound).assert(&[]);
+    start().send(0).receive(0, OK).cut().lose(&[0], &[], &[]).about(0, Entry::NotFound).assert(&[Lost]);
+}
+
+#[test]
+fn survivors_of_a_failover_stay_in_order() {
+    let deliver = |order: &[u64]| {
+        let sent = start().send(0).cut().send(1).lose(&[1], &[], &[]).send(2).send(3);
+        order.iter().fold(sent, |script, seq| script.receive(*seq, OK))
+    };
+    deliver(&[0, 2, 3]).assert(&[]);
+    deliver(&[0, 2, 1, 3]).assert(&[]);
+    deliver(&[2, 0, 3]).assert(&[OutOfOrder]);
+    deliver(&[0, 3, 2]).assert(&[OutOfOrder]);
+    start().cut().send(0).send(1).receive(1, OK).lose(&[0, 1], &[], &["a/1 Request"]).assert(&[OutOfOrder]);
+}
+
+#[test]
+fn flow_runs_again_only_if_its_commit_was_lost() {
+    let ran = || start().flow(0).counted(0, 1, "x").flow(1).cut().counted(1, 2, "y");
+    let lost = || ran().flow(2).counted(2, 3, "z").lose(&[2], &[], &["y", "z"]);
+    lost().counted(1, 2, "new").flow(3).counted(3, 3, "next").assert(&[]);
+    lost().counted(1, 2, "y").assert(&[]);
+    lost().assert(&[Lost]);
+    lost().counted(1, 3, "new").assert(&[WrongState]);
+    lost().counted(1, 2, "y").flow(3).counted(3, 3, "z").assert(&[Duplicated]);
+
+    ran().lose(&[], &[], &[]).counted(1, 2, "y").assert(&[]);
+    ran().lose(&[], &[], &[]).counted(1, 2, "new").assert(&[Duplicated]);
+    ran().lose(&[], &[], &["x"]).counted(0, 1, "new").assert(&[Duplicated]);
+}
+
+#[test]
+fn lost_flow_neither_sets_nor_cancels_a_timer() {
+    let cancelled = || start().timer(0, Some(0)).cut().timer(1, None).lose(&[1], &[], &["a/1 Request"]);
+    cancelled().accept(0, Cause::Timer).assert(&[]);
+    cancelled().assert(&[Lost]);
+    let set = || start().cut().timer(0, Some(0)).lose(&[0], &[], &["a/0 Request"]);
+    set().assert(&[]);
+    set().accept(0, Cause::Timer).assert(&[SentAfterCancel]);
+}
+
+#[test]
+fn only_a_lost_change_stops_binding() {
+    start().send(0).cut().cancel(0).lose(&[], &[0], &[]).receive(0, OK).assert(&[]);
+    start().send(0).cut().cancel(0).lose(&[], &[0], &[]).assert(&[Lost]);
+    start().cut().send(0).cancel(0).lose(&[0], &[0], &[]).assert(&[]);
+    start().send(0).cut().cancel(0).lose(&[], &[], &[]).receive(0, OK).assert(&[SentAfterCancel]);
+    start().send(0).cancel(0).cut().lose(&[], &[0], &[]).receive(0, OK).assert(&[SentAfterCancel]);
+
+    let postpone = |script: Script| script.about(0, |id| Entry::Postponed { id, due: 1 });
+    postpone(start().delay(0, 0).cut()).lose(&[], &[0], &[]).receive(0, OK).assert(&[]);
+    postpone(start().delay(0, 0)).cut().lose(&[], &[0], &[]).receive(0, OK).assert(&[Early]);
+}
+
+#[test]
+fn new_primary_may_cancel_what_was_sent_after_the_cut() {
+    start().send(0).cut().receive(0, OK).lose(&[], &[], &[]).cancel(0).assert(&[]);
+    start().send(0).receive(0, OK).cut().lose(&[], &[], &[]).cancel(0).assert(&[SentAfterCancel]);
+}
+
+#[test]
+fn each_loss_is_reported_once() {
+    let report = |key: &str| Entry::RewindReported { key: key.to_owned() };
+    let lost = || start().cut().then(Entry::RolledBack(Loss::default()));
+    lost().then(report("x")).then(report("x")).assert(&[]);
+    lost().assert(&[WrongReport]);
+    lost().then(report("x")).then(report("y")).assert(&[WrongReport]);
+    start().then(report("x")).assert(&[WrongReport]);
+}
+
+#[test]
+fn stall_must_make_a_host_unready() {
+    let end = SILENT_STALL_MS + 1;
+    let check = |script: Script, are_ready, expected: &[Violation]| {
+        let probed = script.then(Entry::Probed { are_ready }).at(end).accept(end.cast_unsigned(), Cause::Tick);
+        probed.then(Entry::Probed { are_ready: true }).receive(0, OK).assert(expected);
+    };
+    check(start().send(0), true, &[SilentStall]);
+    check(start().send(0), false, &[]);
+    check(start().send(0).receive(0, OK), true, &[]);
+    check(start().send(0).at(1), true, &[]);
+}
+
+#[test]
 fn vacuous_run_does_not_pass() {
     let mut script = start().step(&[7]).timer(1, Some(0)).timer(2, Some(0)).accept(2, Cause::Timer);
     script = script.stream("b").delay(0, 0).cancel(0).delay(1, 0).about(1, |id| Entry::Postponed { id, due: 0 });
@@ -207,7 +328,7 @@ fn vacuous_run_does_not_pass() {
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
         script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);
     }
-    for kind in Engine::Sqlite.fault_kinds().into_iter().chain([FaultKind::Kill]) {
+    for kind in Engine::Sqlite.required_faults().into_iter().chain([FaultKind::Kill]) {
         script = script.then(Entry::FaultEnded { fault: fault(kind), evidence: Some(String::new()) });
     }
     let complete = script.then(Entry::Finished {});

@@ -1,0 +1,56 @@
+//! What an asynchronous failover may lose.
+//!
+//! The checker has no lenient mode for the time around a failover. It goes back to the cut of replication, as the
+//! database does, and replays the records since then without those that depend on a lost commit. All rules then apply
+//! as before. This permits exactly the following, and only for what was observed between the cut and the rollback:
+//!
+//! - An operation that the new primary lacks need not arrive, and does not hold back its successors.
+//! - A lost cancellation or postponement does not bind the message, which must then arrive.
+//! - A message that the new primary lacks was never sent. Its flow must run again, from the state that survived, so its
+//!   count, steps and timers can repeat or differ. Its key can never stand for another body.
+//! - The new primary may not know of an attempt, and can then still cancel the message.
+
+use super::{Checker, Progress, Violation};
+use crate::history::{Entry, Loss, Record};
+
+/// The time since replication was cut.
+pub(super) struct Window {
+    /// The checker's state at the cut.
+    pub(super) before: Progress,
+    pub(super) records: Vec<Record>,
+}
+
+impl Checker {
+    pub(super) fn roll_back(&mut self, loss: &Loss) {
+        let Some(Window { before, records }) = self.window.take() else {
+            return self.report(Violation::Malfunction, "commits were lost without a cut of replication".to_owned());
+        };
+        self.rollbacks += 1;
+        self.progress = before;
+        // These records have already been judged and counted.
+        let judged = (self.violations.clone(), self.counts.clone());
+        let mut lost = 0;
+        for Record { at, entry } in records {
+            let entry = match entry {
+                Entry::Acknowledged(id) if loss.operations.contains(&id) => {
+                    lost += 1;
+                    self.progress.lost.insert(id);
+                    continue;
+                }
+                // An abandoned attempt may still reach the new primary.
+                Entry::Cancelled { id, was_retried: true } if loss.changes.contains(&id) => continue,
+                Entry::Cancelled { id, .. } if loss.changes.contains(&id) => Entry::NotCancelled(id),
+                Entry::Postponed { id, .. } if loss.changes.contains(&id) => continue,
+                Entry::Received(receipt) if loss.keys.contains(&receipt.key) => continue,
+                Entry::Received(receipt) => {
+                    self.receive(&receipt, at);
+                    continue;
+                }
+                entry => entry,
+            };
+            self.apply_request(&entry, at);
+        }
+        (self.violations, self.counts) = judged;
+        *self.counts.entry("acknowledged operations that a failover lost").or_default() += lost;
+    }
+}

@@ -1,0 +1,206 @@
+//! Faults of a replicated database.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use forebay_platform::env;
+use forebay_testkit::database::Product;
+use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
+use parking_lot::Mutex;
+
+use crate::client::ATTEMPT_TIMEOUT;
+use crate::faults::{Evidence, counted};
+use crate::history::{Entry, FaultKind, Loss, OperationId, Record};
+use crate::run::Run;
+use crate::within;
+
+/// Time that a fault waits for the commits which it is meant to hit.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// After this long without traffic, nothing that a dead primary confirmed is still on its way to a client or receiver.
+const SILENCE: Duration = ATTEMPT_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// The value of `message.state`.
+const CANCELLED: &str = "5";
+
+pub(crate) struct Replicas {
+    cluster: Arc<Mutex<Cluster>>,
+    /// The node that the latest fault has left dead or stale.
+    detached: Mutex<Option<usize>>,
+    /// The ID of the event or message of each acknowledged operation.
+    pub(crate) rows: Mutex<HashMap<OperationId, String>>,
+}
+
+/// An event or message on the standby. An event has neither property.
+#[derive(Default)]
+struct Row {
+    is_cancelled: bool,
+    due: i64,
+}
+
+impl Replicas {
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self { cluster: Arc::new(Mutex::new(cluster)), detached: Mutex::default(), rows: Mutex::default() }
+    }
+
+    /// Makes the cluster whole for the next fault.
+    ///
+    /// This is not part of the previous fault, because restarting an old primary would rescue a host that still uses it.
+    pub(crate) async fn prepare(&self, kind: FaultKind) -> anyhow::Result<()> {
+        let detached = self.detached.lock().take();
+        self.with(move |cluster| {
+            detached.map_or(Ok(()), |node| cluster.rejoin(node))?;
+            match kind {
+                FaultKind::SynchronousFailover => cluster.set_replication(Replication::Synchronous),
+                FaultKind::AsynchronousFailover => cluster.set_replication(Replication::Asynchronous),
+                _ => Ok(()),
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn switch_over(&self) -> anyhow::Result<Evidence> {
+        let (old, topology, is_read_only) = self
+            .with(|cluster| {
+                let old = cluster.primary();
+                cluster.switch_over()?;
+                let sql = choose(cluster, "SELECT pg_is_in_recovery()::int", "SELECT @@read_only");
+                Ok((old, cluster.topology(), count(cluster, old, sql)? == 1))
+            })
+            .await?;
+        // Patroni has already made it the standby.
+        *self.detached.lock() = (!matches!(topology, Topology::Patroni(_))).then_some(old);
+        Ok(is_read_only.then(|| format!("node {old} is running and read-only")))
+    }
+
+    /// Fails over while commits are waiting for a standby that will never receive them.
+    pub(crate) async fn fail_over_synchronously(&self, duration: Duration) -> anyhow::Result<Evidence> {
+        self.with(|cluster| cluster.cut_replication()).await?;
+        env::sleep(duration).await;
+        let count_waiting = |cluster: &mut Cluster| {
+            let sql = choose(
+                cluster,
+                "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'",
+                "SELECT count(*) FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync%'",
+            );
+            count(cluster, cluster.primary(), sql)
+        };
+        let waiting = self.with(count_waiting).await?;
+        self.kill(Cluster::primary).await?;
+        self.promote().await?;
+        Ok(counted(waiting, "commits were waiting for the standby"))
+    }
+
+    /// Fails over to a standby that lacks acknowledged commits, and records what it lacks.
+    pub(crate) async fn fail_over_asynchronously(&self, run: &Run, duration: Duration) -> anyhow::Result<Evidence> {
+        let history = &run.history;
+        let start = history.position();
+        history.record(Entry::CuttingReplication {});
+        self.with(|cluster| cluster.cut_replication()).await?;
+        let acknowledged = history.wait_for(history.position(), |entry| matches!(entry, Entry::Acknowledged(_)));
+        let _ = tokio::join!(env::sleep(duration), within(COMMIT_TIMEOUT, acknowledged));
+
+        // A paused or partitioned host could act on a lost commit at any later time, which would excuse anything. Those
+        // faults therefore wait until the history is complete, and can begin again before the promotion.
+        let mut undisturbed = Vec::new();
+        for host in &run.cluster.hosts {
+            undisturbed.push((host.process.lock().await, host.proxies.lock().await));
+        }
+        self.kill(Cluster::primary).await?;
+        while within(SILENCE, history.wait_for(history.position(), Entry::is_traffic)).await.is_ok() {}
+        let standby = self.with(read_standby).await?;
+        let loss = self.compare(&history.records()[start..], &standby);
+        let evidence = counted(loss.operations.len() as u64, "acknowledged operations are not on the new primary");
+        history.record(Entry::RolledBack(loss));
+        drop(undisturbed);
+        self.promote().await?;
+        Ok(evidence)
+    }
+
+    /// Kills the node that hosts write to, or another one.
+    pub(crate) async fn lose_node(&self, kind: FaultKind) -> anyhow::Result<Evidence> {
+        let node = self.kill(if kind == FaultKind::WriterLoss { Cluster::primary } else { Cluster::standby }).await?;
+        if kind == FaultKind::WriterLoss {
+            self.promote().await?;
+        }
+        let count_members = |cluster: &mut Cluster| {
+            let sql = match cluster.topology() {
+                Topology::Galera => "SELECT count(*) FROM mysql.wsrep_cluster_members",
+                _ => "SELECT count(*) FROM performance_schema.replication_group_members",
+            };
+            count(cluster, cluster.primary(), sql)
+        };
+        while !matches!(self.with(count_members).await, Ok(2)) {
+            env::sleep(5 * crate::POLL_INTERVAL).await;
+        }
+        Ok(Some(format!("the cluster has expelled node {node}")))
+    }
+
+    /// Returns what `records` report as committed, and `standby` does not have.
+    fn compare(&self, records: &[Record], standby: &HashMap<String, Row>) -> Loss {
+        let rows = self.rows.lock();
+        let row = |id| rows.get(id).and_then(|row| standby.get(row));
+        let mut loss = Loss::default();
+        for record in records {
+            match &record.entry {
+                Entry::Acknowledged(id) if row(id).is_none() => _ = loss.operations.insert(id.clone()),
+                Entry::Cancelled { id, .. } if row(id).is_none_or(|row| !row.is_cancelled) => {
+                    loss.changes.insert(id.clone());
+                }
+                Entry::Postponed { id, due } if row(id).is_none_or(|row| row.due < *due) => {
+                    loss.changes.insert(id.clone());
+                }
+                Entry::Received(receipt) if !standby.contains_key(&receipt.key) => {
+                    loss.keys.insert(receipt.key.clone());
+                }
+                _ => {}
+            }
+        }
+        loss
+    }
+
+    async fn kill(&self, select: fn(&Cluster) -> usize) -> anyhow::Result<usize> {
+        let kill = move |cluster: &mut Cluster| {
+            let node = select(cluster);
+            cluster.kill(node);
+            Ok(node)
+        };
+        let node = self.with(kill).await?;
+        *self.detached.lock() = Some(node);
+        Ok(node)
+    }
+
+    async fn promote(&self) -> anyhow::Result<()> {
+        self.with(|cluster| cluster.promote(cluster.standby())).await
+    }
+
+    async fn with<T: Send + 'static>(
+        &self,
+        action: impl FnOnce(&mut Cluster) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let cluster = Arc::clone(&self.cluster);
+        tokio::task::spawn_blocking(move || action(&mut cluster.lock())).await?
+    }
+}
+
+/// Returns the standby's events and messages, by the IDs that clients and receivers know.
+fn read_standby(cluster: &mut Cluster) -> anyhow::Result<HashMap<String, Row>> {
+    let (standby, id) = (cluster.standby(), choose(cluster, "encode(id, 'hex')", "lower(hex(id))"));
+    let events = cluster.query(standby, &format!("SELECT concat('evt_', {id}) FROM event"))?;
+    let mut rows: HashMap<_, _> = events.into_iter().map(|id| (id, Row::default())).collect();
+    for line in cluster.query(standby, &format!("SELECT concat('msg_', {id}, ' ', state, ' ', due_at) FROM message"))? {
+        let [id, state, due] = line.split(' ').collect::<Vec<_>>().try_into().ok().context("malformed row")?;
+        rows.insert(id.to_owned(), Row { is_cancelled: state == CANCELLED, due: due.parse()? });
+    }
+    Ok(rows)
+}
+
+fn choose<'a>(cluster: &Cluster, postgres: &'a str, mysql: &'a str) -> &'a str {
+    if cluster.topology().product() == Product::Postgres { postgres } else { mysql }
+}
+
+fn count(cluster: &Cluster, node: usize, sql: &str) -> anyhow::Result<u64> {
+    let rows = cluster.query(node, sql)?;
+    ensure!(rows.len() == 1, "`{sql}` returned {rows:?}");
+    Ok(rows[0].parse()?)
+}
