@@ -294,6 +294,7 @@ CREATE TABLE message (
     action_generation   BIGINT,
     queue_class         BIGINT,
     step                BIGINT,
+    queued_at           BIGINT,
     open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     open_seq            BIGINT AS (CASE WHEN state < 4 THEN seq END) VIRTUAL,
     attention           BIGINT AS (CASE WHEN state IN (3, 7) THEN state END) VIRTUAL,

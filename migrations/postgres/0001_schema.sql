@@ -173,6 +173,8 @@ CREATE TABLE work_item (
 CREATE INDEX work_item_claim
 ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, sort_key, run_after, created_at, id)
 WHERE state IN (1, 2, 3) AND pack IS NOT NULL;
+CREATE INDEX work_item_suspended ON work_item (pack, work_type, generation, queue_class, ready_tenant, sort_key)
+WHERE state = -1 AND pack IS NOT NULL;
 CREATE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal) WHERE waiting_source IS NOT NULL;
 CREATE INDEX work_item_waiting_route ON work_item (waiting_route, lane_ordinal)
 WHERE waiting_route IS NOT NULL;
@@ -299,6 +301,7 @@ CREATE TABLE message (
     action_generation   BIGINT,
     queue_class         BIGINT,
     step                BIGINT,
+    queued_at           BIGINT,
     open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
     retention_key       BIGINT GENERATED ALWAYS AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END

@@ -223,6 +223,10 @@ CREATE INDEX work_item_claim
 ON work_item (pack, work_type, generation, state, queue_class, ready_tenant, sort_key, run_after, created_at, id)
 WHERE state IN (1, 2, 3);
 
+-- Items that wait for steps, for the watchdog.
+CREATE INDEX work_item_suspended ON work_item (pack, work_type, generation, queue_class, ready_tenant, sort_key)
+WHERE state = -1;
+
 -- Blocked items by lane. The first one is the head's successor.
 CREATE UNIQUE INDEX work_item_waiting_source ON work_item (waiting_source, lane_ordinal)
 WHERE waiting_source IS NOT NULL;
@@ -381,6 +385,8 @@ CREATE TABLE message (
     queue_class         INTEGER,
     -- For a step: its number * 4, plus 1 if it reports uncertainty, plus 2 if it throttles its lane.
     step                INTEGER,
+    -- The store's time at emission, unless the sender chose the due time. A value in the future reveals a wrong clock.
+    queued_at           INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     -- The finish time, negated for dead messages.

@@ -101,8 +101,11 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
         findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
     }
     if timeline.is_stalled() {
-        let detail = "the timeline is not publishing: a shard has no owner, or is catching up";
-        findings.push(Finding::critical(NAME, detail).with_remedy("see `forebay status shards`"));
+        let (cause, remedy) = match timeline.is_clock_untrusted() {
+            true => ("the clock is not trusted", "check time synchronization, and the latency of the database"),
+            false => ("a shard has no owner, or is catching up", "see `forebay status shards`"),
+        };
+        findings.push(Finding::critical(NAME, format!("the timeline is not publishing: {cause}")).with_remedy(remedy));
     } else if !timeline.all_shards_owned() {
         // All survivors take over shards at once, so a failover must not make them unready.
         findings.push(Finding::warning(NAME, "some shards are moving or recovering"));

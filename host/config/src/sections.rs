@@ -93,18 +93,10 @@ section! {
 section! {
     /// Flow execution.
     pub struct FlowConfig {
-        /// Wall-clock deadline for one flow, covering `prepare`, reads and `run`. Packs can only lower it. A lease
-        /// lasts three times as long, but at least 5 s and at most 20 s longer than this deadline.
+        /// Wall-clock deadline for one flow, covering `prepare`, reads and `run`. Packs can only lower it.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 10, max = 600_000))]
         pub deadline: Duration = Duration::from_secs(10),
-    }
-}
-
-impl FlowConfig {
-    /// Returns the lease of a WorkItem. It outlasts the deadline, so that one late renewal does not lose an execution.
-    pub fn lease(&self) -> Duration {
-        self.deadline + (2 * self.deadline).clamp(Duration::from_secs(5), Duration::from_secs(20))
     }
 }
 
@@ -137,13 +129,32 @@ impl StoreConfig {
 section! {
     /// Delay Shard scheduling.
     pub struct TimelineConfig {
-        /// Shard lease duration. A crashed host's shards are taken over when its leases expire.
+        /// Duration of the leases of shards and runs on a database server. Other hosts take over a crashed host's work
+        /// when they expire. Use the same value on all hosts. The lease of a run lasts at least 6 s.
         #[serde(rename = "lease_seconds", with = "Seconds")]
         #[schemars(range(min = 2, max = 3_600))]
-        pub lease: Duration = Duration::from_secs(15),
+        pub lease: Duration = Duration::from_secs(6),
         /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete
         /// for in-flight permits. Weights range from 1 to 1,000 and default to 1.
         pub shard_weights: Vec<String> = Vec::new(),
+    }
+}
+
+/// On SQLite, leases last this many times as long. No other host waits for them, and a restart ends them.
+const UNSHARED_LEASE_FACTOR: u32 = 5;
+
+/// Shortest lease of a run. Losing one discards an execution.
+const RUN_LEASE_MIN: Duration = Duration::from_secs(6);
+
+impl crate::Config {
+    /// Returns the lease of a shard.
+    pub fn shard_lease(&self) -> Duration {
+        self.timeline.lease * if self.database_url.is_some() { 1 } else { UNSHARED_LEASE_FACTOR }
+    }
+
+    /// Returns the lease of a run. It is renewed while the run executes, so it does not depend on the flow's deadline.
+    pub fn run_lease(&self) -> Duration {
+        self.shard_lease().max(RUN_LEASE_MIN)
     }
 }
 

@@ -477,12 +477,19 @@ fn validates_shard_weights() {
     }
 }
 
+// TL-10, CLM-13
 #[test]
-fn derives_leases_and_connections() {
-    for (deadline_ms, lease_seconds) in [("2000", 7), ("10000", 30), ("600000", 620)] {
-        let flow = load("", &[("FOREBAY_FLOW_DEADLINE_MS", deadline_ms)]).unwrap().flow;
-        assert_eq!(flow.lease(), Duration::from_secs(lease_seconds));
-    }
+fn default_leases_leave_time_to_take_over_within_ten_seconds() {
+    let variables = [("FOREBAY_DATABASE_URL", "postgres://db/forebay"), ("FOREBAY_FLOW_DEADLINE_MS", "600000")];
+    let shared = load("", &variables).unwrap();
+    assert_eq!([shared.shard_lease(), shared.run_lease()], [Duration::from_secs(6); 2]);
+    let timeouts = forebay_store::TransactionTimeouts::for_lease(shared.shard_lease());
+    assert_eq!((timeouts.attempt.as_millis(), timeouts.total.as_millis()), (3_000, 4_500));
+    assert_eq!(load("", &[]).unwrap().run_lease(), Duration::from_secs(30));
+}
+
+#[test]
+fn derives_connections() {
     for (connections, expected) in [("11", (1, 1)), ("16", (2, 4)), ("72", (16, 32))] {
         let store = load("", &[("FOREBAY_STORE_CONNECTIONS_MAX", connections)]).unwrap().store;
         assert_eq!((store.writers(), store.read_connections()), expected);

@@ -6,3 +6,4 @@ pub mod lanes;
 pub mod model;
 pub mod share;
 mod text;
+pub mod watchdog;

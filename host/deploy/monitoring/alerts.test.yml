@@ -48,6 +48,36 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: forebay_overdue_seconds{job="forebay", instance="a", stage="feed"}
+        values: 0+0x30 60+60x40
+      - series: forebay_overdue_seconds{job="forebay", instance="a", stage="runs"}
+        values: 2+0x70
+    alert_rule_test:
+      - {alertname: ForebayWorkOverdue, eval_time: 30m}
+      - alertname: ForebayWorkOverdue
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, stage: feed}
+            exp_annotations:
+              summary: Due work is waiting without a reason at the stage feed
+              description: The watchdog could not repair it. Read the findings at /readyz.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_watchdog_repairs_total{job="forebay", instance="a", stage="messages"}
+        values: 0+0x40 1+0x30
+    alert_rule_test:
+      - {alertname: ForebayWatchdogRepaired, eval_time: 30m}
+      - alertname: ForebayWatchdogRepaired
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a}
+            exp_annotations:
+              summary: The watchdog had to repair a stall on a
+              description: Look for the cause in the log, such as a failover of the database.
+
+  - interval: 1m
+    input_series:
       - series: forebay_intake_responses_total{job="forebay", instance="a", status="503"}
         values: 0+0x30 60+60x40
       - series: forebay_intake_responses_total{job="forebay", instance="a", status="202"}

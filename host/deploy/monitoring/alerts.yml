@@ -29,6 +29,21 @@ groups:
           summary: Processing is stalled on {{ $labels.instance }}
           description: Read the reasons at /readyz and run `forebay doctor`.
 
+      - alert: ForebayWorkOverdue
+        expr: max by (job, stage) (forebay_overdue_seconds) >= 30
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Due work is waiting without a reason at the stage {{ $labels.stage }}
+          description: The watchdog could not repair it. Read the findings at /readyz.
+
+      - alert: ForebayWatchdogRepaired
+        expr: sum by (job, instance) (increase(forebay_watchdog_repairs_total[30m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The watchdog had to repair a stall on {{ $labels.instance }}
+          description: Look for the cause in the log, such as a failover of the database.
+
       - alert: ForebayIntakeFailing
         expr: |
           sum by (job) (rate(forebay_intake_responses_total{status="503"}[5m]))

@@ -225,6 +225,7 @@ async fn start_services(
     host_id: HostId,
 ) -> Result<(), StartError> {
     let env = running.env().clone();
+    running.store().end_leases_of_previous_host(env.now()).await?;
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
     let client = Client::new(&options::outbound(config, running.addresses()))?;
@@ -253,6 +254,7 @@ async fn start_services(
         .await?;
     checks::log(&checks::routes_and_destinations(config, &routes, &[], &secrets));
     running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
+    running.start_watchdog();
     running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {
         running.start_operational_events(options.clone());

@@ -65,7 +65,7 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
 }
 
 fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
-    TransactionTimeouts::for_lease(config.flow.lease().min(config.timeline.lease))
+    TransactionTimeouts::for_lease(config.timeline.lease)
 }
 
 /// Returns the time after a deletion by which the server has ended all transactions that still saw the tenant.
@@ -140,7 +140,7 @@ pub(super) fn tenant_outbound(config: &Config, deny_addresses: [SocketAddr; 2]) 
 pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: &Directories) -> TimelineOptions {
     TimelineOptions {
         directory: directories.timeline.clone(),
-        lease: config.timeline.lease,
+        lease: config.shard_lease(),
         poll: FEED_POLL_INTERVAL,
         claimed_max: SHARD_CLAIMS_MIN.max(2 * config.publish.in_flight_max),
         memory_bytes: config.memory.timeline_bytes(),
@@ -203,7 +203,7 @@ pub(super) fn supervise(
             tenants: tenants.clone(),
             bodies_bytes_max: config.memory.pack_bytes(),
             deadline_max: config.flow.deadline,
-            lease: config.flow.lease(),
+            lease: config.run_lease(),
             retry: RetryPolicy {
                 initial: config.inbound.retry_initial,
                 max: config.inbound.retry_max,

@@ -27,7 +27,7 @@ use forebay_delivery::destinations::DestinationRegistry;
 use forebay_inbound::service::WorkItemService;
 use forebay_supervisor::history;
 use forebay_supervisor::operational_events::{OperationalEventOptions, OperationalEvents};
-use forebay_supervisor::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps};
+use forebay_supervisor::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps, Watchdog};
 
 /// Handle to a running host. Created once the store is open; other components are added as they start.
 pub struct RunningApp {
@@ -53,6 +53,7 @@ pub struct RunningApp {
     retention: RetentionTask,
     retention_service: Option<Service>,
     operational_events: Option<AbortOnDropHandle<()>>,
+    watchdog: Option<AbortOnDropHandle<()>>,
     guest_runtime: Option<GuestRuntime>,
 }
 
@@ -146,6 +147,7 @@ impl RunningApp {
             retention,
             retention_service: None,
             operational_events: None,
+            watchdog: None,
             guest_runtime: None,
         }
     }
@@ -253,6 +255,13 @@ impl RunningApp {
         self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
     }
 
+    pub(super) fn start_watchdog(&mut self) {
+        let supervisor = self.supervisor.clone().expect("the supervisor must start before the watchdog");
+        let (timeline, _) = self.timeline.as_ref().expect("the timeline must start before the watchdog");
+        let watchdog = Watchdog::new(supervisor, timeline.clone());
+        self.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
+    }
+
     /// Starts the deletion of expired rows and the erasure of deleted tenants.
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
@@ -325,6 +334,7 @@ impl RunningApp {
         self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
         self.operational_events = None;
+        self.watchdog = None;
         if let Some(intake) = self.intake.take() {
             step.send_replace("draining intake requests");
             intake.shutdown().await;

@@ -11,6 +11,7 @@
 //! | `Reconciler` | the set of loaded generations |
 //! | [`Rollouts`] | installation, activation and the upload limit |
 //! | [`DryRunner`] | previews and verifications of past events |
+//! | [`Watchdog`] | the ages of overdue work, and its repair |
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
@@ -39,6 +40,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod watchdog;
 
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -47,7 +49,7 @@ use std::time::Duration;
 
 pub use self::start::CONFIGURED_VERSION;
 pub use dry_run::DryRunner;
-use forebay_core::health::Finding;
+use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
@@ -71,12 +73,13 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+pub use watchdog::Watchdog;
 
 use self::loader::Loader;
 use self::pools::Pools;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
-use self::schedules::ScheduleRunner;
+use self::schedules::{ScheduleHandle, ScheduleRunner};
 use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
@@ -95,7 +98,8 @@ pub fn describe() {
     describe_gauge!("forebay_stale_rows", "Processing runs with an expired lease, across all hosts");
     describe_gauge!("forebay_failed_preconditions", "Failed schema, privilege or coverage checks that block claims");
     describe_counter!("forebay_pools_stopped_total", "Executor pools stopped by a failed precondition");
-    describe_gauge!("forebay_stalls", "Failing store operations, failed checks and executor pools without progress");
+    describe_gauge!("forebay_stalls", "Current reasons why work is not being processed or delivered");
+    watchdog::describe();
     retention::describe();
     describe_counter!(pool::REBUILDS, "Claim scheduler rebuilds, by reason");
 }
@@ -200,6 +204,7 @@ struct Shared {
     dry_runner: DryRunner,
     /// Notified to run a tick before the reconcile interval elapses.
     wakeup: Notify,
+    schedules: ScheduleHandle,
     sweeper: Sweeper,
     probes: PressureProbes,
     state: Mutex<State>,
@@ -215,6 +220,8 @@ struct State {
     stall_logged_at: Option<Duration>,
     /// Result of the last store probe, if it failed.
     store_error: Option<Finding>,
+    /// The latest findings of the [`Watchdog`].
+    watchdog: Vec<Finding>,
 }
 
 impl Supervisor {
@@ -268,6 +275,7 @@ impl Supervisor {
             rollouts,
             dry_runner,
             wakeup: Notify::new(),
+            schedules: ScheduleHandle::default(),
             sweeper: Sweeper::new(),
             probes,
             state: Mutex::default(),
@@ -324,8 +332,17 @@ impl Supervisor {
     }
 
     async fn run_schedules(self) {
-        let Shared { options, deps, routes, .. } = &*self.shared;
-        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone());
+        loop {
+            tokio::select! {
+                () = self.poll_schedules() => {}
+                () = self.shared.schedules.restart.notified() => {}
+            }
+        }
+    }
+
+    async fn poll_schedules(&self) {
+        let Shared { options, deps, routes, schedules: handle, .. } = &*self.shared;
+        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone()).reporting_to(handle);
         loop {
             if let Err(error) = runner.poll(&routes.scheduled(), &options.tenants).await {
                 tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
@@ -333,6 +350,14 @@ impl Supervisor {
             }
             env::sleep(schedules::POLL_INTERVAL).await;
         }
+    }
+
+    /// Makes the generations, the pools and the schedules read their state from the store again.
+    fn reconcile_everything(&self) {
+        let Shared { wakeup, pools, schedules, .. } = &*self.shared;
+        wakeup.notify_one();
+        pools.packs().iter().for_each(|pack| pools.wake_or_start(pack));
+        schedules.restart.notify_one();
     }
 
     /// Runs one supervision cycle: probes the store, reports pressure to the pools, restarts dead tasks, sweeps lanes
@@ -458,10 +483,11 @@ impl Supervisor {
         self.shared.options.tenants.serves(tenant)
     }
 
-    /// Returns the problems with this host's generations, routes and pools.
+    /// Returns the problems with this host's generations, routes and pools, and those that the watchdog has found.
     pub fn findings(&self) -> Vec<Finding> {
         let Shared { reconciler, pools, routes, .. } = &*self.shared;
         let mut findings = [reconciler.findings(), pools.findings(), routes.findings()].concat();
+        findings.extend(self.shared.state.lock().watchdog.clone());
         let routed = routes.routed();
         for (Staged { pack, replaces, .. }, error) in &self.shared.state.lock().activation_errors {
             // The error matters for as long as the generation that the file should have replaced is serving.
@@ -480,7 +506,9 @@ impl Supervisor {
         let findings = [pools.findings(), deps.store.failing_operations()].concat();
         let now = deps.env.clock.monotonic();
         let mut state = self.shared.state.lock();
-        let reasons: Vec<String> = state.store_error.iter().chain(&findings).map(Finding::to_string).collect();
+        let findings = state.store_error.iter().chain(&findings).chain(&state.watchdog);
+        let reasons: Vec<String> =
+            findings.filter(|finding| finding.severity > Severity::Warning).map(Finding::to_string).collect();
         gauge!("forebay_stalls").set(reasons.len() as f64);
         if reasons.is_empty() {
             if state.stall_logged_at.take().is_some() {

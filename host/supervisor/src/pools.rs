@@ -8,11 +8,11 @@ use std::time::Duration;
 use super::pool::Pool;
 use super::preconditions::{Preconditions, Verdict};
 use super::{SuperviseOptions, SupervisorDeps};
-use forebay_core::health::Finding;
+use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::queue::QueueClass;
-use forebay_inbound::claim::{HostPressure, ManualClaimResult};
+use forebay_inbound::claim::{HostPressure, ManualClaimResult, PressureLevel};
 use forebay_inbound::execute::{ExecutorDeps, Generations};
 use forebay_platform::env;
 use futures_util::future::join_all;
@@ -102,7 +102,7 @@ impl Pools {
         }
     }
 
-    /// Reports each failed precondition, each pack that waits for one, and each unhealthy pool.
+    /// Reports each failed precondition, each pack that waits for one, each unhealthy pool and each exhausted resource.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state.lock();
         let mut findings = self.preconditions.gaps();
@@ -119,6 +119,9 @@ impl Pools {
         let has_generations = |pack: &PackName| !self.generations.numbers(pack).is_empty();
         for (pack, pool) in state.pools.iter().filter(|(pack, _)| has_generations(pack)) {
             findings.extend(pool.check(pack, now, self.options.stall_timeout));
+        }
+        if !state.pools.is_empty() {
+            findings.extend(backpressure(state.pressure));
         }
         findings
     }
@@ -182,4 +185,19 @@ impl Pools {
             runtime: self.deps.guest_runtime.clone(),
         }
     }
+}
+
+/// Names each exhausted resource that keeps the pools from claiming new runs (TL-11).
+fn backpressure(HostPressure { memory, disk, pool, .. }: HostPressure) -> impl Iterator<Item = Finding> {
+    let resources = [
+        (memory, Severity::Failure, "the host is low on memory", "add memory, or lower `memory.buffers_mib`"),
+        (disk, Severity::Failure, "the disk that holds the data directory is full", "free space on it"),
+        // This comes and goes under overload.
+        (pool, Severity::Warning, "reads wait too long for a connection", "raise `store.connections_max`"),
+    ];
+    resources.into_iter().filter(|(level, ..)| *level == PressureLevel::Exhausted).map(
+        |(_, severity, cause, remedy)| {
+            Finding::new("backpressure", severity, format_args!("no new runs are claimed: {cause}")).with_remedy(remedy)
+        },
+    )
 }

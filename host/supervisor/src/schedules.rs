@@ -5,6 +5,8 @@
 //! behind a slow or failing run, and stands in for all that follow until it starts.
 
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{self, AtomicU64};
 use std::time::Duration;
 
 use forebay_core::model::anomaly::Anomalies;
@@ -13,7 +15,7 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
+use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::Env;
@@ -22,6 +24,7 @@ use forebay_store::{NewEvent, RecordedTick, ScheduleId, ScheduleStatus, Store, S
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
 use sha2::{Digest, Sha256};
+use tokio::sync::Notify;
 
 /// Interval between checks for due ticks: half the shortest interval that a manifest can set.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,6 +35,21 @@ const BATCH_MAX: usize = 64;
 /// A recorded tick further ahead than this came from a wrong clock, and must not suspend the schedule until then.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 
+/// Lets the watchdog observe and restart a host's [`ScheduleRunner`].
+#[derive(Default)]
+pub(super) struct ScheduleHandle {
+    batches: Arc<AtomicU64>,
+    /// Notified to replace the runner with one that remembers nothing.
+    pub(super) restart: Notify,
+}
+
+impl ScheduleHandle {
+    /// Returns the number of batches of ticks that have been handled.
+    pub(super) fn batches(&self) -> u64 {
+        self.batches.load(atomic::Ordering::Relaxed)
+    }
+}
+
 /// Enqueues due ticks. It queries the store only when there are some.
 pub(super) struct ScheduleRunner {
     store: Store,
@@ -40,6 +58,7 @@ pub(super) struct ScheduleRunner {
     handled: HashMap<TenantName, HashMap<ScheduleId, (GenerationNumber, Timestamp)>>,
     /// The state in which nothing was due. Until the next tick, a poll visits only the tenants that changed.
     settled: Option<Inputs>,
+    batches: Arc<AtomicU64>,
 }
 
 /// The revision of the tenants, and the latest tick of each schedule.
@@ -66,9 +85,19 @@ impl Tick {
     }
 }
 
+/// Returns `true` if the schedules of `pack` run for a tenant. The watchdog expects their ticks exactly then.
+pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
+    tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
+}
+
 impl ScheduleRunner {
     pub(super) fn new(store: Store, env: Env) -> Self {
-        Self { store, env, handled: HashMap::new(), settled: None }
+        Self { store, env, handled: HashMap::new(), settled: None, batches: Arc::default() }
+    }
+
+    /// Counts the runner's progress in `handle`.
+    pub(super) fn reporting_to(self, handle: &ScheduleHandle) -> Self {
+        Self { batches: Arc::clone(&handle.batches), ..self }
     }
 
     /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
@@ -99,6 +128,7 @@ impl ScheduleRunner {
         }
         for batch in due.chunks(BATCH_MAX) {
             self.enqueue(batch).await?;
+            self.batches.fetch_add(1, atomic::Ordering::Relaxed);
             for Tick { schedule, generation, at, .. } in batch {
                 self.handled.entry(schedule.tenant.clone()).or_default().insert(schedule.clone(), (*generation, *at));
             }
@@ -117,8 +147,7 @@ impl ScheduleRunner {
         for ActiveGeneration { pack, number, manifest } in active {
             for declared in &manifest.schedules {
                 let Some(at) = latest_tick(&declared.cadence, now) else { continue };
-                let runs = |tenant: Tenant| tenant.state == TenantState::Active && tenant.uses(pack);
-                for tenant in names.iter().filter(|name| tenants.get(name).is_some_and(runs)).cloned() {
+                for tenant in names.iter().filter(|name| gets_ticks(tenants, name, pack)).cloned() {
                     let schedule = ScheduleId { tenant, pack: pack.clone(), name: declared.name.clone() };
                     let handled = self.handled.get(&schedule.tenant).and_then(|handled| handled.get(&schedule));
                     if handled != Some(&(*number, at)) {
@@ -187,8 +216,6 @@ impl ScheduleRunner {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use forebay_store::testing::{Fixture, pack};
     use forebay_wasm::parse_manifest;
 

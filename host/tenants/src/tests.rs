@@ -369,3 +369,15 @@ async fn only_the_owner_gets_access_to_its_destination() {
     cluster.destination.name = "thief.hooks".parse().unwrap();
     assert_eq!(cluster.header(), "destination `thief.hooks` belongs to another tenant");
 }
+
+// TL-12
+#[tokio::test]
+async fn token_from_a_clock_that_was_ahead_is_replaced() {
+    let token = |name| reply(200, &format!(r#"{{"access_token":"{name}","expires_in":3600}}"#));
+    let endpoint = token_endpoint([token("early"), token("fresh")]).await;
+    let cluster = Cluster::new().await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer early");
+    cluster.fixture.clock.jump_to(cluster.fixture.now() - 2 * HOUR);
+    assert_eq!(cluster.header_after(Duration::from_secs(10)).await, "Bearer fresh");
+}

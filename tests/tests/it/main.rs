@@ -44,3 +44,4 @@ mod startup;
 mod tenants;
 mod tls;
 mod tooling;
+mod watchdog;

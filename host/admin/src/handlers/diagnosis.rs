@@ -7,6 +7,7 @@ use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState, is_resolvable};
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_store::{MessageDetail, ShardId};
 
 use crate::deps::AdminDeps;
@@ -33,6 +34,9 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
         MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, shard, detail).await?,
         _ => diagnose_state(detail),
     };
+    if !entry.state.is_terminal() {
+        diagnosis.explanation.extend(host_faults(deps, shard, detail));
+    }
     if entry.state.is_pending() && is_resolvable(entry.state, detail.uncertain_attempts) {
         diagnosis.explanation +=
             " The outcome of an earlier attempt is unknown, so it cannot be cancelled or rescheduled.";
@@ -47,6 +51,25 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
         explanation: diagnosis.explanation,
         advice: diagnosis.advice,
     })
+}
+
+/// Returns a sentence, with a leading space, for each fault of the host that may hold back an unfinished message.
+fn host_faults(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Vec<String> {
+    let (now, mut faults) = (deps.env.now(), Vec::new());
+    let lead = detail.summary.created_at.since(now);
+    if lead > CLOCK_TOLERANCE {
+        let seconds = lead.as_secs();
+        faults.push(format!(" The message is dated {seconds} s from now, so a clock was ahead or this one is behind."));
+    }
+    if let Ok(services) = deps.services()
+        && detail.summary.entry.eligible_at <= now
+    {
+        let stall = services.timeline.stall(shard).and_then(|stall| stall.finding());
+        faults.extend(stall.map(|stall| format!(" The watchdog reports that {}.", stall.detail)));
+        let backpressure = services.timeline.backpressure().into_iter();
+        faults.extend(backpressure.map(|finding| format!(" On this host, {}.", finding.detail)));
+    }
+    faults
 }
 
 async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Result<Diagnosis, ApiError> {

@@ -152,7 +152,7 @@ impl Engine {
                 }
                 Admission::Stale => claim.settle(ClaimResult::Stale),
                 Admission::Fenced => claim.settle(ClaimResult::Fenced),
-                Admission::NotDue => claim.settle(ClaimResult::NotAdmitted),
+                Admission::LeaseExpired | Admission::NotDue => claim.settle(ClaimResult::NotAdmitted),
             }
         }
         admitted

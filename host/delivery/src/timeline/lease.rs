@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use super::context::ShardContext;
 use super::status::ShardStatus;
 
-/// Fraction of the lease duration after which the lease is renewed.
-const RENEW_FRACTION: f64 = 1.0 / 3.0;
+/// Fraction of the lease duration after which the lease is renewed. The rest is how long a renewal may be delayed.
+const RENEW_FRACTION: f64 = 1.0 / 6.0;
 /// Fraction of the lease duration for which the lease is treated as valid locally.
 const VALID_FRACTION: f64 = 0.75;
 /// Delay between acquire or renew attempts, as a fraction of the lease duration.

@@ -48,6 +48,7 @@ mod session;
 mod shard;
 mod status;
 mod values;
+mod watchdog;
 mod watchers;
 
 use std::sync::Arc;
@@ -58,16 +59,19 @@ pub use capacity::ResourceFloors;
 pub use checkpoint::{CheckpointLocation, CheckpointOptions, S3Location};
 pub use context::TimelineOptions;
 use forebay_api::{FaultRecovery, LaneView, ShardFault, ShardView};
-use forebay_core::lanes::{BlockReason, WorkPlan};
+use forebay_core::health::{Finding, Severity};
+use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkPlan};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::DestinationName;
+use forebay_core::watchdog::Overdue;
 use forebay_platform::env::{self, Env};
 use forebay_store::{CheckpointRow, ShardId, Store};
 pub use metrics::describe;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
+pub use watchdog::{ShardRound, ShardWatchdog};
 
 use self::capacity::ResourceMonitor;
 use self::checkpoint::Checkpoints;
@@ -93,6 +97,8 @@ pub struct Timeline {
     destinations: watch::Receiver<Arc<Destinations>>,
     wake: watch::Sender<u64>,
     evidence: Arc<ServiceEvidence>,
+    pressure: watch::Receiver<ResourcePressure>,
+    lease: Duration,
 }
 
 /// Error returned when the timeline fails to start.
@@ -164,6 +170,10 @@ impl Timeline {
         };
         let heartbeat =
             HostHeartbeat { store: store.clone(), env: env.clone(), host_id, ttl: options.lease, wake: wake_rx };
+        let pressure = subscriptions.pressure.clone();
+        if store.is_shared() {
+            env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure.clone(), stop.clone()));
+        }
         let ctx = Arc::new(ShardContext {
             time: context::time_source(&store, &env, &stop),
             placement: Placement::start(heartbeat, &stop),
@@ -185,7 +195,7 @@ impl Timeline {
             let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
             shards.push(ShardHandle { status, done });
         }
-        Ok(Self { shards: shards.into(), destinations, wake, evidence })
+        Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease })
     }
 
     /// Wakes all shards to recheck the feed and the clock.
@@ -206,6 +216,39 @@ impl Timeline {
     /// Returns `true` if a shard has not been owned since startup, or for longer than a failover should take.
     pub fn is_stalled(&self) -> bool {
         self.shards.iter().any(|shard| shard.status.is_stalled())
+    }
+
+    /// Returns `true` if a shard publishes nothing because the clock is not trusted.
+    pub fn is_clock_untrusted(&self) -> bool {
+        self.shards.iter().any(|shard| shard.status.backpressure().1 == Some(BlockReason::ClockUntrusted))
+    }
+
+    /// Returns the stall that the watchdog has found in `shard`, if any.
+    pub fn stall(&self, shard: ShardId) -> Option<Overdue> {
+        self.shards.get(usize::from(shard.0))?.status.stall()
+    }
+
+    /// Names each exhausted resource that stops the claims of a shard (TL-11).
+    ///
+    /// Only a full disk makes the host unready. Load can exhaust the others, and must not take hosts out of service.
+    pub fn backpressure(&self) -> Vec<Finding> {
+        let mut levels = vec![*self.pressure.borrow()];
+        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure().0));
+        let is_exhausted =
+            |resource: &Resource| levels.iter().any(|at| at.level(*resource) == PressureLevel::Exhausted);
+        let describe = |resource| {
+            let (cause, remedy) = match resource {
+                Resource::Disk => ("the disk that holds `timeline/` is full", "free space on it"),
+                Resource::Descriptors => ("the host has run out of file descriptors", "raise `ulimit -n`"),
+                Resource::Channels => ("too many connections to destinations are open", "see `forebay lane show`"),
+                Resource::Index => ("a shard's index cannot keep up with its writes", "check the speed of the disk"),
+                Resource::UnrecordedAttempts => ("too many attempts have no recorded outcome", "check the database"),
+                Resource::ServiceEvidence => ("the records of service gaps cannot be stored", "check the database"),
+            };
+            let severity = if resource == Resource::Disk { Severity::Critical } else { Severity::Failure };
+            Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
+        };
+        Resource::ALL.into_iter().filter(is_exhausted).map(describe).collect()
     }
 
     /// Returns the latest fault of each shard whose actor has panicked since startup.

@@ -4,25 +4,32 @@
 //! hosts. A host releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
 //! Ownership is enforced by leases, so a stale assignment only causes delay.
 //!
-//! A host that cannot open a shard records a withdrawal, which every host takes into account.
+//! A host that cannot open a shard records a withdrawal, which every host takes into account. A host that has run out
+//! of disk space or file descriptors withdraws from all shards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::lanes;
+use forebay_core::lanes::{self, PressureLevel, Resource, ResourcePressure};
 use forebay_core::model::ids::HostId;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Membership, ShardId, Store};
+use futures_util::future::try_join_all;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::timeline::watchers::spawn_watcher;
 
 /// Heartbeat interval, as a fraction of the heartbeat TTL.
-const HEARTBEAT_FRACTION: f64 = 1.0 / 4.0;
+const HEARTBEAT_FRACTION: f64 = 1.0 / 6.0;
 /// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
+/// After a gap of this fraction of the TTL between its own heartbeats, a host waits as long again before it reassigns.
+const OUTAGE_FRACTION: f64 = 1.0 / 2.0;
+
+/// Interval at which a host that cannot deliver repeats its withdrawals. They last three times as long.
+const WITHDRAWAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A cloneable view of the shards assigned to this host.
 #[derive(Clone)]
@@ -99,20 +106,67 @@ impl Placement {
     }
 }
 
+/// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
+/// otherwise take the shards of the others, and with them their attempts in flight.
+#[derive(Default)]
+struct OutageGrace {
+    last_heartbeat: Option<Duration>,
+    until: Option<Duration>,
+}
+
+impl OutageGrace {
+    /// Records a heartbeat at the monotonic time `now`. Returns `false` while other hosts may still be returning.
+    fn may_reassign(&mut self, now: Duration, period: Duration) -> bool {
+        if self.last_heartbeat.replace(now).is_some_and(|last| now > last + period) {
+            self.until.get_or_insert(now + period);
+        }
+        self.until.take_if(|until| now >= *until);
+        self.until.is_none()
+    }
+}
+
 impl HostHeartbeat {
+    /// Withdraws from all shards for as long as this host lacks a resource that other hosts may have (TL-11).
+    pub(super) async fn withdraw_while_exhausted(
+        self,
+        pressure: watch::Receiver<ResourcePressure>,
+        stop: CancellationToken,
+    ) {
+        let exhausted = || {
+            let pressure = *pressure.borrow();
+            let is_exhausted = |resource: &Resource| pressure.level(*resource) == PressureLevel::Exhausted;
+            [Resource::Disk, Resource::Descriptors].into_iter().find(is_exhausted)
+        };
+        // Two samples in a row are required, so that a brief shortage moves nothing.
+        let mut previous = exhausted();
+        while stop.run_until_cancelled(env::sleep(WITHDRAWAL_INTERVAL)).await.is_some() {
+            let current = exhausted();
+            let Some(resource) = std::mem::replace(&mut previous, current).and(current) else { continue };
+            let withdraw = |shard| {
+                let reason = format!("resource `{resource}` is exhausted");
+                self.store.withdraw(ShardId(shard), self.host_id, 3 * WITHDRAWAL_INTERVAL, reason, self.env.now())
+            };
+            if let Err(error) = try_join_all((0..self.store.shard_count()).map(withdraw)).await {
+                tracing::warn!(%error, "failed to record shard withdrawals");
+            }
+        }
+    }
+
     async fn run(
         mut self,
         assignment_tx: watch::Sender<AssignedShards>,
         refresh: Arc<Notify>,
         stop: CancellationToken,
     ) {
-        let mut next_heartbeat = Duration::ZERO;
+        let (mut next_heartbeat, mut outage) = (Duration::ZERO, OutageGrace::default());
         while !stop.is_cancelled() {
             let now = self.env.clock.monotonic();
             if now >= next_heartbeat {
                 let fraction = match self.store.heartbeat(self.host_id, self.ttl, self.env.now()).await {
                     Ok(hosts) => {
-                        self.update_assignment(&hosts, &assignment_tx);
+                        if outage.may_reassign(self.env.clock.monotonic(), self.ttl.mul_f64(OUTAGE_FRACTION)) {
+                            self.update_assignment(&hosts, &assignment_tx);
+                        }
                         HEARTBEAT_FRACTION
                     }
                     Err(error) => {
@@ -149,5 +203,20 @@ impl HostHeartbeat {
             }
             changed
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // TL-10
+    #[test]
+    fn host_waits_for_the_others_after_its_own_outage() {
+        let mut grace = OutageGrace::default();
+        let mut may_reassign = |second| grace.may_reassign(Duration::from_secs(second), Duration::from_secs(3));
+        assert_eq!([50, 51, 54].map(&mut may_reassign), [true; 3]);
+        assert_eq!([70, 71, 72, 73].map(&mut may_reassign), [false, false, false, true]);
+        assert_eq!([80, 90, 100, 110].map(may_reassign), [false, true, false, true], "slow heartbeats still reassign");
     }
 }

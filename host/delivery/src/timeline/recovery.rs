@@ -19,6 +19,9 @@ use super::clock::Interval;
 /// Maximum number of messages recovered per batch.
 pub(super) const ROWS_MAX: u32 = 256;
 
+/// Longest backoff after a recovered attempt. The host failed, so there is no reason to spare the destination (TL-10).
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// Placeholder for unknown destinations. Never applied, because their messages wait for an operator.
 const NO_RETRY: RetryPolicy = RetryPolicy { initial: Duration::ZERO, max: Duration::ZERO, failures_max: 1 };
 
@@ -58,6 +61,7 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         None => (NO_RETRY, UncertainPolicy::Hold),
     };
     let policy = if row.step.is_some_and(|step| step.report_uncertain) { UncertainPolicy::End } else { policy };
+    let retry = RetryPolicy { max: retry.max.min(RETRY_DELAY_MAX), ..retry };
     let uncertain = !row.destination.is_timer();
     let outcome = if uncertain { Outcome::Unknown } else { Outcome::Retriable { retry_after: None } };
     let attempt = row.attempt.max(1);

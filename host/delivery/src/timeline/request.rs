@@ -9,6 +9,8 @@ use forebay_core::model::message::MessageEntry;
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
 
+use super::session::Audit;
+
 /// Capacity of a session's request channel.
 pub(super) const REQUESTS_MAX: usize = 16;
 
@@ -21,6 +23,8 @@ pub(super) enum ShardRequest {
     Checkpoint(CheckpointReply),
     /// Returns the reason why a queued message would be blocked if it were due.
     BlockReason(Box<MessageEntry>, oneshot::Sender<BlockReason>),
+    /// Judges messages that are due in SQL, for the watchdog.
+    Audit(Vec<MessageEntry>, oneshot::Sender<Audit>),
 }
 
 /// Reply channel of a checkpoint request.

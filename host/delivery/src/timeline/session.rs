@@ -12,6 +12,7 @@
 //! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
 //!   the index.
 
+mod audit;
 mod backpressure;
 mod catch_up;
 mod checkpointer;
@@ -32,11 +33,13 @@ mod work;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use audit::{Audit, Verdict};
 pub(super) use checkpointer::Checkpointer;
 pub(super) use config::LiveConfig;
 pub(super) use end::SessionEnd;
 use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
-use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
+use forebay_core::lanes::{Amount, BlockReason, ResourcePressure, WorkClass, WorkScheduler};
+use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -115,6 +118,8 @@ pub(super) struct Session<'s> {
     backpressure: Backpressure,
     /// Reason why the entire shard is blocked, if any.
     blocked: Option<BlockReason>,
+    /// Number of claims made so far.
+    claimed: u64,
 
     // Components that take turns.
     claimer: Claimer<'s>,
@@ -154,6 +159,7 @@ impl<'s> Session<'s> {
             catch_up: CatchUp::new(restored.source),
             backpressure: Backpressure::default(),
             blocked: Some(BlockReason::Recovering),
+            claimed: 0,
             claimer,
             expirer: Expirer::new(&ctx.store, metrics),
             resolver: Resolver::new(&ctx.store),
@@ -237,6 +243,7 @@ impl<'s> Session<'s> {
             | SessionEnd::TaskExited => end,
         };
         self.status.set_active(false);
+        self.status.set_backpressure(ResourcePressure::default(), None);
         self.drain(end).await
     }
 
@@ -342,6 +349,9 @@ impl<'s> Session<'s> {
                 unreachable!("expiry, claiming and sweeping require a trusted time")
             }
         };
+        if class == WorkClass::DueScheduler {
+            self.claimed += processed.records as u64;
+        }
         match class {
             // These classes can make messages claimable or expirable.
             WorkClass::LeaseFence | WorkClass::OutcomeAndControl | WorkClass::SourceApply => self.wake_timers(),
@@ -451,9 +461,24 @@ impl<'s> Session<'s> {
                 ShardRequest::BlockReason(message, reply) => {
                     let _ = reply.send(view::block_reason(&mut self.queues, &message, self.blocked, now)?);
                 }
+                ShardRequest::Audit(rows, reply) => _ = reply.send(self.audit(&rows, now)?),
             }
         }
         Ok(handled)
+    }
+
+    fn audit(&mut self, rows: &[MessageEntry], now: Timestamp) -> Result<Audit, IndexError> {
+        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity));
+        let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now));
+        let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };
+        Ok(Audit {
+            epoch: self.lease.lease().epoch,
+            applied: self.queues.index().applied(),
+            is_feed_paused: self.catch_up.is_done && !self.backpressure.pressure.index_accepts_new(),
+            idle_after: (self.queues.claims().active_count() + self.queues.claims().unresolved() == 0)
+                .then_some(self.claimed),
+            verdicts,
+        })
     }
 
     fn update_shard_gauges(&self, now: Timestamp) {
@@ -461,6 +486,7 @@ impl<'s> Session<'s> {
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
         metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
+        self.status.set_backpressure(self.backpressure.pressure, self.blocked);
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
         let newest = self.checkpointer.newest();
         metrics.set_newest_checkpoint(newest.map(|row| (self.ctx.env.now().since(row.created_at), row.bytes)));

@@ -35,7 +35,7 @@ use super::lease::{HeldLease, LeaseManager, LeaseState};
 use super::metrics::ShardMetrics;
 use super::quarantine;
 use super::session::{Checkpointer, Inbox, LiveConfig, RestoredIndex, Session, SessionDeps, SessionEnd, SessionLease};
-use super::status::ShardStatus;
+use super::status::{Repair, ShardStatus};
 
 /// Extension of the checkpoint staging directory, a sibling of the index directory.
 const STAGING_EXTENSION: &str = "copy";
@@ -49,7 +49,7 @@ const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Number of index errors, since the last reset, after which this host withdraws.
 const INDEX_ERRORS_MAX: u32 = 5;
 /// Time for which a withdrawal excludes this host from the shard's placement.
-const WITHDRAWAL_TTL: Duration = Duration::from_secs(600);
+pub(super) const WITHDRAWAL_TTL: Duration = Duration::from_secs(600);
 
 /// Per-shard state that persists across sessions.
 pub(super) struct Shard {
@@ -122,7 +122,7 @@ impl Shard {
         let restart = match end {
             SessionEnd::Stopped => {
                 self.release(lease).await;
-                if !self.ctx.stop.is_cancelled() {
+                if !self.ctx.stop.is_cancelled() && !self.ctx.placement.is_local(self.id) {
                     tracing::info!(shard = self.id.0, "shard reassigned; lease released");
                 }
                 Restart::Immediately
@@ -205,7 +205,7 @@ impl Shard {
         true
     }
 
-    /// Runs one session while renewing the lease. Stops the session if the shard is reassigned.
+    /// Runs one session while renewing the lease. Stops the session if the shard is reassigned or needs repair.
     async fn run_with_lease(&self, held: HeldLease) -> SessionEnd {
         self.resources.track_lease(held.lease);
         let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(held));
@@ -214,17 +214,27 @@ impl Shard {
         let renewal_task = env::spawn("shard lease", renewal);
         let stop = self.ctx.stop.child_token();
         let reassigned = self.ctx.placement.clone().reassigned(self.id);
+        let interrupted = async {
+            tokio::select! {
+                () = reassigned => {}
+                () = self.status.repair_requested() => {}
+            }
+        };
         let session = self.run_session(held.lease, lease_rx, &stop);
         tokio::pin!(session);
         let end = tokio::select! {
             end = &mut session => end,
-            () = reassigned => {
+            () = interrupted => {
                 stop.cancel();
                 session.await
             }
         };
         if let SessionEnd::Index(error) = &end {
             self.discard(held.lease, error).await;
+        }
+        self.status.set_request_sender(None);
+        if self.status.take_repair() == Some(Repair::Rebuild) {
+            self.discard_with_checkpoints(held.lease).await;
         }
         let _ = renewal_task.await;
         end
@@ -431,6 +441,16 @@ impl Shard {
         }
         if let Err(error) = Database::destroy(&self.path) {
             tracing::error!(shard = self.id.0, %error, "failed to delete unusable shard index");
+        }
+    }
+
+    /// Deletes an index that disagrees with SQL, and invalidates the checkpoints that were made from it.
+    async fn discard_with_checkpoints(&self, lease: ShardLease) {
+        if let Err(error) = Database::destroy(&self.path) {
+            tracing::error!(shard = self.id.0, %error, "failed to delete unusable shard index");
+        }
+        if let Err(error) = self.ctx.store.clear_checkpoints(lease).await {
+            tracing::warn!(shard = self.id.0, %error, "failed to invalidate checkpoints of unusable shard index");
         }
     }
 

@@ -4,7 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_api::ShardFault;
+use forebay_core::lanes::{BlockReason, ResourcePressure};
+use forebay_core::watchdog::Overdue;
 use parking_lot::Mutex;
+use strum::IntoStaticStr;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use forebay_platform::env;
@@ -13,6 +17,22 @@ use super::request::RequestSender;
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// What the watchdog can ask of a shard, from the mildest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum Repair {
+    /// Start a new session on the same index.
+    Restart,
+    /// Discard the index and its checkpoints, and rebuild it from SQL.
+    Rebuild,
+}
+
+impl Repair {
+    pub(super) fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
 
 /// Shared status of one shard.
 #[derive(Default)]
@@ -23,6 +43,11 @@ pub(super) struct ShardStatus {
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
     fault: Mutex<Option<ShardFault>>,
+    /// The session's pressure levels, and the reason why it claims nothing.
+    backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
+    stall: Mutex<Option<Overdue>>,
+    /// Set until the session has ended.
+    repair: watch::Sender<Option<Repair>>,
 }
 
 impl ShardStatus {
@@ -77,6 +102,43 @@ impl ShardStatus {
 
     pub(super) fn set_fault(&self, fault: ShardFault) {
         *self.fault.lock() = Some(fault);
+    }
+
+    /// Returns the session's pressure levels, and the reason that blocks the entire shard.
+    pub(super) fn backpressure(&self) -> (ResourcePressure, Option<BlockReason>) {
+        *self.backpressure.lock()
+    }
+
+    pub(super) fn set_backpressure(&self, pressure: ResourcePressure, blocked: Option<BlockReason>) {
+        *self.backpressure.lock() = (pressure, blocked);
+    }
+
+    /// Returns the stall that the watchdog found in its latest round.
+    pub(super) fn stall(&self) -> Option<Overdue> {
+        self.stall.lock().clone()
+    }
+
+    pub(super) fn set_stall(&self, stall: Option<Overdue>) {
+        *self.stall.lock() = stall;
+    }
+
+    /// Ends the session gracefully, so that the shard can be repaired.
+    pub(super) fn request_repair(&self, repair: Repair) {
+        self.repair.send_modify(|requested| *requested = Some(repair).max(*requested));
+    }
+
+    pub(super) fn is_repairing(&self) -> bool {
+        self.repair.borrow().is_some()
+    }
+
+    /// Waits until a repair is requested.
+    pub(super) async fn repair_requested(&self) {
+        // The sender is part of `self`, so the channel cannot close.
+        _ = self.repair.subscribe().wait_for(Option::is_some).await;
+    }
+
+    pub(super) fn take_repair(&self) -> Option<Repair> {
+        self.repair.send_replace(None)
     }
 }
 

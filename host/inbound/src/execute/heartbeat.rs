@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use super::leases::LeaseTable;
 use super::metrics::ExecutorMetrics;
 
-/// Renewals per lease duration. A lease survives two consecutive failures.
-const RENEWALS_PER_LEASE: u32 = 3;
+/// Renewals per lease duration. The rest of the lease is how long a renewal may be delayed.
+const RENEWALS_PER_LEASE: u32 = 6;
 /// Retries per renewal interval after a failure.
 const RETRIES_PER_RENEWAL: u32 = 4;
 
@@ -57,6 +57,13 @@ impl WorkLeaseRenewer {
                 () = stop.cancelled() => return,
                 () = env::sleep(self.until_next_expiry(delay)) => {}
             }
+            // Most executions end before their lease is one interval old, and never need a renewal.
+            let renew_at =
+                self.leases.next_expiry().map(|expiry| (expiry + interval).saturating_sub(self.lease_duration));
+            delay = renew_at.unwrap_or_default().saturating_sub(self.env.clock.monotonic()).min(interval);
+            if !delay.is_zero() {
+                continue;
+            }
             delay = match self.tick(self.env.now()).await {
                 WorkRenewalResult::Idle | WorkRenewalResult::Completed { .. } => interval,
                 WorkRenewalResult::Failed => interval / RETRIES_PER_RENEWAL,
@@ -83,7 +90,7 @@ impl WorkLeaseRenewer {
     ///
     /// Leases that expire while the request is pending are cancelled immediately.
     async fn renew(&self, renewal: Renewal) -> Option<BTreeSet<WorkItemId>> {
-        let (rows, time_limit) = (renewal.rows.len(), self.lease_duration / RENEWALS_PER_LEASE);
+        let (rows, time_limit) = (renewal.rows.len(), self.lease_duration / 2);
         let mut response = pin!(timeout(time_limit, self.store.renew(renewal)));
         let response = loop {
             tokio::select! {

@@ -93,7 +93,7 @@ pub struct ExecuteOptions {
     pub bodies_bytes_max: usize,
     /// Upper limit on any manifest's deadline (`flow.deadline_ms`).
     pub deadline_max: Duration,
-    /// Lease duration. The renewal interval is a third of it.
+    /// Lease duration. The renewal interval is a sixth of it.
     pub lease: Duration,
     /// Backoff and failure limit for failed executions.
     pub retry: RetryPolicy,

@@ -1,6 +1,7 @@
 //! Transaction timeouts for a shared database.
 //!
-//! All timeouts are shorter than a lease, because every lease renewal queues behind the writer's current transaction.
+//! Renewals have a connection of their own, so other transactions do not delay them. A renewal on a connection that has
+//! gone silent must time out early enough to be repeated before the lease expires.
 
 use std::time::Duration;
 
@@ -18,16 +19,19 @@ pub struct TransactionTimeouts {
     pub idle: Option<Duration>,
 }
 
-/// Fraction of a lease available to all attempts. Must stay below the renewal interval of one third.
-const LEASE_FRACTION: f64 = 0.3;
+/// Fraction of a lease available to all attempts. One attempt gets half of the lease.
+const LEASE_FRACTION: f64 = 0.75;
 
 /// Lower bound on the total timeout, so that a busy server still works with very short leases.
 const TOTAL_MIN: Duration = Duration::from_secs(3);
 
+/// Upper bound on the total timeout, so that a long lease does not hide an unresponsive server.
+const TOTAL_MAX: Duration = Duration::from_secs(60);
+
 impl TransactionTimeouts {
     /// Derives the timeouts from the lease duration.
     pub fn for_lease(lease: Duration) -> Self {
-        let total = lease.mul_f64(LEASE_FRACTION).max(TOTAL_MIN);
+        let total = lease.mul_f64(LEASE_FRACTION).clamp(TOTAL_MIN, TOTAL_MAX);
         Self {
             lock_wait: whole_seconds(total / 4),
             attempt: total * 2 / 3,
@@ -48,11 +52,11 @@ mod tests {
 
     // CLM-6
     #[test]
-    fn total_timeout_is_below_renewal_interval() {
-        for seconds in [12, 15, 30, 3_600] {
+    fn renewal_that_times_out_can_be_repeated() {
+        for seconds in [6, 15, 30, 3_600] {
             let lease = Duration::from_secs(seconds);
             let timeouts = TransactionTimeouts::for_lease(lease);
-            assert!(timeouts.total < lease / 3, "{timeouts:?}");
+            assert!(timeouts.attempt <= lease / 2, "{timeouts:?}");
             assert!(timeouts.attempt < timeouts.total && timeouts.lock_wait * 2 <= timeouts.attempt, "{timeouts:?}");
             assert!(timeouts.idle.unwrap() < timeouts.total, "{timeouts:?}");
         }

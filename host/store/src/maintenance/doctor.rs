@@ -6,6 +6,8 @@
 use std::path::Path;
 
 use forebay_core::health::Finding;
+use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::Env;
 use sqlx::Connection as _;
 
@@ -19,7 +21,7 @@ use crate::engine::url::DatabaseUrl;
 use crate::engine::{Connection, Engine, database_now, query};
 use crate::shards::destinations::{self, DestinationRow};
 use crate::shards::layout;
-use crate::{LeaseClock, StoreError, StoreOptions};
+use crate::{LeaseClock, StoreError, StoreOptions, watchdog};
 
 /// Name of the warning that a running host prevents the inspection of its SQLite database.
 pub const DATABASE_LOCK_CHECK: &str = "database lock";
@@ -42,7 +44,7 @@ pub async fn inspect(options: &StoreOptions, env: &Env) -> Inspection {
     let mut inspection = Inspection::default();
     let result = match &options.database_url {
         Some(url) => inspection.check_server(url, options, env).await,
-        None => inspection.check_file(options).await,
+        None => inspection.check_file(options, env).await,
     };
     if let Err(error) = result {
         let mut finding = Finding::critical("database", &error);
@@ -56,7 +58,7 @@ pub async fn inspect(options: &StoreOptions, env: &Env) -> Inspection {
 }
 
 impl Inspection {
-    async fn check_file(&mut self, options: &StoreOptions) -> Result<(), StoreError> {
+    async fn check_file(&mut self, options: &StoreOptions, env: &Env) -> Result<(), StoreError> {
         let missing = Finding::ok("database", "does not exist yet; will be created at startup");
         // Before the first start, the directory may not have its final owner yet, so no lock file must be left in it.
         if !options.data.join(schema::DATABASE_FILE).exists() {
@@ -75,7 +77,7 @@ impl Inspection {
             return Ok(());
         };
         self.findings.push(Finding::ok("database", "integrity check passed"));
-        self.check_contents(&mut Connection::sqlite(&mut connection), &schema, options).await?;
+        self.check_contents(&mut Connection::sqlite(&mut connection), &schema, options, env).await?;
         Ok(connection.close().await?)
     }
 
@@ -98,7 +100,7 @@ impl Inspection {
         let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);
         let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
         self.findings.push(check_locks(engine));
-        self.check_contents(&mut connection, &schema, options).await?;
+        self.check_contents(&mut connection, &schema, options, env).await?;
         drop(connection);
         session.close().await;
         Ok(())
@@ -109,6 +111,7 @@ impl Inspection {
         connection: &mut Connection<'_>,
         schema: &MigrationReport,
         options: &StoreOptions,
+        env: &Env,
     ) -> Result<(), StoreError> {
         self.findings.push(check_schema(schema));
         if schema.from == 0 {
@@ -120,6 +123,8 @@ impl Inspection {
         });
         self.findings.push(coverage::gap(connection).await?.finding());
         self.findings.push(counters::finding(&counters::counter_mismatches(connection).await?));
+        let stored: Vec<Timestamp> = connection.query_all(watchdog::newest_rows()).await?;
+        self.findings.extend(check_stored_times(stored.into_iter().max(), env.now()));
         self.destinations = destinations::load_all(connection, None).await?;
         Ok(())
     }
@@ -153,6 +158,13 @@ fn check_clock(ahead_ms: i64) -> Finding {
     }
     Finding::warning(NAME, detail)
         .with_remedy("synchronize both clocks with NTP; leases and due times use the database clock")
+}
+
+/// Warns if the newest webhook or message was stored in the future.
+fn check_stored_times(stored_at: Option<Timestamp>, now: Timestamp) -> Option<Finding> {
+    let lead = Some(stored_at?.since(now)).filter(|lead| *lead > CLOCK_TOLERANCE)?;
+    let detail = format!("a clock was ahead or this one is behind: data is dated {} s from now", lead.as_secs());
+    Some(Finding::warning("clock", detail).with_remedy("check time synchronization on every host"))
 }
 
 /// Reports the result of the locking probes, if they could run.

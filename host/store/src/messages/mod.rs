@@ -46,6 +46,8 @@ pub enum Admission {
     Stale,
     /// The caller no longer owns the shard. Nothing changed.
     Fenced,
+    /// The lease has expired, but no other host has acquired the shard, so it may yet be renewed. Nothing changed.
+    LeaseExpired,
     /// The database clock has not reached the due time, because it was set back after the claim's sample (TL-3).
     /// Nothing changed.
     NotDue,

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::time::Timestamp;
 
 use super::send;
 use super::sequencer::{self, Pending};
@@ -22,7 +23,7 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, step, event_type)
+        queue_class, step, event_type, queued_at)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -61,8 +62,11 @@ pub(crate) async fn emit(
         }
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
+        let mut queued_at = None;
         if let Some(delay) = emitted.message.due_after {
             emitted.message.due_at = tx.time(emitted.now) + delay;
+            // The delay of a step is the backoff of its retry.
+            queued_at = (delay.is_zero() || emitted.message.step.is_some()).then(|| tx.time(emitted.now));
         }
         let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
         let ordinal = tx.sequences.message();
@@ -76,7 +80,7 @@ pub(crate) async fn emit(
             seq.cast_signed()
         };
         keys.extend(emitted.key.map(|key| (key, ordinal)));
-        messages.push(insert_message(&emitted, ordinal, shard, seq, bytes));
+        messages.push(insert_message(&emitted, ordinal, shard, seq, bytes, queued_at));
         payloads.push(insert_payload(&mut tx.connection, emitted, ordinal));
     }
     send::insert_keys(tx, keys);
@@ -108,7 +112,14 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
     }
 }
 
-fn insert_message(emitted: &EmittedMessage, ordinal: i64, shard: ShardId, seq: i64, bytes: u32) -> Query {
+fn insert_message(
+    emitted: &EmittedMessage,
+    ordinal: i64,
+    shard: ShardId,
+    seq: i64,
+    bytes: u32,
+    queued_at: Option<Timestamp>,
+) -> Query {
     let message = &emitted.message;
     let action = message.action.as_ref();
     query!(
@@ -136,6 +147,7 @@ fn insert_message(emitted: &EmittedMessage, ordinal: i64, shard: ShardId, seq: i
         queue_class = action.map(|_| emitted.queue_class),
         step = message.step.as_ref().map(|step| encode_tag(step.tag)),
         event_type = message.event_type(),
+        queued_at,
     )
 }
 

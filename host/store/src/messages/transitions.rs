@@ -20,7 +20,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, step_error};
-use forebay_core::model::message::{AttemptCompletion, Lifecycle, MessageState, RedriveRejection, Resolution};
+use forebay_core::model::message::{
+    AttemptCompletion, Lifecycle, MessageEntry, MessageState, RedriveRejection, Resolution,
+};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::StepTag;
@@ -263,10 +265,11 @@ impl<'s> MessageSet<'s> {
         let OwnerRequest { lease, items, now } = request;
         let shared_now = self.is_shared.then(|| self.time(now));
         let can_admit = self.shards.fence(&lease).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
+        let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
         let database_now = self.database_now;
         let admit = |item: AdmissionRequest| {
             if !can_admit {
-                return Admission::Fenced;
+                return refusal;
             }
             let Some(entry) = self.get_owned(item.id, &lease) else { return Admission::Stale };
             if entry.lifecycle.state.is_pending()
@@ -356,6 +359,20 @@ impl<'s> MessageSet<'s> {
             Ok(generation) => RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation) },
             Err(too_late) => RescheduleOutcome::TooLate(too_late),
         }
+    }
+
+    /// Makes a pending message due and feeds it again, unless it has changed since `seen` was read.
+    pub(crate) fn requeue(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
+        let now = self.time(now);
+        let Some(Entry { lifecycle, change, .. }) = self.entries.get_mut(&seen.id) else { return false };
+        let is_unchanged = (lifecycle.generation, lifecycle.eligible_at) == (seen.generation, seen.eligible_at);
+        if !lifecycle.state.is_pending() || !is_unchanged {
+            return false;
+        }
+        lifecycle.due_at = lifecycle.due_at.min(now);
+        lifecycle.eligible_at = lifecycle.eligible_at.min(now);
+        *change = Change::Resequenced;
+        true
     }
 
     pub(crate) fn redrive(&mut self, ids: &[MessageId], now: Timestamp) -> Vec<RedriveOutcome> {

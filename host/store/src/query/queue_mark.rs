@@ -6,21 +6,25 @@ use crate::engine::{Sum, columns, query};
 use crate::{Store, StoreError};
 
 /// Fingerprint of a pack's queue. The total row count changes on enqueue and retention, and the ready count changes
-/// when a lane advances or a row is claimed.
+/// when a lane advances or a row is claimed. The count of delays and leases tells an idle host to set its timer, so that
+/// it takes over on time if their host dies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueMark {
     total: u64,
     ready: u64,
+    timed: u64,
 }
 
 const MARK: &str = "
-    SELECT coalesce(sum(count), 0) AS total, coalesce(sum(CASE WHEN state = {ready} THEN count ELSE 0 END), 0) AS ready
+    SELECT coalesce(sum(count), 0) AS total, coalesce(sum(CASE WHEN state = {ready} THEN count ELSE 0 END), 0) AS ready,
+        coalesce(sum(CASE WHEN state IN ({delayed}, {processing}) THEN count ELSE 0 END), 0) AS timed
     FROM work_item_counter WHERE pack = :pack";
 
 impl Store {
     /// Returns the fingerprint of a pack's queue. A change means that there may be new work.
     pub async fn queue_mark(&self, pack: &PackName) -> Result<QueueMark, StoreError> {
-        let (Sum(total), Sum(ready)) = self.query(query!(MARK, pack)).await?.one(columns!(total, ready))?;
-        Ok(QueueMark { total, ready })
+        let (Sum(total), Sum(ready), Sum(timed)) =
+            self.query(query!(MARK, pack)).await?.one(columns!(total, ready, timed))?;
+        Ok(QueueMark { total, ready, timed })
     }
 }

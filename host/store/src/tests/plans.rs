@@ -5,6 +5,7 @@ use expect_test::{Expect, expect};
 use super::*;
 use crate::engine::explainable;
 use crate::packs;
+use crate::watchdog::{messages, runs};
 use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
 
 /// Returns the plan steps that access tables, omitting value lists and sorts.
@@ -12,7 +13,7 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     // SQLite treats the unbound parameters as NULL.
     let explain = Query::unchecked(&format!("EXPLAIN QUERY PLAN {}", explainable(sql)));
     let steps: Vec<String> = raw.connection().query(explain).await.unwrap().all(|row| row.get("detail")).unwrap();
-    let tables = ["work_item", "waiting", "lane", "work_item_counter"];
+    let tables = ["work_item", "waiting", "lane", "work_item_counter", "message"];
     let mut steps: Vec<String> =
         steps.into_iter().filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
     steps.dedup();
@@ -100,9 +101,9 @@ async fn handoff_projection_and_drain_use_indexes() {
         (
             "serving generations",
             packs::SERVING,
-            expect![
-                "SEARCH work_item USING COVERING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=?)"
-            ],
+            expect![[r#"
+            SEARCH work_item USING COVERING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=?)
+            SEARCH message USING INDEX message_actions (action_pack=? AND open_action=?)"#]],
         ),
     ];
     assert_plans(statements).await;
@@ -118,6 +119,18 @@ async fn tenant_reads_use_claim_index() {
             SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]];
     let statements = [("search", candidate::TENANTS_AFTER, search), ("rows", candidate::READY_OF_TENANT, rows)];
     assert_plans(statements).await;
+}
+
+// OBS-11
+#[tokio::test]
+async fn watchdog_reads_index_ranges() {
+    assert_plans([
+        ("first run", runs::FIRST, expect!["SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"]),
+        ("last runs", runs::LAST, expect!["SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND sort_key>? AND sort_key<?)"]),
+        ("waiting runs", runs::WAITING, expect!["SEARCH work_item USING INDEX work_item_suspended (pack=? AND work_type=? AND generation=? AND queue_class=? AND ready_tenant=? AND sort_key>?)"]),
+        ("open messages", messages::OPEN, expect!["SEARCH message USING INDEX message_open (shard=? AND seq>?)"]),
+    ])
+    .await;
 }
 
 async fn assert_plans<const N: usize>(statements: [(&str, &str, Expect); N]) {

@@ -7,6 +7,7 @@ use std::fmt::Display;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 use strum::{EnumString, IntoStaticStr};
 
 /// Kind of problem. Converts to the type of its operational event.
@@ -72,7 +73,8 @@ const RAISE: &str = "
     INSERT INTO incident (kind, tenant, subject, count, since, quiet_until) VALUES {batch}
     ON CONFLICT (tenant, kind, subject) DO NOTHING";
 
-const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND quiet_until <= :now";
+/// A row from the future was raised while the clock was ahead, and must not silence its condition until then.
+const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND (quiet_until <= :now OR since > :latest)";
 
 const RECIPIENTS: &str = "SELECT id, tenant, destination FROM {batch} {join} message ON id = :id";
 
@@ -126,13 +128,13 @@ impl IncidentDeltas {
             let IncidentKey { kind, tenant, subject } = key;
             query!(ADD, kind = <&str>::from(kind), tenant, subject, count, since, example, quiet_until = 0_i64)
         }));
-        connection.buffer(self.reported_at.map(|now| query!(PRUNE, now)));
+        connection.buffer(self.reported_at.map(|now| query!(PRUNE, now, latest = now + CLOCK_TOLERANCE)));
     }
 }
 
 /// Records conditions that have no row yet. Their rows stay until they are reported and `quiet_until` has passed.
 pub(crate) fn raise(connection: &mut Connection<'_>, keys: Vec<IncidentKey>, now: Timestamp, quiet_until: Timestamp) {
-    connection.buffer(query!(PRUNE, now));
+    connection.buffer(query!(PRUNE, now, latest = now + CLOCK_TOLERANCE));
     connection.buffer(keys.into_iter().map(|IncidentKey { kind, tenant, subject }| {
         query!(RAISE, kind = <&str>::from(kind), tenant, subject, count = 1_i64, since = now, quiet_until)
     }));

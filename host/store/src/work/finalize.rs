@@ -115,6 +115,8 @@ struct Plan {
     updates: Vec<ItemUpdate>,
     emitted: Vec<EmittedMessage>,
     handoffs: Vec<Handoff>,
+    /// The database's time, if claims use its clock.
+    database_now: Option<Timestamp>,
 }
 
 /// Applies finishes in order. Returns their results and the emitted messages, which the caller must store.
@@ -130,7 +132,8 @@ pub(crate) async fn finish(
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
     let lanes = LockedLanes::lock(tx, &departures, OnBusy::for_group(tx.connection.engine(), &attempts)).await?;
-    let mut plan = Plan { rows, lanes, updates: Vec::new(), emitted: Vec::new(), handoffs: Vec::new() };
+    let database_now = tx.connection.time();
+    let mut plan = Plan { rows, lanes, updates: Vec::new(), emitted: Vec::new(), handoffs: Vec::new(), database_now };
     let mut results = Vec::with_capacity(attempts.len());
     for attempt in attempts {
         let is_busy =
@@ -195,7 +198,11 @@ impl Plan {
     }
 
     /// Adds a row's update and its messages. Returns `true` if its lanes must advance.
-    fn update(&mut self, row: LockedItem, disposition: Disposition, now: Timestamp) -> bool {
+    fn update(&mut self, row: LockedItem, mut disposition: Disposition, now: Timestamp) -> bool {
+        // Claims compare the delay with the database's clock, so the host's clock must not affect its length.
+        if let (Disposition::Retry { run_after, .. }, Some(database_now)) = (&mut disposition, self.database_now) {
+            *run_after = database_now + run_after.since(now);
+        }
         let (update, messages) = ItemUpdate::new(row, disposition, now);
         self.emitted.extend(messages.into_iter().map(|message| EmittedMessage {
             event_id: Some(update.row.event_id),

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env;
 use http::{HeaderName, HeaderValue};
 use metrics::counter;
@@ -95,6 +96,11 @@ impl AccessToken {
         self.age(now) >= lifetime - (lifetime / 4).min(REFRESH_AHEAD_MAX)
     }
 
+    /// Returns `true` if the token was requested while a clock was ahead, so that its age is unknown.
+    fn is_misdated(&self, now: Timestamp) -> bool {
+        Timestamp::from_millis(self.requested_at) > now + CLOCK_TOLERANCE
+    }
+
     fn age(&self, now: Timestamp) -> Duration {
         now.since(Timestamp::from_millis(self.requested_at))
     }
@@ -140,7 +146,10 @@ impl Credentials {
         if document.spec.oauth2().is_none() {
             return Ok(active);
         }
-        if active.access_token().is_none_or(|token| token.is_due(now)) {
+        // Hosts whose clocks disagree replace each other's tokens, so they must not do it at once.
+        let is_misdated =
+            |token: &AccessToken| token.is_misdated(now) && self.resources.unchanged_for(&entry) >= RENEWABLE_AGE_MIN;
+        if active.access_token().is_none_or(|token| token.is_due(now) || is_misdated(token)) {
             self.start_refresh(&entry, &active);
         }
         if active.access_token().is_some_and(|token| token.is_valid(now)) {
@@ -155,8 +164,9 @@ impl Credentials {
 
     /// Returns `true` if a `401` should replace the credential's access token.
     pub(crate) fn is_renewable(&self, active: &ActiveCredential) -> bool {
-        let token = active.document.session.access_token.as_ref();
-        active.document.can_refresh() && token.is_some_and(|token| token.age(self.env.now()) >= RENEWABLE_AGE_MIN)
+        let (token, now) = (active.document.session.access_token.as_ref(), self.env.now());
+        let is_old = |token: &AccessToken| token.age(now) >= RENEWABLE_AGE_MIN || token.is_misdated(now);
+        active.document.can_refresh() && token.is_some_and(is_old)
     }
 
     /// Refreshes unused grants daily until `stop` is cancelled, then waits until all new tokens are saved.

@@ -39,11 +39,20 @@ export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, pac
 
 const SEVERITY_ORDER = ["bad", "uncertain", "warn", "info"];
 
+/** Checks whose findings are shown even while the host is ready, because no other alert covers them. */
+const ALERTING_CHECKS = ["watchdog", "backpressure", "clock"];
+
 /** @param {Schema<"Readiness">} readiness */
 function readinessAlerts({ findings }) {
   return findings
-    .filter(({ severity }) => severity === "critical")
-    .map(({ detail, remedy }) => ({ tone: "bad", label: "not ready", text: detail, href: null, hint: remedy }));
+    .filter(({ name, severity }) => severity === "critical" || ALERTING_CHECKS.includes(name))
+    .map(({ name, severity, detail, remedy }) => ({
+      tone: severity === "warning" ? "warn" : "bad",
+      label: severity === "critical" ? "not ready" : name,
+      text: detail,
+      href: null,
+      hint: remedy,
+    }));
 }
 
 /**

@@ -30,14 +30,14 @@ async fn wait_for_view(host: &TestHost, predicate: impl Fn(&ShardView) -> bool) 
 /// Returns a descriptor floor of `factor` times the free descriptors.
 ///
 /// Raises the soft limit to its maximum first, so that concurrent tests cannot change it.
-fn descriptor_floor(factor: u64) -> ResourceFloors {
+pub(super) fn descriptor_floor(factor: u64) -> ResourceFloors {
     let Rlimit { maximum, .. } = getrlimit(Nofile);
     setrlimit(Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let descriptors = env::descriptors().expect("descriptor usage is available");
     ResourceFloors { descriptors: descriptors.free.saturating_mul(factor), ..ResourceFloors::default() }
 }
 
-// WRK-3, WRK-2
+// WRK-3, WRK-2, TL-11
 #[tokio::test(flavor = "multi_thread")]
 async fn descriptor_exhaustion_suspends_only_delivery() {
     let mut harness = Harness::new().await;
@@ -50,6 +50,8 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
         view(&host).await.pressure,
         [ShardPressure { resource: Resource::Descriptors, level: PressureLevel::Exhausted }]
     );
+    let findings = Vec::from_iter(host.timeline.backpressure().into_iter().map(|finding| finding.detail));
+    assert_eq!(findings, ["delivery is suspended: the host has run out of file descriptors"]);
     let entry = harness.entry(due).await;
     assert_eq!(host.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
 

@@ -24,6 +24,7 @@ mod recovery;
 mod resizing;
 mod tenants;
 mod trimming;
+mod watchdog;
 mod work;
 
 use std::collections::BTreeMap;

@@ -127,3 +127,18 @@ async fn host_withdraws_from_shard_it_cannot_open() {
     first.stop().await;
     second.stop().await;
 }
+
+// TL-11
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_cannot_deliver_hands_over_its_shards() {
+    let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
+    let peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
+    harness.floors = super::capacity::descriptor_floor(1_000);
+    let first = harness.start().await;
+    peer.clock.jump_to(harness.clock.now());
+    let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
+    wait_until(async || harness.store.withdrawals().await.unwrap().len() == 2).await;
+    wait_for_placement(&harness, [&first, &second], [0, 2]).await;
+    first.stop().await;
+    second.stop().await;
+}

@@ -41,4 +41,5 @@ mod stats;
 mod streaks;
 mod sweeping;
 mod unstorable;
+mod watchdog;
 mod write_classes;

@@ -372,7 +372,7 @@ async fn stale_shard_lease_cannot_admit_or_record() {
 
     fixture.advance(LEASE);
     if fixture.store.is_shared() {
-        assert_eq!(admit(&fixture, old, other.id, 1).await, Admission::Fenced, "the lease has expired");
+        assert_eq!(admit(&fixture, old, other.id, 1).await, Admission::LeaseExpired);
     }
     let new = fixture.store.acquire_shard(old.shard, contender, LEASE, fixture.now()).await.unwrap().unwrap();
     assert_eq!(new.epoch, old.epoch + 1);

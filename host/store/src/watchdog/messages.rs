@@ -1,0 +1,112 @@
+//! The watchdog's view of shards and their unfinished messages.
+
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::MessageEntry;
+use forebay_core::model::time::Timestamp;
+
+use crate::engine::{Engine, from_row, query, row_struct};
+use crate::{ShardId, ShardRow, Store, StoreError};
+
+const SHARD: &str = "
+    SELECT id AS shard, owner, epoch, lease_until, last_seq,
+        (SELECT {min}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_first,
+        (SELECT {max}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_last
+    FROM shard WHERE id = :shard";
+
+/// `state < {message_published}` is the predicate of the index `message_open`.
+pub(crate) const OPEN: &str = "
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
+    FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    ORDER BY seq LIMIT :limit";
+
+const OPEN_MYSQL: &str = "
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
+    FROM message {index:message_open} WHERE shard = :shard AND open_seq > :after
+    ORDER BY open_seq LIMIT :limit";
+
+const BY_ID: &str = "
+    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
+        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
+    FROM {batch} {join} message ON id = :id";
+
+row_struct! {
+    /// A shard, and the extent of its outbox.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub struct ShardProgress {
+        /// The shard's row.
+        pub row: ShardRow,
+        /// The id of the oldest outbox row.
+        pub outbox_first: Option<i64>,
+        /// The id of the newest outbox row.
+        pub outbox_last: Option<i64>,
+    }
+}
+
+/// A request for a page of a shard's unfinished messages.
+#[derive(Debug, Clone, Copy)]
+pub struct MessageScan {
+    /// The shard.
+    pub shard: ShardId,
+    /// The [`WatchedMessage::cursor`] to continue after. `None` starts with the messages that are not sequenced yet.
+    pub after: Option<i64>,
+    /// Maximum number of messages.
+    pub rows_max: u32,
+}
+
+/// A message as the watchdog reads it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchedMessage {
+    /// What the shard's index should hold.
+    pub entry: MessageEntry,
+    /// Position in a [`MessageScan`]. It is negative until the message is sequenced.
+    pub cursor: i64,
+    /// Start of the latest attempt.
+    pub admitted_at: Option<Timestamp>,
+    /// The store's time at which the message was emitted, unless its sender chose its due time.
+    pub queued_at: Option<Timestamp>,
+}
+
+from_row!(|row| WatchedMessage { entry, cursor: row.get("seq")?, admitted_at, queued_at });
+
+impl Store {
+    /// Reads all shards from the primary, and then one page of messages for each of `scans`.
+    pub async fn shard_progress(
+        &self,
+        scans: &[MessageScan],
+    ) -> Result<(Vec<ShardProgress>, Vec<Vec<WatchedMessage>>), StoreError> {
+        let mut groups = vec![Vec::from_iter((0..self.shard_count()).map(|id| query!(SHARD, shard = ShardId(id))))];
+        for &MessageScan { shard, after, rows_max: limit } in scans {
+            let after = after.unwrap_or(-i64::MAX);
+            groups.push(vec![match self.read_pool.engine() {
+                Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit),
+                _ => query!(OPEN, shard, after, limit),
+            }]);
+        }
+        let mut reads = self.read_primary(groups).await?;
+        Ok((reads.take()?, scans.iter().map(|_| reads.take()).collect::<Result<_, _>>()?))
+    }
+
+    /// Reads messages in any state from the primary. Missing ones are omitted.
+    pub async fn watched_messages(&self, ids: Vec<MessageId>) -> Result<Vec<WatchedMessage>, StoreError> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let queries = Vec::from_iter(ids.into_iter().map(|id| query!(BY_ID, id)));
+        Ok(self.read_primary(vec![queries]).await?.take()?)
+    }
+
+    /// Makes pending messages due and appends them to their feeds again, unless they have changed since they were read.
+    /// They keep their places in ordered lanes. Returns their number.
+    pub async fn requeue_messages(&self, entries: Vec<MessageEntry>, now: Timestamp) -> Result<u64, StoreError> {
+        if entries.is_empty() {
+            return Ok(0);
+        }
+        let ids = entries.iter().map(|entry| entry.id).collect();
+        self.command("requeue_messages", ids, move |messages| {
+            entries.iter().map(|entry| u64::from(messages.requeue(entry, now))).sum::<u64>()
+        })
+        .await
+    }
+}

@@ -1,0 +1,138 @@
+//! What the watchdog reads, and the corrections that it makes (OBS-9).
+//!
+//! Invariants:
+//! - On a server, every read is part of a write transaction. A connection that only reads could stay on a former
+//!   primary without ever getting an error.
+//! - Every statement is an index seek or a limited index range, so the cost does not depend on the backlog.
+//! - A correction is a compare-and-swap on what was read.
+
+pub(crate) mod messages;
+pub(crate) mod runs;
+
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+
+use crate::engine::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, query};
+use crate::{Store, StoreError};
+
+/// Matches no row, but fails on a read-only server.
+const REQUIRE_PRIMARY: &str = "UPDATE mark SET value = value WHERE name = ''";
+
+const NEWEST_RECEIPT: &str = "SELECT received_at FROM receipt ORDER BY ordinal DESC LIMIT 1";
+const NEWEST_MESSAGE: &str = "SELECT created_at FROM message ORDER BY ordinal DESC LIMIT 1";
+
+const LAST_HEARTBEAT: &str = "SELECT live_until FROM host ORDER BY live_until DESC LIMIT 1";
+const LAST_SHARD_LEASE: &str = "
+    SELECT lease_until FROM shard WHERE owner IS NOT NULL ORDER BY lease_until DESC LIMIT 1";
+
+/// The versions of what hosts poll through their read connections.
+const VERSIONS: &str = "SELECT value FROM mark WHERE name IN ('gates', 'resources')";
+
+const SHORTEN_HEARTBEATS: &str = "UPDATE host SET live_until = :until WHERE live_until > :latest";
+const SHORTEN_SHARD_LEASES: &str = "UPDATE shard SET lease_until = :until WHERE lease_until > :latest";
+const END_WITHDRAWALS: &str = "DELETE FROM shard_withdrawal WHERE until_time > :latest";
+
+const RELEASE_SHARDS: &str = "UPDATE shard SET owner = NULL";
+
+/// The state of the store as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Overview {
+    /// The time that leases and due times use.
+    pub now: Timestamp,
+    /// When the newest webhook or message was stored, on the clock of the host that stored it.
+    pub stored_at: Option<Timestamp>,
+    /// The last expiry of a heartbeat or shard lease.
+    pub leased_until: Option<Timestamp>,
+    /// Increases with every change of a gate or resource.
+    pub version: u64,
+}
+
+/// The results of [`Store::read_primary`], in the order of its groups of queries.
+struct PrimaryReads {
+    results: ReadResults,
+    handles: std::vec::IntoIter<ReadHandle>,
+    /// The database's time, if leases use its clock.
+    database_now: Option<Timestamp>,
+}
+
+impl PrimaryReads {
+    async fn fetch(connection: &mut Connection<'_>, groups: Vec<Vec<Query>>) -> Result<Self, sqlx::Error> {
+        let mut reads = ReadBatch::default();
+        let handles = Vec::from_iter(groups.into_iter().map(|group| reads.add(group))).into_iter();
+        Ok(Self { results: reads.fetch(connection).await?, handles, database_now: connection.time() })
+    }
+
+    /// Decodes the rows of the next group.
+    fn take<T: FromRow>(&mut self) -> Result<Vec<T>, sqlx::Error> {
+        self.results.read(self.handles.next().expect("each group is taken once"))
+    }
+}
+
+impl Store {
+    /// Reads the [`Overview`] from the primary.
+    pub async fn overview(&self, now: Timestamp) -> Result<Overview, StoreError> {
+        let leases = vec![query!(LAST_HEARTBEAT), query!(LAST_SHARD_LEASE)];
+        let mut reads = self.read_primary(vec![newest_rows(), leases, vec![query!(VERSIONS)]]).await?;
+        Ok(Overview {
+            now: reads.database_now.unwrap_or(now),
+            stored_at: reads.take::<Timestamp>()?.into_iter().max(),
+            leased_until: reads.take::<Timestamp>()?.into_iter().max(),
+            version: reads.take::<u64>()?.into_iter().sum(),
+        })
+    }
+
+    /// Returns [`Overview::version`] as a read connection sees it.
+    pub async fn version_for_reads(&self) -> Result<u64, StoreError> {
+        Ok(self.query_all::<u64>(query!(VERSIONS)).await?.into_iter().sum())
+    }
+
+    /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after
+    /// `lease`. Their holders may be alive, so they are not ended at once. Also ends the withdrawals that last longer
+    /// than `withdrawal`.
+    pub async fn shorten_shard_leases(
+        &self,
+        lease: Duration,
+        withdrawal: Duration,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        self.write("shorten_shard_leases", move |tx| {
+            let until = tx.time(now) + lease;
+            let latest = until + CLOCK_TOLERANCE;
+            tx.connection.buffer(query!(END_WITHDRAWALS, latest = latest + withdrawal));
+            tx.connection.buffer(query!(SHORTEN_HEARTBEATS, until, latest));
+            tx.connection.buffer(query!(SHORTEN_SHARD_LEASES, until, latest));
+            Box::pin(async { Ok(()) })
+        })
+        .await
+    }
+
+    /// Ends all leases, unless the store is shared. A host calls this when it starts: it has locked the data directory,
+    /// so their holder is gone (CLM-13).
+    pub async fn end_leases_of_previous_host(&self, now: Timestamp) -> Result<(), StoreError> {
+        if self.is_shared() {
+            return Ok(());
+        }
+        self.write_queries("release_shards", vec![query!(RELEASE_SHARDS)]).await?;
+        self.expire_run_leases(now).await
+    }
+
+    /// Runs groups of queries on a connection that is known to lead to the primary.
+    async fn read_primary(&self, groups: Vec<Vec<Query>>) -> Result<PrimaryReads, StoreError> {
+        if !self.is_shared() {
+            let mut pooled = self.read_connection().await?;
+            return Ok(PrimaryReads::fetch(&mut pooled.connection(), groups).await?);
+        }
+        self.write("watchdog", move |tx| {
+            tx.connection.buffer(query!(REQUIRE_PRIMARY));
+            Box::pin(PrimaryReads::fetch(&mut tx.connection, groups))
+        })
+        .await
+    }
+}
+
+/// Returns the queries for [`Overview::stored_at`].
+pub(crate) fn newest_rows() -> Vec<Query> {
+    vec![query!(NEWEST_RECEIPT), query!(NEWEST_MESSAGE)]
+}

@@ -1,0 +1,277 @@
+//! The watchdog's view of runs and schedules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+
+use crate::engine::{Query, columns, query, row_struct};
+use crate::transaction::{Scope, Transaction};
+use crate::{ScheduleId, Store, StoreError};
+
+/// Number of waiting runs that one call checks per generation and queue class.
+const WAITING_ROWS_MAX: usize = 32;
+/// Number of delays or leases that one call shortens per generation and queue class.
+const SHORTENED_ROWS_MAX: usize = 1_024;
+/// Number of recorded ticks per page.
+const TICKS_MAX: usize = 256;
+
+/// A delay until the year 9892 or later marks a run that waits indefinitely. No clock is wrong by that much.
+const NEVER: i64 = 250_000_000_000_000;
+
+const COUNTS: &str = "
+    SELECT pack, work_type, generation, state, sum(count) AS total FROM work_item_counter
+    WHERE work_type IN ({any_work_type})
+    GROUP BY pack, work_type, generation, state HAVING sum(count) > 0 ORDER BY pack, work_type, generation, state";
+
+pub(crate) const FIRST: &str = "
+    SELECT id, epoch, tenant, pack, generation, state, sort_key, mirror AS is_mirror
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = :state
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT 1";
+
+/// Selects the delays or leases that end last.
+pub(crate) const LAST: &str = "
+    SELECT id, epoch, tenant, pack, generation, state, sort_key, mirror AS is_mirror
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = :state AND ready_tenant = '' AND sort_key > :after
+        AND sort_key < :never
+    ORDER BY sort_key DESC LIMIT :limit";
+
+const SHORTEN: &str = "
+    UPDATE work_item {index:work_item_id}
+    SET sort_key = :until, run_after = CASE WHEN :state = {delayed} THEN :until ELSE run_after END
+    FROM {batch} WHERE id = :id AND state = :state AND epoch = :epoch AND sort_key = :sort_key";
+
+/// MySQL's claim index covers all states. The other engines have the partial index `work_item_suspended`.
+pub(crate) const WAITING: &str = "
+    SELECT id, sort_key,
+        (SELECT number FROM step WHERE work_item_id = work_item.id AND step.finished_at IS NULL LIMIT 1) IS NULL
+            AS is_stuck
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state = {waiting} AND ready_tenant = '' AND sort_key > :after
+    ORDER BY sort_key LIMIT :limit";
+
+const LOCK_ITEM: &str = "
+    SELECT pack, work_type, generation, state FROM work_item {index:work_item_id} WHERE id = :id FOR UPDATE";
+
+const OPEN_STEP: &str = "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL LIMIT 1";
+
+/// Like the outcome of a last step, this takes back the attempt that the next claim will count.
+const RESUME: &str = "
+    UPDATE work_item {index:work_item_id}
+    SET state = {ready}, pending_steps = 0, attempt = greatest(attempt - 1, 0) WHERE id = :id";
+
+const TICKS: &str = "
+    SELECT tenant, pack, name, tick FROM schedule_tick WHERE tenant > :after ORDER BY tenant, pack, name LIMIT :limit";
+
+row_struct! {
+    /// The number of runs of one generation in one state.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct RunCount {
+        scope: Scope,
+        state: WorkState,
+        total: u64,
+    }
+}
+
+row_struct! {
+    /// A run at one end of a part of the queue.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct QueueEnd {
+        /// The run.
+        pub id: WorkItemId,
+        /// Changes with every claim.
+        pub epoch: u32,
+        /// Its tenant.
+        pub tenant: TenantName,
+        /// Its pack.
+        pub pack: PackName,
+        /// Its generation.
+        pub generation: GenerationNumber,
+        /// Ready, delayed or processing.
+        pub state: WorkState,
+        sort_key: i64,
+        /// Whether a legacy worker may hold its Event.
+        pub is_mirror: bool,
+    }
+}
+
+row_struct! {
+    struct WaitingRun {
+        id: WorkItemId,
+        sort_key: i64,
+        is_stuck: bool,
+    }
+}
+
+row_struct! {
+    /// The last tick that was handled for a schedule.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct LastTick {
+        /// The schedule.
+        pub schedule: ScheduleId,
+        /// Time of the tick.
+        pub tick: Timestamp,
+    }
+}
+
+/// The state of all packs' queues.
+#[derive(Debug, Default)]
+pub struct QueueProgress {
+    counts: Vec<RunCount>,
+    /// The first and last runs of each generation, queue class and claimable state.
+    pub ends: Vec<QueueEnd>,
+    /// Runs that are waiting, although all their steps have finished.
+    pub stuck: Vec<WorkItemId>,
+}
+
+/// Where [`Store::queue_progress`] continues its cycle through the waiting runs.
+#[derive(Debug, Default)]
+pub struct WaitingCursor(BTreeMap<(Scope, QueueClass), i64>);
+
+impl QueueEnd {
+    /// Returns the end of the run's delay or lease, or `None` if it is ready.
+    pub fn waits_until(&self) -> Option<Timestamp> {
+        (self.state != WorkState::Ready).then_some(Timestamp::from_millis(self.sort_key))
+    }
+}
+
+impl QueueProgress {
+    /// Returns a value that changes when a run of `pack` is executed, but not when one is added.
+    pub fn outcomes(&self, pack: &PackName) -> Vec<RunCount> {
+        let is_outcome = |count: &&RunCount| !matches!(count.state, WorkState::Ready | WorkState::Blocked);
+        self.counts.iter().filter(|count| count.scope.pack == *pack).filter(is_outcome).cloned().collect()
+    }
+}
+
+/// Returns the parts of the queue that may have rows in `state`.
+fn ranges(counts: &[RunCount], state: WorkState) -> Vec<(Scope, QueueClass)> {
+    let scopes = counts.iter().filter(|count| count.state == state).map(|count| &count.scope);
+    scopes.flat_map(|scope| QueueClass::ALL.map(|class| (scope.clone(), class))).collect()
+}
+
+/// Returns the queries for the last `limit` rows of each range that wait beyond `after`.
+fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usize) -> Vec<Query> {
+    let select = |(Scope { pack, work_type, generation }, class): (Scope, QueueClass)| {
+        query!(LAST, pack = &pack, work_type, generation, class, state, after, never = NEVER, limit)
+    };
+    ranges(counts, state).into_iter().map(select).collect()
+}
+
+impl Store {
+    /// Reads the ends of all queues from the primary, and checks the next few waiting runs.
+    pub async fn queue_progress(&self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
+        let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
+        let mut ends = Vec::new();
+        for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
+            for (Scope { pack, work_type, generation }, class) in ranges(&counts, state) {
+                ends.push(query!(FIRST, pack = &pack, work_type, generation, class, state));
+            }
+            if state != WorkState::Ready {
+                ends.extend(last_rows(&counts, state, Timestamp::default(), 1));
+            }
+        }
+        let waiting = ranges(&counts, WorkState::Waiting);
+        if ends.is_empty() && waiting.is_empty() {
+            return Ok(QueueProgress::default());
+        }
+        let mut groups = vec![ends];
+        for range in &waiting {
+            let (Scope { pack, work_type, generation }, class) = range.clone();
+            let (after, limit) = (cursor.0.get(range).copied().unwrap_or(-1), WAITING_ROWS_MAX);
+            groups.push(vec![query!(WAITING, pack = &pack, work_type, generation, class, after, limit)]);
+        }
+        let mut reads = self.read_primary(groups).await?;
+        let mut progress = QueueProgress { counts, ends: reads.take()?, stuck: Vec::new() };
+        progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < NEVER);
+        cursor.0.clear();
+        for range in waiting {
+            let page: Vec<WaitingRun> = reads.take()?;
+            cursor.0.extend(page.get(WAITING_ROWS_MAX - 1).map(|last| (range, last.sort_key)));
+            progress.stuck.extend(page.iter().filter(|run| run.is_stuck).map(|run| run.id));
+        }
+        Ok(progress)
+    }
+
+    /// Makes a waiting run ready if all its steps have finished. Returns whether it did.
+    pub async fn resume_run(&self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.write("resume_run", move |tx| Box::pin(resume(tx, id))).await
+    }
+
+    /// Makes retries due that wait for longer than `retry_max`, and renews leases that last longer than `lease`. Both
+    /// were written while the clock was ahead. Returns their number, which is limited per call.
+    pub async fn shorten_run_waits(
+        &self,
+        retry_max: Duration,
+        lease: Duration,
+        now: Timestamp,
+    ) -> Result<u64, StoreError> {
+        self.write("shorten_run_waits", move |tx| {
+            Box::pin(async move {
+                let now = tx.time(now);
+                let latest = now + CLOCK_TOLERANCE;
+                let retries = shorten(tx, WorkState::Delayed, latest + retry_max, now).await?;
+                Ok(retries + shorten(tx, WorkState::Processing, latest + lease, now + lease).await?)
+            })
+        })
+        .await
+    }
+
+    /// Lets all leases of runs expire.
+    pub(super) async fn expire_run_leases(&self, now: Timestamp) -> Result<(), StoreError> {
+        let past = now - Duration::from_millis(1);
+        loop {
+            let expired =
+                self.write("expire_leases", move |tx| Box::pin(shorten(tx, WorkState::Processing, past, past)));
+            if expired.await? == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`.
+    pub async fn last_ticks(&self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
+        let page = query!(TICKS, after = after.map_or("", TenantName::as_str), limit = TICKS_MAX);
+        Ok(self.read_primary(vec![vec![page]]).await?.take()?)
+    }
+}
+
+async fn resume(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
+    let item = tx.connection.query(query!(LOCK_ITEM, id)).await?;
+    let item: Option<(Scope, WorkState)> = item.optional(columns!(scope, state))?;
+    let Some((scope, WorkState::Waiting)) = item else { return Ok(false) };
+    if tx.connection.query_optional::<u32>(query!(OPEN_STEP, id)).await?.is_some() {
+        return Ok(false);
+    }
+    tx.connection.buffer(query!(RESUME, id));
+    tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
+    tx.work_changed = true;
+    Ok(true)
+}
+
+/// Moves the delays or leases that end after `latest` to `until`, and returns their number.
+async fn shorten(
+    tx: &mut Transaction<'_>,
+    state: WorkState,
+    latest: Timestamp,
+    until: Timestamp,
+) -> Result<u64, sqlx::Error> {
+    let counts: Vec<RunCount> = tx.connection.query_all(query!(COUNTS)).await?;
+    let mut rows: Vec<QueueEnd> =
+        tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;
+    // A legacy worker decides how long a mirror is delayed.
+    rows.retain(|row| !(row.is_mirror && state == WorkState::Delayed));
+    tx.work_changed |= !rows.is_empty();
+    let update = |QueueEnd { id, epoch, sort_key, .. }| query!(SHORTEN, id, state, epoch, sort_key, until);
+    tx.connection.modify(rows.into_iter().map(update)).await
+}

@@ -1,0 +1,287 @@
+//! The watchdog, which finds work that is due in SQL and has no recorded reason to wait (OBS-9).
+//!
+//! It knows no causes. When work has been overdue for [`STALL_AFTER`], it reports a stall, reconnects to the database
+//! and makes every component read its state again. The timeline checks its own stages, in [`ShardWatchdog`].
+//!
+//! The same reads reveal times that were stored while a clock was ahead, and the watchdog shortens those waits (TL-12).
+//!
+//! [`STALL_AFTER`]: forebay_core::watchdog::STALL_AFTER
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forebay_core::health::Finding;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
+use forebay_delivery::timeline::{ShardWatchdog, Timeline};
+use forebay_platform::env;
+use forebay_store::{LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, WaitingCursor};
+use forebay_wasm::latest_tick;
+use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
+use tokio::time::timeout;
+
+use super::preconditions::Verdict;
+use super::schedules::gets_ticks;
+use super::{PROBE_TIMEOUT, Supervisor};
+
+const OVERDUE: &str = "forebay_overdue_seconds";
+const REPAIRS: &str = "forebay_watchdog_repairs_total";
+
+/// Time after which a round is abandoned.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long readiness names a wrong clock after its last trace.
+const CLOCK_REPORT_TIME: Duration = Duration::from_secs(600);
+
+pub(super) fn describe() {
+    describe_gauge!(OVERDUE, Unit::Seconds, "Age of the oldest work that is due and has no reason to wait, by stage");
+    describe_counter!(REPAIRS, "Repairs that the watchdog has started, by stage");
+}
+
+/// A pack's first claimable run, and the outcomes of its runs so far.
+type QueuePosition = (QueueEnd, Vec<RunCount>);
+
+/// Watches one host.
+pub struct Watchdog {
+    supervisor: Supervisor,
+    store: Store,
+    timeline: Timeline,
+    shards: ShardWatchdog,
+    queues: BTreeMap<PackName, Stopwatch<QueuePosition>>,
+    waiting: WaitingCursor,
+    /// Waiting runs whose steps have finished, until they are resumed.
+    stuck: Vec<WorkItemId>,
+    steps: Stopwatch<WorkItemId>,
+    /// The tenant after which the cycle through the schedules continues.
+    ticks_after: Option<TenantName>,
+    /// The first overdue tick, and the progress of this host's schedules.
+    ticks: Stopwatch<(LastTick, u64)>,
+    /// The version that outdated read connections see.
+    reads: Stopwatch<u64>,
+    backoff: RepairBackoff,
+    /// The store's time in the previous round.
+    previous_time: Option<Timestamp>,
+    /// The latest trace of a wrong clock, and its monotonic time.
+    clock_fault: Option<(Finding, Duration)>,
+    /// The stalls of the latest complete round.
+    stalls: Vec<Finding>,
+}
+
+impl Watchdog {
+    /// Creates a watchdog, which reports through the findings of `supervisor`.
+    pub fn new(supervisor: Supervisor, timeline: Timeline) -> Self {
+        let store = supervisor.shared.deps.store.clone();
+        for stage in Stage::ALL {
+            gauge!(OVERDUE, "stage" => stage.as_str()).set(0.0);
+            counter!(REPAIRS, "stage" => stage.as_str()).increment(0);
+        }
+        Self {
+            shards: ShardWatchdog::new(timeline.clone(), store.clone()),
+            supervisor,
+            store,
+            timeline,
+            queues: BTreeMap::new(),
+            waiting: WaitingCursor::default(),
+            stuck: Vec::new(),
+            steps: Stopwatch::default(),
+            ticks_after: None,
+            ticks: Stopwatch::default(),
+            reads: Stopwatch::default(),
+            backoff: RepairBackoff::default(),
+            previous_time: None,
+            clock_fault: None,
+            stalls: Vec::new(),
+        }
+    }
+
+    /// Runs rounds until the task is aborted.
+    pub async fn run(mut self) {
+        loop {
+            // The store reports its own failures. Ages stand still in the meantime.
+            match timeout(ROUND_TIMEOUT, self.round()).await {
+                Ok(Ok(overdue)) => self.respond(&overdue),
+                Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
+                Err(_) => tracing::warn!("watchdog round timed out"),
+            }
+            let now = self.supervisor.shared.deps.env.clock.monotonic();
+            self.clock_fault.take_if(|(_, at)| now > *at + CLOCK_REPORT_TIME);
+            let mut findings = [self.stalls.clone(), self.timeline.backpressure()].concat();
+            findings.extend(self.clock_fault.iter().map(|(finding, _)| finding.clone()));
+            self.supervisor.shared.state.lock().watchdog = findings;
+            env::sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Checks every stage, and returns the overdue work.
+    async fn round(&mut self) -> Result<Vec<Overdue>, StoreError> {
+        let local_time = self.supervisor.shared.deps.env.now();
+        let overview = self.store.overview(local_time).await?;
+        self.check_clock(&overview, local_time).await?;
+        let now = overview.now;
+
+        let shards = self.shards.round(now).await?;
+        shards.repairs.iter().for_each(|stage| counter!(REPAIRS, "stage" => stage.as_str()).increment(1));
+        if shards.corrected > 0 {
+            self.report_clock(format!(
+                "a clock was ahead: {} messages that waited for it are due now",
+                shards.corrected
+            ));
+        }
+        let mut overdue = shards.overdue;
+
+        let mut queues = self.store.queue_progress(&mut self.waiting).await?;
+        self.shorten_run_waits(&queues, now).await?;
+        overdue.extend(self.check_queues(&queues, now));
+        let steps = self.check_steps(std::mem::take(&mut queues.stuck)).await;
+        let ticks = self.check_schedules(now.min(local_time)).await?;
+        let reads = self.check_reads(&overview).await;
+        for (stage, age) in [(Stage::Steps, steps), (Stage::Schedules, ticks), (Stage::Reads, reads)] {
+            overdue.push(Overdue { stage, subject: "this host".to_owned(), age });
+        }
+        Ok(overdue)
+    }
+
+    /// Publishes the ages, and repairs if a stall calls for it.
+    fn respond(&mut self, overdue: &[Overdue]) {
+        let mut stalls = Vec::new();
+        for stage in Stage::ALL {
+            let oldest = overdue.iter().filter(|overdue| overdue.stage == stage).max_by_key(|overdue| overdue.age);
+            gauge!(OVERDUE, "stage" => stage.as_str()).set(oldest.map_or(Duration::ZERO, |oldest| oldest.age));
+            stalls.extend(oldest.and_then(Overdue::finding).map(|finding| (stage, finding)));
+        }
+        if self.backoff.should_repair(!stalls.is_empty()) {
+            for (stage, stall) in &stalls {
+                tracing::error!(%stage, "{}; reconnecting and reconciling", stall.detail);
+                counter!(REPAIRS, "stage" => stage.as_str()).increment(1);
+            }
+            self.store.reconnect();
+            self.shards.wake();
+            self.supervisor.reconcile_everything();
+        }
+        self.stalls = stalls.into_iter().map(|(_, finding)| finding).collect();
+    }
+
+    /// Measures the packs that have claimable runs while no host executes any of theirs.
+    fn check_queues(&mut self, queues: &QueueProgress, now: Timestamp) -> Vec<Overdue> {
+        let shared = &self.supervisor.shared;
+        let is_leased = |end: &QueueEnd| end.state == WorkState::Processing && end.waits_until() >= Some(now);
+        // A failed precondition, and a generation that is not loaded, have findings of their own.
+        let is_claimable = |end: &&QueueEnd| {
+            end.waits_until() < Some(now)
+                && !end.is_mirror
+                && !shared.options.tenants.is_held(&end.tenant)
+                && shared.generations.get(&end.pack, end.generation).is_some()
+                && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
+        };
+        let (mut previous, mut overdue) = (std::mem::take(&mut self.queues), Vec::new());
+        for first in queues.ends.iter().filter(is_claimable) {
+            let pack = &first.pack;
+            if self.queues.contains_key(pack) || queues.ends.iter().any(|end| end.pack == *pack && is_leased(end)) {
+                continue;
+            }
+            let mut stopwatch = previous.remove(pack).unwrap_or_default();
+            let age = stopwatch.observe(Some((first.clone(), queues.outcomes(pack))));
+            self.queues.insert(pack.clone(), stopwatch);
+            let stage = if first.state == WorkState::Processing { Stage::Leases } else { Stage::Runs };
+            overdue.push(Overdue { stage, subject: format!("pack `{pack}`"), age });
+        }
+        overdue
+    }
+
+    /// Resumes the runs that wait for no step. One statement saw both, so they need no time to prove it.
+    async fn check_steps(&mut self, found: Vec<WorkItemId>) -> Duration {
+        if self.stuck.is_empty() {
+            self.stuck = found;
+        }
+        while let Some(&id) = self.stuck.last()
+            && let Ok(is_resumed) = self.store.resume_run(id).await
+        {
+            self.stuck.pop();
+            if is_resumed {
+                tracing::error!(run = %id, "resumed a run that was waiting for steps that had finished");
+                counter!(REPAIRS, "stage" => Stage::Steps.as_str()).increment(1);
+            }
+        }
+        self.steps.observe(self.stuck.last().copied())
+    }
+
+    /// Measures how long a tick has been due while this host has handled none.
+    async fn check_schedules(&mut self, now: Timestamp) -> Result<Duration, StoreError> {
+        let active = self.supervisor.shared.routes.scheduled();
+        let page =
+            if active.is_empty() { Vec::new() } else { self.store.last_ticks(self.ticks_after.as_ref()).await? };
+        let shared = &self.supervisor.shared;
+        let is_overdue = |LastTick { schedule, tick }: &&LastTick| {
+            let generation = active.iter().find(|generation| generation.pack == schedule.pack);
+            let mut declared = generation.iter().flat_map(|generation| &generation.manifest.schedules);
+            gets_ticks(&shared.options.tenants, &schedule.tenant, &schedule.pack)
+                && declared.any(|found| found.name == schedule.name && latest_tick(&found.cadence, now) > Some(*tick))
+        };
+        let first = page.iter().find(is_overdue).cloned();
+        if first.is_none() {
+            self.ticks_after = page.last().map(|last| last.schedule.tenant.clone());
+        }
+        Ok(self.ticks.observe(first.map(|first| (first, shared.schedules.batches()))))
+    }
+
+    /// Measures how long read connections have missed a change of a gate or resource.
+    async fn check_reads(&mut self, overview: &Overview) -> Duration {
+        // A busy read pool proves nothing.
+        let version = timeout(PROBE_TIMEOUT, self.store.version_for_reads()).await.ok().and_then(Result::ok);
+        self.reads.observe(version.filter(|version| *version < overview.version))
+    }
+
+    /// Looks for traces of a wrong clock. `local_time` was read before `overview`.
+    async fn check_clock(&mut self, overview: &Overview, local_time: Timestamp) -> Result<(), StoreError> {
+        let now = overview.now;
+        let skew = local_time.since(now).max(now.since(self.supervisor.shared.deps.env.now()));
+        let lead = overview.stored_at.map_or(Duration::ZERO, |at| at.since(now));
+        let step = self.previous_time.replace(now).map_or(Duration::ZERO, |previous| previous.since(now));
+        if step > CLOCK_TOLERANCE {
+            self.report_clock(format!("the clock was set back by {} s", step.as_secs()));
+            self.shards.restart_sessions();
+        } else if skew > CLOCK_TOLERANCE {
+            self.report_clock(format!("the clocks of this host and the database differ by {} s", skew.as_secs()));
+        } else if lead > CLOCK_TOLERANCE {
+            let detail =
+                format!("a clock was ahead or this one is behind: data is dated {} s from now", lead.as_secs());
+            self.report_clock(detail);
+        }
+        if self.shards.shorten_leases(overview).await? {
+            self.report_clock(
+                "shard leases were too long: a clock was ahead, or hosts differ in their lease".to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Shortens the retry delays and leases of runs that exceed their maximum.
+    async fn shorten_run_waits(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
+        let options = &self.supervisor.shared.options.execute;
+        let (retry_max, lease) = (options.retry.max, options.lease);
+        let is_too_long = |end: &QueueEnd| {
+            let longest = if end.state == WorkState::Processing { lease } else { retry_max };
+            end.waits_until() > Some(now + longest + CLOCK_TOLERANCE)
+        };
+        if queues.ends.iter().any(is_too_long)
+            && let runs @ 1.. = self.store.shorten_run_waits(retry_max, lease, now).await?
+        {
+            self.report_clock(format!("a clock was ahead, or a limit was lowered: shortened the waits of {runs} runs"));
+        }
+        Ok(())
+    }
+
+    /// Names the clock in readiness, and in the log unless it is already being reported.
+    fn report_clock(&mut self, detail: String) {
+        let remedy = "check time synchronization on every host and the database server; delays that senders chose keep \
+                      their due times";
+        let finding = Finding::warning("clock", detail).with_remedy(remedy);
+        if self.clock_fault.is_none() {
+            tracing::warn!("{finding}");
+        }
+        self.clock_fault = Some((finding, self.supervisor.shared.deps.env.clock.monotonic()));
+    }
+}
