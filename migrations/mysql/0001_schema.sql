@@ -84,6 +84,7 @@ CREATE TABLE event (
     replayed_at    BIGINT,
     payload_digest BINARY(32) NOT NULL,
     body_bytes     BIGINT NOT NULL,
+    header_bytes   BIGINT NOT NULL DEFAULT 0,
     UNIQUE KEY event_id (id),
     UNIQUE KEY event_webhook (tenant, route, dedup_key),
     KEY event_by_receipt (receipt)
@@ -155,6 +156,7 @@ CREATE TABLE work_item (
     projection_active_key VARBINARY(512),
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
+    input_bytes           BIGINT NOT NULL DEFAULT 0,
     pending_steps         BIGINT NOT NULL DEFAULT 0,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
@@ -286,6 +288,7 @@ CREATE TABLE message (
     status              BIGINT,
     error               VARCHAR(2048),
     failed_attempts     BIGINT NOT NULL DEFAULT 0,
+    logged_attempts     BIGINT NOT NULL DEFAULT 0,
     uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
     success_duration_ms BIGINT,
     success_response    VARBINARY(1024),
@@ -358,11 +361,20 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
-CREATE TABLE send_counter (
-    tenant VARCHAR(63) NOT NULL,
-    stripe BIGINT NOT NULL,
-    count  BIGINT NOT NULL,
+CREATE TABLE usage_counter (
+    tenant       VARCHAR(63) NOT NULL,
+    stripe       BIGINT NOT NULL,
+    stored_rows  BIGINT NOT NULL,
+    stored_bytes BIGINT NOT NULL,
+    backlog      BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE work_hold (
+    tenant    VARCHAR(63) NOT NULL,
+    work_type BIGINT NOT NULL,
+    claims    BIGINT NOT NULL,
+    PRIMARY KEY (tenant, work_type)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE shard (
@@ -558,5 +570,7 @@ CREATE TABLE audit_entry (
     path       MEDIUMTEXT NOT NULL,
     tenant     VARCHAR(63),
     details    MEDIUMTEXT NOT NULL,
-    status     BIGINT
+    status     BIGINT,
+    charged_to BIGINT,
+    bytes      BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -79,6 +79,7 @@ CREATE TABLE event (
     replayed_at    BIGINT,
     payload_digest BYTEA NOT NULL,
     body_bytes     BIGINT NOT NULL,
+    header_bytes   BIGINT NOT NULL DEFAULT 0,
     CONSTRAINT event_id UNIQUE (id),
     CONSTRAINT event_webhook UNIQUE (tenant, route, dedup_key)
 );
@@ -152,6 +153,7 @@ CREATE TABLE work_item (
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
+    input_bytes           BIGINT NOT NULL DEFAULT 0,
     pending_steps         BIGINT NOT NULL DEFAULT 0,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
@@ -293,6 +295,7 @@ CREATE TABLE message (
     status              BIGINT,
     error               TEXT,
     failed_attempts     BIGINT NOT NULL DEFAULT 0,
+    logged_attempts     BIGINT NOT NULL DEFAULT 0,
     uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
     success_duration_ms BIGINT,
     success_response    BYTEA,
@@ -364,12 +367,21 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
-CREATE TABLE send_counter (
-    tenant TEXT COLLATE "C" NOT NULL,
-    stripe BIGINT NOT NULL,
-    count  BIGINT NOT NULL,
+CREATE TABLE usage_counter (
+    tenant       TEXT COLLATE "C" NOT NULL,
+    stripe       BIGINT NOT NULL,
+    stored_rows  BIGINT NOT NULL,
+    stored_bytes BIGINT NOT NULL,
+    backlog      BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
+
+CREATE TABLE work_hold (
+    tenant    TEXT COLLATE "C" NOT NULL,
+    work_type BIGINT NOT NULL,
+    claims    BIGINT NOT NULL,
+    PRIMARY KEY (tenant, work_type)
+);
 
 CREATE TABLE shard (
     id          BIGINT PRIMARY KEY,
@@ -568,5 +580,7 @@ CREATE TABLE audit_entry (
     path       TEXT NOT NULL,
     tenant     TEXT,
     details    TEXT NOT NULL,
-    status     BIGINT
+    status     BIGINT,
+    charged_to BIGINT,
+    bytes      BIGINT NOT NULL DEFAULT 0
 );

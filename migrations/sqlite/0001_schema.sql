@@ -98,6 +98,8 @@ CREATE TABLE event (
     replayed_at    INTEGER,
     payload_digest BLOB NOT NULL,
     body_bytes     INTEGER NOT NULL,
+    -- Size of the headers in the receipt.
+    header_bytes   INTEGER NOT NULL DEFAULT 0,
     UNIQUE (id),
     UNIQUE (tenant, route, dedup_key)
 ) STRICT;
@@ -199,6 +201,8 @@ CREATE TABLE work_item (
     action                INTEGER,
     -- Size of the item's steps, or 0 if it has none.
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
+    -- Size of its `flow_input`, and of the reads that `journal_bytes` does not include.
+    input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- Number of steps that a waiting item waits for. 0 in all other states.
     pending_steps         INTEGER NOT NULL DEFAULT 0,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
@@ -371,8 +375,10 @@ CREATE TABLE message (
     finished_at         INTEGER,
     status              INTEGER,
     error               TEXT,
-    -- Number of attempts ever written to message_attempt.
+    -- Number of unsuccessful attempts, across all generations of the message.
     failed_attempts     INTEGER NOT NULL DEFAULT 0,
+    -- Number of those that were written to message_attempt.
+    logged_attempts     INTEGER NOT NULL DEFAULT 0,
     -- Number of attempts with an unknown outcome, across all generations of the message.
     uncertain_attempts  INTEGER NOT NULL DEFAULT 0,
     -- Log entry of the attempt that succeeded.
@@ -469,12 +475,23 @@ CREATE TABLE message_counter (
     PRIMARY KEY (state, stripe)
 ) STRICT, WITHOUT ROWID;
 
--- Unfinished messages that no flow emitted, summed over stripes. The empty tenant holds the total.
-CREATE TABLE send_counter (
-    tenant TEXT NOT NULL,
-    stripe INTEGER NOT NULL,
-    count  INTEGER NOT NULL,
+-- What each tenant stores, summed over stripes. `backlog` counts the unfinished messages that no flow emitted.
+CREATE TABLE usage_counter (
+    tenant       TEXT NOT NULL,
+    stripe       INTEGER NOT NULL,
+    stored_rows  INTEGER NOT NULL,
+    stored_bytes INTEGER NOT NULL,
+    backlog      INTEGER NOT NULL,
     PRIMARY KEY (tenant, stripe)
+) STRICT, WITHOUT ROWID;
+
+-- The tenants that may have held WorkItems. See host/store/src/work/holds.rs.
+CREATE TABLE work_hold (
+    tenant    TEXT NOT NULL,
+    work_type INTEGER NOT NULL,
+    -- Counts the claims that held some, each of which locks this row.
+    claims    INTEGER NOT NULL,
+    PRIMARY KEY (tenant, work_type)
 ) STRICT, WITHOUT ROWID;
 
 -- A Delay Shard's feed position and lease. `epoch` fences former owners.
@@ -715,5 +732,9 @@ CREATE TABLE audit_entry (
     path       TEXT NOT NULL,
     tenant     TEXT,
     details    TEXT NOT NULL,
-    status     INTEGER
+    status     INTEGER,
+    -- If the entry counts towards the usage of `tenant`: its `created_at`, which tells it from a later tenant of the same
+    -- name, and the size that was counted.
+    charged_to INTEGER,
+    bytes      INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;

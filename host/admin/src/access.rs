@@ -73,13 +73,17 @@ impl AccessControl {
             }
         };
         let caller = token.into();
-        check_expiry(&self.deps, &caller)?;
+        check_usable(&self.deps, &caller)?;
         Ok(caller)
     }
 }
 
-fn check_expiry(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
-    if caller.expires_at.is_some_and(|at| at <= deps.env.now()) { Err(ApiError::TokenExpired) } else { Ok(()) }
+/// Fails for a genuine token that has expired, or whose tenant is disabled.
+fn check_usable(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
+    if caller.expires_at.is_some_and(|at| at <= deps.env.now()) {
+        return Err(ApiError::TokenExpired);
+    }
+    caller.tenant.as_ref().map_or(Ok(()), |tenant| deps.check_enabled(tenant))
 }
 
 /// Verifies the token again once the body has arrived, since a client could withhold it until after a revocation.
@@ -89,7 +93,7 @@ pub(crate) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &Header
     {
         deps.services()?.resources().verify_token(&presented).ok_or_else(|| denied(ApiError::Unauthorized))?;
     }
-    check_expiry(deps, caller).map_err(denied)
+    check_usable(deps, caller).map_err(denied)
 }
 
 /// Middleware that adds the [`Caller`] to a request. Only public requests proceed without one.

@@ -15,6 +15,7 @@ use forebay_api::BATCH_IDS_MAX;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
+use forebay_core::model::storage::QuotaLevel;
 use forebay_store::{RowId, Store, StoreError};
 use http::StatusCode;
 use http::request::Parts;
@@ -33,15 +34,14 @@ pub(crate) struct Audit<'a> {
     store: &'a Store,
     operation: &'a Operation,
     entry: AuditEntry,
+    /// The tenant whose token made the request.
+    caller: Option<TenantName>,
 }
 
 impl<'a> Audit<'a> {
     /// Returns `None` if the request is not audited.
     pub(crate) fn new(deps: &'a AdminDeps, operation: &'a Operation, caller: &Caller, parts: &Parts) -> Option<Self> {
-        // An application that cancels and reschedules its messages is traffic, whereas an operator intervenes.
-        let is_traffic =
-            operation.class == Class::Application && caller.has_role(Role::Send) && !caller.has_role(Role::Operate);
-        if operation.audit.is_none() || is_traffic {
+        if !is_audited(operation, caller) {
             return None;
         }
         let at = deps.env.now();
@@ -56,7 +56,7 @@ impl<'a> Audit<'a> {
             details: Map::new(),
             status: None,
         };
-        let mut audit = Self { store: &deps.store, operation, entry };
+        let mut audit = Self { store: &deps.store, operation, entry, caller: caller.tenant.clone() };
         let Query(query) = Query::<Map<String, Value>>::try_from_uri(&parts.uri).unwrap_or_default();
         audit.add(query.into_iter().filter(|(name, _)| operation.has_query_parameter(name)));
         Some(audit)
@@ -72,7 +72,7 @@ impl<'a> Audit<'a> {
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
-        self.store.save_audit(self.redacted()).await.map_err(unavailable)?;
+        self.store.save_audit(self.redacted(), self.caller.clone()).await.map_err(unavailable)?;
         Ok(())
     }
 
@@ -83,7 +83,7 @@ impl<'a> Audit<'a> {
         let AuditEntry { id, actor, operation, path, status, .. } = &entry;
         let tenant = entry.tenant.as_ref().map(TenantName::as_str);
         tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
-        if let Err(error) = self.store.save_audit(entry).await {
+        if let Err(error) = self.store.save_audit(entry, self.caller).await {
             tracing::warn!(%error, "failed to record the status of an audited request");
         }
     }
@@ -113,6 +113,23 @@ impl<'a> Audit<'a> {
         let details = self.entry.details.iter().map(|(name, value)| (name.clone(), redact(value))).collect();
         AuditEntry { path, details, ..self.entry.clone() }
     }
+}
+
+fn is_audited(operation: &Operation, caller: &Caller) -> bool {
+    // An application that cancels and reschedules its messages is traffic, whereas an operator intervenes.
+    let is_traffic =
+        operation.class == Class::Application && caller.has_role(Role::Send) && !caller.has_role(Role::Operate);
+    operation.audit.is_some() && !is_traffic
+}
+
+/// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has
+/// only just reached it can still repair its destinations, rotate its secrets and cancel messages.
+pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
+    let is_overrun = |tenant| deps.store.tenants().level(tenant) >= QuotaLevel::Overrun;
+    if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_overrun) {
+        return Err(ApiError::QuotaExceeded);
+    }
+    Ok(())
 }
 
 fn redact(value: &Value) -> Value {

@@ -65,6 +65,7 @@ impl Checks {
                 findings.extend(supervisor.findings());
                 findings.extend(check_timeline(timeline));
                 findings.extend(destinations.check_polling());
+                findings.extend(services.resources().check_quotas());
                 // These read the store and the secrets but are never critical, so a load balancer's probe skips them.
                 if disclosure == Disclosure::Findings {
                     findings.extend(intake.table.check_secrets(&intake.secrets, intake.public_url.as_deref()));

@@ -86,6 +86,11 @@ impl AdminDeps {
         }
     }
 
+    /// Fails if `tenant` is disabled.
+    pub(crate) fn check_enabled(&self, tenant: &TenantName) -> Result<(), ApiError> {
+        if self.store.tenants().is_disabled(tenant) { Err(ApiError::TenantDisabled) } else { Ok(()) }
+    }
+
     /// Returns the error for a missing row, which retention may have deleted.
     pub(crate) fn not_found(&self, row: RowId) -> ApiError {
         let policy = self.retention.policy();

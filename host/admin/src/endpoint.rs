@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::Audit;
+use crate::audit::{Audit, check_quota};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::read_json;
@@ -148,6 +148,7 @@ impl Endpoint {
         next: Next,
     ) -> Result<Response, ApiError> {
         let Self { operation, deps, .. } = self;
+        check_quota(deps, operation, caller).map_err(denied)?;
         let authorized = self.authorize(caller, &mut parts).await;
         let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
             (Ok(tenant), audit) => (tenant, audit),

@@ -135,9 +135,15 @@ pub(crate) enum ApiError {
     /// The idempotency key of the message at this position stands for other content.
     #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
     IdempotencyConflict(usize),
-    /// The tenant has used its share of the backlog.
-    #[error("the tenant has too many unfinished messages: retry later, cancel some, or raise `send.backlog_max`")]
-    BacklogFull,
+    /// The tenant has reached its storage quota, or the limit on its backlog.
+    #[error(
+        "the tenant has reached its storage quota (see `forebay tenant show`): retry once retention has freed space, or \
+         ask an operator to raise the quota with `forebay tenant set`"
+    )]
+    QuotaExceeded,
+    /// The tenant is disabled.
+    #[error("the tenant is disabled: retry once an operator has run `forebay tenant set NAME --state active`")]
+    TenantDisabled,
     /// A send was not admitted.
     #[error(transparent)]
     Send(#[from] SendRejection),
@@ -185,7 +191,8 @@ impl ApiError {
             ApiError::Configured(_) => error_codes::CONFIGURED,
             ApiError::Busy | ApiError::UnreadResponses | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
             ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
-            ApiError::BacklogFull => error_codes::BACKLOG_FULL,
+            ApiError::QuotaExceeded => error_codes::QUOTA_EXCEEDED,
+            ApiError::TenantDisabled => error_codes::TENANT_DISABLED,
             ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
             ApiError::Send(SendRejection::TenantBusy) => error_codes::TENANT_BUSY,
             ApiError::Send(SendRejection::TooLarge(_)) => error_codes::TOO_LARGE,
@@ -267,7 +274,9 @@ impl IntoResponse for ApiError {
         let mut response = (status, Json(body)).into_response();
         response.extensions_mut().insert(self.code());
         let headers = response.headers_mut();
-        if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
+        if matches!(self, ApiError::QuotaExceeded | ApiError::TenantDisabled) {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("30"));
+        } else if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         if status == StatusCode::UNAUTHORIZED {

@@ -64,8 +64,10 @@ codes! {
     TOO_MANY_FAILURES = 429 "too_many_failures":
         "Like `unauthorized`, after many requests with such tokens. A valid token never gets this error.";
     TENANT_BUSY = 429 "tenant_busy": "The tenant has too many sends in progress. Retry after `Retry-After`.";
-    BACKLOG_FULL = 429 "backlog_full": "Too many messages are unfinished. Retry after `Retry-After`.";
+    QUOTA_EXCEEDED = 429 "quota_exceeded":
+        "The tenant has reached its storage quota. Nothing was stored. Retry once it has room or a higher quota.";
 
+    TENANT_DISABLED = 503 "tenant_disabled": "The tenant is disabled. Retry once an operator has enabled it.";
     CLAIM_UNAVAILABLE = 503 "claim_unavailable": "This host could not claim the run. Retry later.";
     BUSY = 503 "busy": "Too many concurrent requests, or another preview or install is in progress. Retry later.";
     TIMEOUT = 503 "timeout": "The request timed out. The change may still have been applied.";
@@ -87,13 +89,14 @@ pub(crate) const COMMON_ERRORS: &[Code] = &[
     BUSY,
     TIMEOUT,
     NOT_SERVING,
+    TENANT_DISABLED,
     STORE_BUSY,
     STORE_UNAVAILABLE,
     STORE_UNUSABLE,
 ];
 
 /// Additional errors of operations other than `GET`.
-pub(crate) const WRITE_ERRORS: &[Code] = &[STORE_UNKNOWN, REJECTED, UNSTORABLE];
+pub(crate) const WRITE_ERRORS: &[Code] = &[STORE_UNKNOWN, REJECTED, UNSTORABLE, QUOTA_EXCEEDED];
 
 impl Code {
     /// Returns the status as a [`StatusCode`].

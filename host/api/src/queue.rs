@@ -36,7 +36,7 @@ pub struct QueuedRun {
     pub attempt: u32,
     /// Number of failures counted against the retry budget.
     pub failures: u32,
-    /// Queue status: `stale`, `ready`, `due`, `delayed` or `leased`.
+    /// Queue status: `stale`, `ready`, `due`, `delayed`, `leased` or `held`.
     pub status: String,
     /// When the status began (`stale`, `due`) or when it will end (`delayed`, `leased`).
     pub at: Option<Timestamp>,

@@ -1,6 +1,7 @@
 //! Request and response types for tenants and their secrets.
 
 use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
@@ -20,8 +21,28 @@ pub struct Tenant {
     pub weight: u32,
     /// The packs whose routes and schedules apply, or null for all.
     pub packs: Option<Vec<PackName>>,
+    /// What the tenant stores, and its quota.
+    pub storage: TenantStorage,
     /// Progress of the deletion, if there is one.
     pub erasure: Option<Erasure>,
+}
+
+/// What a tenant stores, in all states, and its quota.
+#[apply(response!)]
+#[derive(Copy, Eq)]
+pub struct TenantStorage {
+    /// Number of events, variants, runs, lanes, messages, logged attempts, source states and audit entries.
+    pub rows: u64,
+    /// Quota of rows, or null if there is none.
+    pub rows_max: Option<u64>,
+    /// Uncompressed size of their bodies, headers, journals and documents.
+    pub bytes: u64,
+    /// Quota of bytes, or null if there is none.
+    pub bytes_max: Option<u64>,
+    /// Unfinished messages from the send API. Without a quota of rows, the limit is 10,000,000.
+    pub backlog: u64,
+    /// How much of the quota is used. From `reached` on, new webhooks, sends and replays are refused.
+    pub level: QuotaLevel,
 }
 
 /// Progress of a tenant's deletion.
@@ -36,7 +57,7 @@ pub struct Erasure {
     pub messages: u64,
 }
 
-/// Changes to a tenant. An omitted key is unchanged, and null resets `weight` or `packs` to its default.
+/// Changes to a tenant. An omitted key is unchanged, and null resets a key other than `state` to its default.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
@@ -47,8 +68,16 @@ pub struct TenantSettings {
     /// The installed packs whose routes and schedules apply. Defaults to all, including future ones.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub packs: Option<Option<Vec<PackName>>>,
-    /// `suspended` holds the tenant's messages, steps, timers and schedules, and `active` releases them. Webhooks and
-    /// messages are accepted in either state.
+    /// Quota of stored bytes, in MiB. Defaults to `quota.stored_mib`, or to none for a tenant in the configuration file.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>, minimum = 1, maximum = 1_000_000_000)]
+    pub quota_mib: Option<Option<u64>>,
+    /// Quota of stored rows. Defaults to `quota.stored_rows`, or to none for a tenant in the configuration file.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>, minimum = 1, maximum = 1_000_000_000_000_u64)]
+    pub quota_rows: Option<Option<u64>>,
+    /// `suspended` holds the tenant's messages, steps, timers and schedules, but accepts its input. `disabled` also holds
+    /// its runs, and refuses its webhooks, sends and tokens. `active` releases everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<TenantState>,
 }

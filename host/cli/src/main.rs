@@ -82,7 +82,7 @@ enum Command {
     /// Send, inspect, cancel, reschedule and redrive outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
-    /// Create, suspend and delete tenants at runtime
+    /// Create, limit, suspend, disable and delete tenants at runtime
     #[command(subcommand, after_help = tenant::HELP)]
     Tenant(tenant::Command),
     /// Store a tenant's verification and signing secrets

@@ -1,10 +1,10 @@
-//! `forebay tenant`: creates, changes, suspends and deletes tenants at runtime.
+//! `forebay tenant`: creates, changes, suspends, disables and deletes tenants at runtime.
 
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use forebay_api::{Erasure, Tenant, TenantSettings};
+use forebay_api::{Erasure, Tenant, TenantSettings, TenantStorage};
 use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
@@ -17,6 +17,7 @@ use crate::search;
 pub(super) const HELP: &str = "\
 Examples:
   forebay tenant create acme --packs github,dunning --weight 4
+  forebay tenant set acme --quota-mib 4096 --quota-rows 5000000
   forebay tenant set acme --state suspended
   forebay tenant show --state suspended
   forebay tenant show acme
@@ -27,24 +28,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `forebay tenant`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List tenants, or show one and the progress of its deletion
+    /// List tenants, or show one with its storage and the progress of its deletion
     Show {
         /// Tenant name; omit it to list tenants
         name: Option<TenantName>,
         /// Filter by state
-        #[arg(long, value_parser = ["active", "suspended", "deleting"], conflicts_with = "name")]
+        #[arg(long, value_parser = ["active", "suspended", "disabled", "deleting"], conflicts_with = "name")]
         state: Option<String>,
         #[command(flatten)]
         host: HostArguments,
     },
     /// Create a tenant on all hosts
     Create(SetArguments),
-    /// Change, suspend or resume a tenant
+    /// Change, suspend, disable or resume a tenant
     Set {
         #[command(flatten)]
         args: SetArguments,
-        /// Suspension holds the tenant's deliveries, timers and schedules, but not its webhooks
-        #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended"]).try_map(|name| name.parse::<TenantState>()))]
+        /// Suspension holds the tenant's deliveries, timers and schedules. Disabling also holds its runs, and refuses
+        /// its webhooks, sends and tokens
+        #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended", "disabled"]).try_map(|name| name.parse::<TenantState>()))]
         state: Option<TenantState>,
     },
     /// Delete a tenant and erase all of its data, including undelivered messages
@@ -81,6 +83,15 @@ pub(super) struct SetArguments {
     /// Serve all packs, including future ones (the default). A tenant created at runtime gets no forwards this way
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
+    /// Refuse new webhooks, sends and replays once the tenant stores this many MiB, before compression
+    #[arg(long, value_name = "N")]
+    quota_mib: Option<u64>,
+    /// Refuse them once the tenant stores this many events, runs, messages and other rows
+    #[arg(long, value_name = "N")]
+    quota_rows: Option<u64>,
+    /// Use the quota in the configuration (the default). A tenant in the configuration file has none this way
+    #[arg(long, conflicts_with_all = ["quota_mib", "quota_rows"])]
+    default_quota: bool,
 }
 
 impl Target {
@@ -107,6 +118,8 @@ impl SetArguments {
         Ok(TenantSettings {
             weight: self.weight.map(Some),
             packs: packs.map(Some).or(self.all_packs.then_some(None)),
+            quota_mib: self.quota_mib.map(Some).or(self.default_quota.then_some(None)),
+            quota_rows: self.quota_rows.map(Some).or(self.default_quota.then_some(None)),
             state,
         })
     }
@@ -158,23 +171,39 @@ async fn follow_erasure(target: &Target) -> Result<(), CliError> {
 }
 
 fn tenant_table(tenants: &[Tenant]) -> String {
-    let mut table = Table::new(["TENANT", "STATE", "ORIGIN", "WEIGHT", "PACKS"]);
+    let mut table = Table::new(["TENANT", "STATE", "ORIGIN", "WEIGHT", "MIB", "ROWS", "QUOTA", "PACKS"]);
     for tenant in tenants {
-        table.row([&tenant.name, &tenant.state, &origin(tenant), &tenant.weight, &format_packs(tenant)]);
+        let (Tenant { name, state, weight, storage, .. }, [mib, rows]) = (tenant, format_storage(&tenant.storage));
+        table.row([name, state, &origin(tenant), weight, &mib, &rows, &storage.level, &format_packs(tenant)]);
     }
     table.render()
 }
 
 fn format_tenant(tenant: Tenant) -> String {
+    let [mib, rows] = format_storage(&tenant.storage);
     format_fields(&[
         ("tenant", Some(&tenant.name)),
         ("state", Some(&tenant.state)),
         ("origin", Some(&origin(&tenant))),
         ("weight", Some(&tenant.weight)),
         ("packs", Some(&format_packs(&tenant))),
+        ("stored MiB", Some(&mib)),
+        ("stored rows", Some(&rows)),
+        ("quota", Some(&tenant.storage.level)),
+        ("unfinished sends", Some(&tenant.storage.backlog)),
         ("deleted", optional(&tenant.erasure.as_ref().map(|erasure| erasure.started_at))),
         ("erased", optional(&tenant.erasure.as_ref().map(format_erasure))),
     ])
+}
+
+/// Formats the MiB and the rows that are stored, each with its limit.
+fn format_storage(storage: &TenantStorage) -> [String; 2] {
+    let limit = |max: Option<u64>| max.map(|max| format!(" of {max}")).unwrap_or_default();
+    let mib = storage.bytes as f64 / f64::from(1 << 20);
+    [
+        format!("{mib:.1}{}", limit(storage.bytes_max.map(|bytes| bytes >> 20))),
+        format!("{}{}", storage.rows, limit(storage.rows_max)),
+    ]
 }
 
 fn origin(tenant: &Tenant) -> &'static str {

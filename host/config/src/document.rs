@@ -25,7 +25,7 @@ use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
 use super::forward::{RawForward, check_destinations};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
-    FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, RetentionConfig, SendConfig,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, QuotaConfig, RetentionConfig,
     ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
@@ -43,7 +43,7 @@ pub(super) struct RawConfig {
     tenants: Vec<String>,
     intake: IntakeConfig,
     admin: RawAdmin,
-    send: SendConfig,
+    quota: QuotaConfig,
     inbound: InboundConfig,
     flow: FlowConfig,
     database: RawDatabase,
@@ -99,8 +99,8 @@ pub struct Config {
     pub intake: IntakeConfig,
     /// Admin listener settings.
     pub admin: AdminConfig,
-    /// Send API settings.
-    pub send: SendConfig,
+    /// Default storage quota.
+    pub quota: QuotaConfig,
     /// WorkItem processing settings.
     pub inbound: InboundConfig,
     /// Flow execution settings.
@@ -212,7 +212,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         shard_weights,
         intake: raw.intake,
         admin,
-        send: raw.send,
+        quota: raw.quota,
         forwards,
         inbound: raw.inbound,
         flow: raw.flow,

@@ -27,7 +27,7 @@ pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
 pub use reference::reference;
 pub use sections::{
-    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig,
-    RetentionConfig, SendConfig, ShutdownConfig, StoreConfig, TimelineConfig,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig, QuotaConfig,
+    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

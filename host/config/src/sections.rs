@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forebay_core::lanes::Profile;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
+use forebay_core::model::storage::{QUOTA_MIB_MAX, QUOTA_ROWS_MAX, StorageQuota};
 use forebay_settings::schema::SOCKET_ADDRESS;
 use forebay_settings::section;
 use forebay_settings::units::{MIB, Mib, Millis, Seconds};
@@ -48,12 +49,23 @@ section! {
 }
 
 section! {
-    /// The send API. Its requests have a budget of their own, with the limits of `[intake]`.
-    pub struct SendConfig {
-        /// Maximum number of unfinished messages from the send API, including scheduled ones, across all hosts. A
-/// tenant gets `429` once it holds three quarters of what the others leave. Messages of flows do not count.
-        #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
-        pub backlog_max: u64 = 10_000_000,
+    /// The default storage quota of each tenant that is created at runtime. A tenant that has reached it gets no new
+    /// webhooks, sends or replays stored. `forebay tenant set` overrides it, or gives one to a tenant in `tenants`.
+    pub struct QuotaConfig {
+        /// Uncompressed size of the tenant's bodies, headers, journals and state, until retention deletes them.
+        #[schemars(range(min = 1, max = QUOTA_MIB_MAX))]
+        pub stored_mib: u64 = 1_024,
+        /// Number of the tenant's events, variants, runs, lanes, messages, logged attempts, source states and audit
+        /// entries.
+        #[schemars(range(min = 1, max = QUOTA_ROWS_MAX))]
+        pub stored_rows: u64 = 1_000_000,
+    }
+}
+
+impl QuotaConfig {
+    /// Returns the limits.
+    pub fn limits(&self) -> StorageQuota {
+        StorageQuota { rows: Some(self.stored_rows), bytes: Some(self.stored_mib << 20) }
     }
 }
 

@@ -112,7 +112,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_send_responses_total{job="forebay", instance="a", result="backlog_full"}
+      - series: forebay_send_responses_total{job="forebay", instance="a", result="tenant_busy"}
         values: 0+0x30 60+60x40
       - series: forebay_send_responses_total{job="forebay", instance="a", result="accepted"}
         values: 0+60x70
@@ -125,6 +125,20 @@ tests:
             exp_annotations:
               summary: More than 5% of the requests to the send API fail
               description: The `result` label of the metric has the error code.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_tenant_quotas{job="forebay", instance="a", level="reached"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayTenantQuota, eval_time: 30m}
+      - alertname: ForebayTenantQuota
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, level: reached}
+            exp_annotations:
+              summary: A tenant is near its storage quota, or over it
+              description: From `reached` on, its new webhooks and sends are refused. Run `forebay tenant show`.
 
   - interval: 1m
     input_series:

@@ -46,7 +46,7 @@ groups:
 
       - alert: ForebayIntakeFailing
         expr: |
-          sum by (job) (rate(forebay_intake_responses_total{status="503"}[5m]))
+          sum by (job) (rate(forebay_intake_responses_total{status="503", reason!~"quota_exceeded|tenant_disabled"}[5m]))
             / sum by (job) (rate(forebay_intake_responses_total{status=~"2..|503"}[5m])) > 0.01
         for: 2m
         labels: {severity: critical}
@@ -66,7 +66,7 @@ groups:
 
       - alert: ForebaySendsFailing
         expr: |
-          sum by (job) (rate(forebay_send_responses_total{result!="accepted"}[5m]))
+          sum by (job) (rate(forebay_send_responses_total{result!~"accepted|quota_exceeded|tenant_disabled"}[5m]))
             / sum by (job) (rate(forebay_send_responses_total[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: A message with an unknown outcome is waiting for an operator
           description: Run `forebay message show --state uncertain` and resolve it.
+
+      - alert: ForebayTenantQuota
+        expr: max by (job, level) (forebay_tenant_quotas) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A tenant is near its storage quota, or over it
+          description: From `reached` on, its new webhooks and sends are refused. Run `forebay tenant show`.
 
       - alert: ForebayBacklog
         expr: max by (job) (forebay_runs{state="ready"}) > 1000

@@ -233,7 +233,7 @@ async fn start_services(
         operator: client.clone(),
         tenant: Client::new(&options::tenant_outbound(config, running.addresses()))?,
     };
-    let directory = TenantDirectory::new(config.tenants.clone());
+    let directory = TenantDirectory::new(config.tenants.clone()).with_default_quota(config.quota.limits());
     let tenants = Tenants::new(running.store().clone(), directory.clone(), secrets.clone(), clients, env.clone());
     let secrets = tenants.overlay(secrets);
     let registry =
@@ -253,7 +253,7 @@ async fn start_services(
         )
         .await?;
     checks::log(&checks::routes_and_destinations(config, &routes, &[], &secrets));
-    running.serve_intake(intake, options::intake(config, &directory), config.send.backlog_max, routes, secrets);
+    running.serve_intake(intake, options::intake(config, &directory), routes, secrets);
     running.start_watchdog();
     running.start_retention(options::erasure_grace(config, running.store()));
     if let Some(options) = &config.operational_events {

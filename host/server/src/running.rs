@@ -262,12 +262,13 @@ impl RunningApp {
         self.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
     }
 
-    /// Starts the deletion of expired rows and the erasure of deleted tenants.
+    /// Starts the deletion of expired rows, the erasure of deleted tenants and the measurement of quotas.
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
         let (resources, retention) = (Arc::clone(registry.tenants().resources()), self.retention.clone());
         self.retention_service = Some(Service::spawn("retention", |stop| async move {
-            tokio::join!(retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
+            let quotas = Arc::clone(&resources).run_quotas(stop.clone());
+            tokio::join!(quotas, retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
         }));
     }
 
@@ -275,7 +276,6 @@ impl RunningApp {
         &mut self,
         listener: Listener,
         options: IntakeOptions,
-        backlog_max: u64,
         routes: RouteTable,
         secrets: Secrets,
     ) {
@@ -288,7 +288,7 @@ impl RunningApp {
             address: self.intake_addr,
         };
         let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
-        let sends = Arc::new(SendAdmission::new(options.clone(), backlog_max, self.store.clone()));
+        let sends = Arc::new(SendAdmission::new(options.clone(), self.store.clone()));
         self.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
         if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some((destinations, _))) =
             (&self.supervisor, &self.timeline, &self.publisher, &self.destinations)

@@ -1,15 +1,21 @@
 //! The audit log of the admin API.
+//!
+//! An entry counts towards the usage of the tenant whose token caused it. Entries outlive their tenant, so they name it
+//! together with its creation time, and a later tenant of the same name does not pay for them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_api::AuditEntry;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use serde_json::Value;
 
-use crate::engine::{from_row, query};
+use crate::engine::{columns, from_row, query};
 use crate::query::scan::{Index, KeyKind, Scan};
+use crate::transaction::Transaction;
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
 /// Filter for [`Store::list_audit`].
@@ -31,8 +37,17 @@ const COLUMNS: &str = "id, created_at, actor, address, operation, path, tenant, 
 const EXPIRED: &str = "SELECT id FROM audit_entry WHERE id < :before ORDER BY id LIMIT :limit";
 
 const SAVE: &str = "
-    INSERT INTO audit_entry (id, created_at, actor, address, operation, path, tenant, details, status) VALUES {batch}
-    ON CONFLICT (id) DO UPDATE SET path = excluded.path, details = excluded.details, status = excluded.status";
+    INSERT INTO audit_entry (id, created_at, actor, address, operation, path, tenant, details, status, charged_to, bytes)
+    VALUES {batch} ON CONFLICT (id) DO UPDATE
+    SET path = excluded.path, details = excluded.details, status = excluded.status, charged_to = excluded.charged_to,
+        bytes = excluded.bytes";
+
+/// The lock keeps an erasure from deleting the tenant's counters before this transaction has written to them.
+const LOCK_TENANT: &str = "SELECT name, created_at FROM {batch} {join} tenant ON name = :name FOR SHARE OF tenant";
+
+const LOCK_CHARGED: &str = "
+    SELECT tenant, charged_to, bytes FROM {batch} {join} audit_entry {index:PRIMARY} ON id = :id
+    WHERE charged_to IS NOT NULL FOR UPDATE OF audit_entry";
 
 const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 
@@ -40,23 +55,10 @@ static BY_TIME: Index =
     Index { listed: "audit_entry", table: "audit_entry {index:PRIMARY}", key: "audit_entry.id", kind: KeyKind::Id };
 
 impl Store {
-    /// Inserts an entry, or updates its path, details and status.
-    pub async fn save_audit(&self, entry: AuditEntry) -> Result<(), StoreError> {
-        let AuditEntry { id, at, actor, address, operation, path, tenant, details, status } = entry;
-        let details = Value::Object(details).to_string();
-        let save = query!(
-            SAVE,
-            id,
-            created_at = at,
-            actor,
-            address,
-            operation,
-            path,
-            tenant = tenant.as_ref(),
-            details,
-            status
-        );
-        self.write_queries("save_audit", vec![save]).await
+    /// Inserts an entry, or updates its path, details and status. `caller` is the tenant whose token made the request.
+    pub async fn save_audit(&self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
+        let payer = caller.filter(|caller| entry.tenant.as_ref() == Some(caller));
+        self.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
@@ -85,10 +87,59 @@ impl Store {
     pub async fn purge_audit(&self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
         let before = first_id_at(self.retention_time(now).await? - period);
         let ids: Vec<AuditId> = self.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
-        let deletes = ids.iter().map(|&id| query!(DELETE, id)).collect();
-        self.write_queries("purge_audit", deletes).await?;
-        Ok(ids.len())
+        let found = ids.len();
+        if found > 0 {
+            self.write_rows("purge_audit", found, move |tx| Box::pin(delete(tx, ids))).await?;
+        }
+        Ok(found)
     }
+}
+
+async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantName>) -> Result<(), sqlx::Error> {
+    let AuditEntry { id, at, actor, address, operation, path, tenant, details, status } = entry;
+    let details = Value::Object(details).to_string();
+    let bytes = (path.len() + details.len()) as u64;
+    let mut charged_to = None;
+    if let Some(payer) = payer {
+        uncount(tx, &[id]).await?;
+        charged_to = lock_tenants(tx, BTreeSet::from([&payer])).await?.remove(&payer);
+        if charged_to.is_some() {
+            tx.usage.add(&payer, Usage::row(bytes));
+        }
+    }
+    let (created_at, tenant) = (at, tenant.as_ref());
+    tx.connection.buffer(query!(
+        SAVE, id, created_at, actor, address, operation, path, tenant, details, status, charged_to, bytes
+    ));
+    Ok(())
+}
+
+async fn delete(tx: &mut Transaction<'_>, ids: Vec<AuditId>) -> Result<(), sqlx::Error> {
+    uncount(tx, &ids).await?;
+    tx.connection.buffer(ids.into_iter().map(|id| query!(DELETE, id)));
+    Ok(())
+}
+
+/// Locks the entries that count towards a tenant's usage, and subtracts them from it.
+async fn uncount(tx: &mut Transaction<'_>, ids: &[AuditId]) -> Result<(), sqlx::Error> {
+    let entries = tx.connection.query(ids.iter().map(|&id| query!(LOCK_CHARGED, id))).await?;
+    let entries: Vec<(TenantName, Timestamp, u64)> = entries.all(columns!(tenant, charged_to, bytes))?;
+    let created = lock_tenants(tx, entries.iter().map(|(tenant, ..)| tenant).collect()).await?;
+    for (tenant, charged_to, bytes) in entries {
+        if created.get(&tenant) == Some(&charged_to) {
+            tx.usage.add(&tenant, -Usage::row(bytes));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the creation times of those tenants that exist.
+async fn lock_tenants(
+    tx: &mut Transaction<'_>,
+    names: BTreeSet<&TenantName>,
+) -> Result<BTreeMap<TenantName, Timestamp>, sqlx::Error> {
+    let locks: Vec<_> = names.into_iter().map(|name| query!(LOCK_TENANT, name)).collect();
+    Ok(BTreeMap::from_iter(tx.connection.query(locks).await?.all(columns!(name, created_at))?))
 }
 
 fn first_id_at(time: Timestamp) -> AuditId {

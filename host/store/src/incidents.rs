@@ -14,7 +14,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::{columns, query};
-use crate::messages::send::{self, SendOutcome, SendRequest};
+use crate::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::transaction::incidents::{self, IncidentKey, Occurrences};
@@ -107,7 +107,7 @@ async fn report(
     if last != pending.last_report || now.since(last).max(last.since(now)) < interval {
         return Ok(false);
     }
-    if !matches!(send::apply(tx, vec![messages]).await?.pop(), Some(Ok(SendOutcome::Accepted(_)))) {
+    if !matches!(send::apply(tx, vec![messages], Sender::Host).await?.pop(), Some(Ok(SendOutcome::Accepted(_)))) {
         return Ok(false);
     }
     tx.connection.buffer_exact(query!(SET_LAST_REPORT, now, last));

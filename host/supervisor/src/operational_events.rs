@@ -1,4 +1,5 @@
-//! Operational events: messages that tell the operator about dead work, stopped deliveries and lost authorizations.
+//! Operational events: messages that tell the operator about dead work, stopped deliveries, lost authorizations and
+//! storage quotas.
 //!
 //! The store counts failures as they are committed. Once per interval, every host adds the conditions that it sees and
 //! offers a report of everything pending, with one message per kind. The store accepts one report per interval.
@@ -71,7 +72,7 @@ impl OperationalEvents {
     }
 
     async fn report(&self) -> Result<(), StoreError> {
-        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await].concat();
+        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await, self.quotas()].concat();
         self.store.raise_incidents(conditions, REPEAT_INTERVAL, self.env.now()).await?;
         let pending = self.store.pending_incidents().await?;
         if pending.incidents.is_empty() {
@@ -82,7 +83,7 @@ impl OperationalEvents {
         let messages =
             incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, now)).collect();
         let items = vec![SendItem { key: None, messages }];
-        let request = SendRequest { tenant: self.options.tenant.clone(), items, backlog_max: None, now };
+        let request = SendRequest { tenant: self.options.tenant.clone(), items, now };
         self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
     }
 
@@ -120,9 +121,15 @@ impl OperationalEvents {
         keys
     }
 
+    /// The level is part of the key, so that a tenant that reaches the next one is reported at once.
+    fn quotas(&self) -> Vec<IncidentKey> {
+        let levels = self.store.tenants().levels().into_iter();
+        levels.map(|(tenant, level)| IncidentKey::new(IncidentKind::Quota, tenant, level)).collect()
+    }
+
     /// Returns `true` if the incident concerns the lane that carries operational events.
     fn is_own(&self, key: &IncidentKey) -> bool {
-        !matches!(key.kind, IncidentKind::DeadWorkItem | IncidentKind::LostAuthorization)
+        !matches!(key.kind, IncidentKind::DeadWorkItem | IncidentKind::LostAuthorization | IncidentKind::Quota)
             && key.tenant == self.options.tenant.as_str()
             && key.subject == self.options.destination.as_str()
     }
@@ -147,6 +154,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
         IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),
         IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "doctor"),
+        IncidentKind::Quota => ("Tenants near or over their storage quota", "level", "tenant show"),
     };
     let item = |(key, occurrences): &Incident<'_>| {
         json!({

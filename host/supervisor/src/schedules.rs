@@ -15,6 +15,7 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::ActiveGeneration;
@@ -86,8 +87,11 @@ impl Tick {
 }
 
 /// Returns `true` if the schedules of `pack` run for a tenant. The watchdog expects their ticks exactly then.
+///
+/// Like timers, schedules need no input to store more and more, so they wait once it is far over its quota (QUO-4).
 pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
-    tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
+    tenants.level(name) < QuotaLevel::Overrun
+        && tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
 }
 
 impl ScheduleRunner {

@@ -106,7 +106,7 @@ impl Tenants {
         }
         // Held reads would make their flows fail.
         if traffic == Traffic::Messages && self.resources.tenants().is_held(tenant) {
-            return Err(Hold::unusable(format!("tenant `{tenant}` is suspended or being deleted")));
+            return Err(Hold::unusable(format!("tenant `{tenant}` is suspended, disabled or being deleted")));
         }
         let (policy, binding) = (&destination.access, self.resources.binding(tenant, &destination.name)?);
         let (url, bound_name, rate_limit) = match binding.as_deref() {

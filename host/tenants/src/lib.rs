@@ -13,6 +13,7 @@ mod destinations;
 mod erasure;
 mod keyring;
 mod lifecycle;
+mod quotas;
 mod rate_limiter;
 mod resources;
 mod secrets;
@@ -92,6 +93,7 @@ impl Tenants {
 /// Registers the metric descriptions.
 pub fn describe() {
     describe_gauge!("forebay_tenants", "Tenants, by state");
+    describe_gauge!(quotas::LEVELS, "Tenants that are near their storage quota or over it, by level");
     describe_counter!("forebay_credential_refreshes_total", "OAuth2 token refreshes, by outcome");
     describe_counter!("forebay_requests_held_total", "Times that a request was postponed before sending, by reason");
     // An alert rule reads this series, and Prometheus only sees an increase if it starts at zero.

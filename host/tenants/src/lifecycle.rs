@@ -1,10 +1,12 @@
-//! Creating, changing, suspending and deleting tenants. A tenant that is being deleted is a resource's tombstone.
+//! Creating, changing, suspending, disabling and deleting tenants. A tenant that is being deleted is a
+//! resource's tombstone.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use forebay_core::lanes::WEIGHT_MAX;
 use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::storage::{QUOTA_MIB_MAX, QUOTA_ROWS_MAX, StorageQuota};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_store::{Resource, ResourceKey, ResourceOp, TENANT_KIND};
 use serde::{Deserialize, Serialize};
@@ -17,26 +19,33 @@ use crate::resources::{Entry, ResourceCache};
 pub struct TenantUpdate {
     /// Whether to create the tenant if it does not exist.
     pub create: bool,
-    /// Whether its deliveries are held.
-    pub suspended: Option<bool>,
+    /// The new state, which cannot be [`TenantState::Deleting`].
+    pub state: Option<TenantState>,
     /// Scheduling weight.
     pub weight: Option<Option<u32>>,
     /// The packs that it uses.
     pub packs: Option<Option<BTreeSet<PackName>>>,
+    /// Quota of stored bytes, in MiB.
+    pub quota_mib: Option<Option<u64>>,
+    /// Quota of stored rows.
+    pub quota_rows: Option<Option<u64>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Document {
-    suspended: bool,
+    state: Option<TenantState>,
     weight: Option<u32>,
     packs: Option<Vec<String>>,
+    quota_mib: Option<u64>,
+    quota_rows: Option<u64>,
 }
 
 impl Document {
     /// A damaged document suspends its tenant, which neither loses nor sends anything.
     fn decode(resource: &Resource) -> Self {
-        serde_json::from_str(&resource.document).unwrap_or(Self { suspended: true, ..Self::default() })
+        serde_json::from_str(&resource.document)
+            .unwrap_or(Self { state: Some(TenantState::Suspended), ..Self::default() })
     }
 }
 
@@ -50,23 +59,29 @@ fn not_found(tenant: &TenantName) -> TenantError {
 
 impl ResourceCache {
     pub(crate) fn decode_tenant(&self, tenant: &TenantName, resource: &Resource) -> Tenant {
-        let Document { suspended, weight, packs } = Document::decode(resource);
+        let Document { state, weight, packs, quota_mib, quota_rows } = Document::decode(resource);
         Tenant {
             id: if self.tenants().is_configured(tenant) { 0 } else { resource.id },
-            state: match (resource.removed, suspended) {
-                (true, _) => TenantState::Deleting,
-                (false, true) => TenantState::Suspended,
-                (false, false) => TenantState::Active,
-            },
+            state: if resource.removed { TenantState::Deleting } else { state.unwrap_or(TenantState::Active) },
             weight: weight.unwrap_or(1).clamp(1, WEIGHT_MAX),
             packs: packs.map(|packs| Arc::new(packs.iter().filter_map(|pack| pack.parse().ok()).collect())),
+            quota: StorageQuota { rows: quota_rows, bytes: quota_mib.map(|mib| mib.saturating_mul(1 << 20)) },
         }
     }
 
     /// Creates or changes a tenant. Fails with [`TenantError::Conflict`] while it is being deleted.
     pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
-        if update.weight.flatten().is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
-            return Err(TenantError::Invalid(format!("`weight` must be from 1 to {WEIGHT_MAX}")));
+        if update.state == Some(TenantState::Deleting) {
+            return Err(TenantError::Invalid("`state` must be `active`, `suspended` or `disabled`".to_owned()));
+        }
+        for (key, value, max) in [
+            ("weight", update.weight.flatten().map(u64::from), WEIGHT_MAX.into()),
+            ("quota_mib", update.quota_mib.flatten(), QUOTA_MIB_MAX),
+            ("quota_rows", update.quota_rows.flatten(), QUOTA_ROWS_MAX),
+        ] {
+            if value.is_some_and(|value| !(1..=max).contains(&value)) {
+                return Err(TenantError::Invalid(format!("`{key}` must be from 1 to {max}")));
+            }
         }
         let merge = |entry: Option<&Entry>| {
             let mut document = match entry {
@@ -78,8 +93,10 @@ impl ResourceCache {
                 None if update.create || self.tenants().serves(tenant) => Document::default(),
                 None => return Err(not_found(tenant)),
             };
-            document.suspended = update.suspended.unwrap_or(document.suspended);
+            document.state = update.state.or(document.state);
             document.weight = update.weight.unwrap_or(document.weight);
+            document.quota_mib = update.quota_mib.unwrap_or(document.quota_mib);
+            document.quota_rows = update.quota_rows.unwrap_or(document.quota_rows);
             if let Some(packs) = &update.packs {
                 document.packs = packs.as_ref().map(|packs| packs.iter().map(PackName::to_string).collect());
             }

@@ -101,8 +101,9 @@ impl Entry {
 }
 
 impl ResourceCache {
-    /// Creates an empty resource cache that keeps `tenants` up to date.
+    /// Creates an empty resource cache that keeps `tenants` up to date, and makes the store follow them.
     pub fn new(store: Store, tenants: TenantDirectory, env: Env) -> Self {
+        store.set_tenants(tenants.clone());
         Self { store, env, tenants, calls: AtomicU64::new(0), synced: Mutex::default(), state: RwLock::default() }
     }
 

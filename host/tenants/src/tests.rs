@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forebay_api::CredentialState;
 use forebay_core::model::destination::Destination;
+use forebay_core::model::tenant::TenantState;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
@@ -252,6 +253,21 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
     }
     assert_eq!(cluster.state("acme"), CredentialState::NeedsAuthorization);
     assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r1", "r1", "r3", "r4"]);
+}
+
+// TEN-10
+#[tokio::test]
+async fn credentials_of_a_disabled_tenant_are_not_refreshed() {
+    let cluster = Cluster::new().await;
+    let mut endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    for (state, requests) in [(TenantState::Disabled, 0), (TenantState::Active, 1)] {
+        let update = TenantUpdate { create: true, state: Some(state), ..TenantUpdate::default() };
+        cluster.hosts[0].resources.update_tenant(&tenant(), &update).await.unwrap();
+        cluster.hosts[0].credentials.refresh_idle().await;
+        cluster.settle().await;
+        assert_eq!(spent_tokens(&mut endpoint).len(), requests);
+    }
 }
 
 // CRD-5

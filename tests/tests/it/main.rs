@@ -31,6 +31,7 @@ mod pipeline;
 mod power_loss;
 mod queue;
 mod quick_start;
+mod quotas;
 mod recovery;
 mod retention;
 mod rewind;

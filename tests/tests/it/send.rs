@@ -47,7 +47,7 @@ fn subscribe(harness: &Harness, name: &str, pattern: &str) {
     assert!(output.status.success(), "{output:?}");
 }
 
-fn assert_overload(response: &HttpResponse, status: u16, code: &str) {
+pub(crate) fn assert_overload(response: &HttpResponse, status: u16, code: &str) {
     assert_eq!((response.status.as_u16(), &response.json().unwrap()["error"]["code"]), (status, &json!(code)));
     assert!((1..=30).contains(&response.headers["retry-after"].to_str().unwrap().parse::<u8>().unwrap()));
 }
@@ -139,34 +139,6 @@ async fn one_bad_message_rejects_its_batch() -> anyhow::Result<()> {
     assert!(harness.admin().messages().await?.is_empty());
     let results = send(&harness, json!({"messages": [good, good]})).await?;
     assert!(results[0]["duplicate"] == false && results[1]["duplicate"] == true);
-    Ok(())
-}
-
-// SND-3
-#[tokio::test(flavor = "multi_thread")]
-async fn full_backlog_refuses_only_new_messages() -> anyhow::Result<()> {
-    let harness = Harness::start_with(&[], "[send]\nbacklog_max = 1").await?;
-    let keyed = |key| message(json!({"idempotency_key": key, "delay_ms": 3_600_000}));
-    let first = send(&harness, keyed("a")).await?;
-    assert_overload(&post(&harness, keyed("b")).await?, 429, "backlog_full");
-    assert_eq!(send(&harness, keyed("a")).await?[0]["duplicate"], true);
-    assert!(cli::forebay(&harness, &["message", "cancel", id(&first[0])]).status.success());
-    assert_eq!(send(&harness, keyed("b")).await?[0]["duplicate"], false);
-    Ok(())
-}
-
-// SND-3
-#[tokio::test(flavor = "multi_thread")]
-async fn one_tenant_cannot_fill_the_backlog() -> anyhow::Result<()> {
-    let harness = Harness::start_with(&[], "[send]\nbacklog_max = 16").await?;
-    assert!(cli::forebay(&harness, &["tenant", "create", "other"]).status.success());
-    let batch = |count| json!({"messages": vec![message(json!({"delay_ms": 3_600_000})); count]});
-    for (tenant, share) in [("demo", 12), ("other", 3)] {
-        let (admin, path) = (harness.admin(), format!("/api/v1/messages?tenant={tenant}"));
-        assert_overload(&admin.post(&path, batch(share + 1)).await?, 429, "backlog_full");
-        assert_eq!(admin.post(&path, batch(share)).await?.status, 202);
-        assert_overload(&admin.post(&path, batch(1)).await?, 429, "backlog_full");
-    }
     Ok(())
 }
 

@@ -30,17 +30,17 @@ fn run_with_input(host: &Harness, command: &str, input: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-fn run(host: &Harness, command: &str) -> Result<Value> {
+pub(crate) fn run(host: &Harness, command: &str) -> Result<Value> {
     run_with_input(host, command, "")
 }
 
-fn assert_fails(host: &Harness, command: &str, reason: &str) {
+pub(crate) fn assert_fails(host: &Harness, command: &str, reason: &str) {
     let error = run(host, command).expect_err(command).to_string();
     assert!(error.contains(reason), "{command}: {error}");
 }
 
 /// Starts a host whose tenants may reach the sink.
-async fn start(mut host: Harness) -> Result<Harness> {
+pub(crate) async fn start(mut host: Harness) -> Result<Harness> {
     let config = &host.deployment.host.config;
     let settings =
         std::fs::read_to_string(config)?.replace("[publish]", "[publish]\ntenant_networks = ['127.0.0.0/8']");
@@ -50,7 +50,7 @@ async fn start(mut host: Harness) -> Result<Harness> {
     Ok(host)
 }
 
-fn subscribe(host: &Harness, destination: &str, settings: &str) -> Result<Value> {
+pub(crate) fn subscribe(host: &Harness, destination: &str, settings: &str) -> Result<Value> {
     run(
         host,
         &format!("destination set {destination} url=http://{}/{destination} subscribe={settings}", host.sink.address()),
@@ -64,7 +64,7 @@ async fn script(host: &Harness, tenant: &str, ops: Value) -> Result<u16> {
 }
 
 /// Waits for `count` requests, and returns their sorted paths.
-async fn received(host: &Harness, count: usize) -> Result<Vec<String>> {
+pub(crate) async fn received(host: &Harness, count: usize) -> Result<Vec<String>> {
     let requests = wait::until("messages arrive", async || Ok(host.sink.received()), |all| all.len() >= count).await?;
     let mut paths: Vec<_> = requests.into_iter().map(|request| request.path).collect();
     paths.sort();

@@ -13,6 +13,7 @@ const TONES = {
   stale: "warn",
   due: "info",
   leased: "busy",
+  held: "warn",
   // Messages.
   scheduled: "info",
   publishing: "busy",
@@ -49,10 +50,16 @@ const TONES = {
   retired: "muted",
   // Tenants and credentials.
   suspended: "warn",
+  disabled: "bad",
   deleting: "bad",
   needs_authorization: "warn",
   failing: "bad",
   unreadable: "bad",
+  // Quota levels.
+  near: "warn",
+  reached: "bad",
+  overrun: "bad",
+  runaway: "bad",
   // Verifications.
   same: "good",
   differs: "bad",

@@ -84,8 +84,8 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         && services.resources().tenants().is_held(tenant)
     {
         return Ok(Diagnosis {
-            explanation: "The tenant is suspended or being deleted.".to_owned(),
-            advice: Some(format!("To end a suspension: forebay tenant set {tenant} --state active")),
+            explanation: "The tenant is suspended, disabled or being deleted.".to_owned(),
+            advice: Some(format!("To resume it: forebay tenant set {tenant} --state active")),
             ..diagnose_blocked(BlockReason::LanePaused, entry)
         });
     }

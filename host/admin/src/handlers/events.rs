@@ -121,6 +121,10 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
     if target.state == WorkState::Blocked {
         return Err(not_claimable(&target));
     }
+    if deps.store.tenants().holds_runs(&target.tenant, target.work_type) {
+        let reason = "its tenant is disabled, or far over its storage quota".to_owned();
+        return Err(ApiError::NotClaimable { state: target.state, reason });
+    }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
     let item = super::runs::find(&deps, target.id).await?;
     match result {

@@ -36,6 +36,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 codes::NOT_FINISHED,
                 codes::LEGACY_REPLAY,
                 codes::NO_GENERATION,
+                codes::QUOTA_EXCEEDED,
             ]),
     ]
 }
@@ -93,6 +94,9 @@ async fn replay(
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
     let outcomes = submit_replays(&deps, &batch.ids, generation, from_start).await?;
+    if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == ReplayOutcome::OverQuota) {
+        return Err(ApiError::QuotaExceeded);
+    }
     let mut replays = Vec::new();
     let result = batch.summarize(outcomes, |id, outcome| match outcome {
         ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
@@ -105,6 +109,7 @@ async fn replay(
         ReplayOutcome::NoGeneration => {
             Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
         }
+        ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
         ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
     });
     Ok(Json(api::Replays { result, replays }))

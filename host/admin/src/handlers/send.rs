@@ -64,7 +64,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .body(api::SendBody::content())
             .response(StatusCode::ACCEPTED, api::SendResponse::content())
             .errors(&[codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE])
-            .errors(&[codes::TENANT_BUSY, codes::BACKLOG_FULL]),
+            .errors(&[codes::TENANT_BUSY]),
     ]
 }
 
@@ -115,6 +115,7 @@ async fn accept(
     if !resources.tenants().serves(&tenant) {
         return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
     }
+    deps.check_enabled(&tenant)?;
     let is_large = json.len() > INLINE_BYTES_MAX;
     let turn = if is_large { Some(services.sends.wait_for_core(&tenant, permit.deadline()).await?) } else { None };
     let sender = Sender { tenant, services: Arc::clone(&services), now: deps.env.now(), env: deps.env.clone() };
@@ -163,7 +164,7 @@ fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {
     match outcome {
         SendOutcome::Accepted(items) => Ok(api::SendResponse { items }),
         SendOutcome::KeyConflict { index } => Err(ApiError::IdempotencyConflict(index)),
-        SendOutcome::BacklogFull => Err(ApiError::BacklogFull),
+        SendOutcome::OverQuota => Err(ApiError::QuotaExceeded),
     }
 }
 
@@ -185,7 +186,7 @@ impl Sender {
             let destinations = self.destinations(index, &message)?;
             items.push(self.item(message, destinations).map_err(|reason| invalid(index, reason))?);
         }
-        Ok(SendRequest { tenant: self.tenant, items, backlog_max: None, now: self.now })
+        Ok(SendRequest { tenant: self.tenant, items, now: self.now })
     }
 
     fn destinations(&self, index: usize, message: &api::SendMessage) -> Result<Vec<DestinationName>, ApiError> {

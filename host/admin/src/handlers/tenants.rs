@@ -7,6 +7,7 @@ use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_tenants::TenantUpdate;
 use serde::Deserialize;
@@ -26,8 +27,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Read, Scope::Tenant)
             .summary("Returns a tenant"),
         patch("/api/v1/tenants/{tenant}", "set_tenant", set)
-            .audit_values(&["weight", "packs", "state"])
-            .summary("Creates, changes, suspends or resumes a tenant")
+            .audit_values(&["weight", "packs", "quota_mib", "quota_rows", "state"])
+            .summary("Creates, changes, suspends, disables or resumes a tenant")
             .description("A tenant that does not exist is created, unless `state` is set.")
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/tenants/{tenant}", "delete_tenant", remove)
@@ -42,15 +43,23 @@ async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>)
     let directory = services.resources().tenants();
     let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
     let mut erasures = deps.store.erasures(&names).await?;
+    let usage = deps.store.usage(&names).await?;
     let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| api::Tenant {
         name: name.clone(),
         state,
         configured: directory.is_configured(name),
         weight,
         packs: packs.map(|packs| packs.iter().cloned().collect()),
+        storage: describe_storage(usage.get(name), directory.quota(name)),
         erasure: erasures.remove(name),
     };
     Ok(tenants.into_iter().map(describe).collect())
+}
+
+fn describe_storage(usage: Usage, quota: StorageQuota) -> api::TenantStorage {
+    // A snapshot can show a decrement without the increment before it.
+    let [rows, bytes, backlog] = [usage.rows, usage.bytes, usage.backlog].map(|sum| u64::try_from(sum).unwrap_or(0));
+    api::TenantStorage { rows, rows_max: quota.rows, bytes, bytes_max: quota.bytes, backlog, level: quota.level(usage) }
 }
 
 async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<api::Tenant> {
@@ -93,11 +102,8 @@ async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Ten
 async fn set(
     State(deps): Deps,
     Path(name): Path<TenantName>,
-    JsonBody(api::TenantSettings { weight, packs, state }): JsonBody<api::TenantSettings>,
+    JsonBody(api::TenantSettings { weight, packs, quota_mib, quota_rows, state }): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
-    if state == Some(TenantState::Deleting) {
-        return Err(ApiError::Unprocessable("`state` must be `active` or `suspended`".to_owned()));
-    }
     // A mistyped pack would make intake refuse the tenant's webhooks.
     for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
         if deps.store.generation(pack, GenerationNumber(1)).await?.is_none() {
@@ -107,7 +113,9 @@ async fn set(
     let update = TenantUpdate {
         // Suspending a mistyped name must fail instead of creating a tenant.
         create: state.is_none(),
-        suspended: state.map(|state| state == TenantState::Suspended),
+        state,
+        quota_mib,
+        quota_rows,
         weight,
         packs: packs.map(|packs| packs.map(FromIterator::from_iter)),
     };

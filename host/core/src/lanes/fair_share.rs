@@ -120,7 +120,10 @@ mod tests {
         let mut share = FairShare::new(tenants.clone());
         share.set_backlog(&a, 2);
         share.set_backlog(&b, 6);
-        tenants.set(&b, Some(Tenant { id: 1, state: TenantState::Active, weight: 3, packs: None }));
+        tenants.set(
+            &b,
+            Some(Tenant { id: 1, state: TenantState::Active, weight: 3, packs: None, quota: Default::default() }),
+        );
         assert_eq!(std::iter::from_fn(|| share.select()).map(|name| name.to_string()).collect::<String>(), "abbbabbb");
         tenants.set(&b, None);
         assert!(share.select().is_none() && share.drr.is_empty() && share.backlogs.is_empty());

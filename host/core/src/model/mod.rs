@@ -31,6 +31,7 @@ pub mod retention;
 pub mod retry;
 pub mod role;
 pub mod step;
+pub mod storage;
 pub mod tenant;
 pub mod time;
 pub mod trace;

@@ -9,6 +9,8 @@ use parking_lot::RwLock;
 
 use super::change_log::ChangeLog;
 use super::names::{DestinationName, PackName, TenantName};
+use super::storage::{QuotaLevel, StorageQuota};
+use super::work_item::WorkType;
 use crate::named_enum;
 
 /// Lifecycle state of a tenant.
@@ -18,6 +20,8 @@ pub enum TenantState {
     Active,
     /// Input is accepted and processed, but messages, steps, timers and schedules are held.
     Suspended,
+    /// Input and tokens are refused, and all work is held. Nothing is deleted.
+    Disabled,
     /// Input is refused, and the tenant's data is being erased.
     Deleting,
 }
@@ -33,11 +37,13 @@ pub struct Tenant {
     pub weight: u32,
     /// The packs whose routes, schedules and timers apply to the tenant, or `None` for all.
     pub packs: Option<Arc<BTreeSet<PackName>>>,
+    /// The limits that override the default. See [`TenantDirectory::quota`].
+    pub quota: StorageQuota,
 }
 
 impl Tenant {
     fn with_weight(weight: u32) -> Self {
-        Self { id: 0, state: TenantState::Active, weight, packs: None }
+        Self { id: 0, state: TenantState::Active, weight, packs: None, quota: StorageQuota::NONE }
     }
 
     /// Returns `true` if the tenant accepts new events for `pack`.
@@ -60,6 +66,10 @@ struct State {
     /// Indexed by [`TenantState`].
     by_state: [BTreeSet<TenantName>; TenantState::ALL.len()],
     changes: ChangeLog<TenantName>,
+    /// Applies to tenants that are not configured.
+    default_quota: StorageQuota,
+    /// The tenants whose last measured level was not [`QuotaLevel::Ok`].
+    levels: BTreeMap<TenantName, QuotaLevel>,
 }
 
 impl TenantDirectory {
@@ -69,6 +79,13 @@ impl TenantDirectory {
         tenants.0.write().configured = Some(BTreeSet::from_iter(configured));
         tenants.configured().iter().for_each(|name| tenants.set(name, None));
         tenants
+    }
+
+    /// Sets the quota of tenants that are created at runtime.
+    #[must_use]
+    pub fn with_default_quota(self, quota: StorageQuota) -> Self {
+        self.0.write().default_quota = quota;
+        self
     }
 
     /// Returns a tenant in any state.
@@ -100,9 +117,58 @@ impl TenantDirectory {
         destination.pack().is_some_and(|pack| self.get(tenant).is_some_and(|tenant| !tenant.uses(&pack)))
     }
 
-    /// Returns `true` if the tenant is suspended or being deleted. An unknown one may be configured on another host.
+    /// Returns `true` if the tenant's messages must wait. An unknown tenant may be configured on another host.
     pub fn is_held(&self, tenant: &TenantName) -> bool {
         self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
+    }
+
+    /// Returns `true` if the tenant is disabled.
+    pub fn is_disabled(&self, tenant: &TenantName) -> bool {
+        self.0.read().by_state[TenantState::Disabled as usize].contains(tenant)
+    }
+
+    /// Returns `true` if the tenant's runs of `work_type` must wait, because it is disabled or far over its quota.
+    pub fn holds_runs(&self, tenant: &TenantName, work_type: WorkType) -> bool {
+        let from = match work_type {
+            // A timer can set another, without end.
+            WorkType::WorkflowActionApply => QuotaLevel::Overrun,
+            WorkType::ConnectorEvent => QuotaLevel::Runaway,
+        };
+        self.is_disabled(tenant) || self.level(tenant) >= from
+    }
+
+    /// Returns the limits that apply to the tenant. A configured tenant is the operator's own, and has no default.
+    pub fn quota(&self, tenant: &TenantName) -> StorageQuota {
+        let state = self.0.read();
+        let default = if state.lists(tenant) { StorageQuota::NONE } else { state.default_quota };
+        state.tenants.get(tenant).map_or(default, |tenant| tenant.quota.or(default))
+    }
+
+    /// Returns the level that this host last measured for the tenant.
+    pub fn level(&self, tenant: &TenantName) -> QuotaLevel {
+        self.0.read().levels.get(tenant).copied().unwrap_or(QuotaLevel::Ok)
+    }
+
+    /// Returns the tenants whose level is not [`QuotaLevel::Ok`], in order.
+    pub fn levels(&self) -> Vec<(TenantName, QuotaLevel)> {
+        self.0.read().levels.iter().map(|(name, level)| (name.clone(), *level)).collect()
+    }
+
+    /// Records a measured level. Returns `true` if it differs from the last, which counts as a change of the tenant.
+    pub fn set_level(&self, name: &TenantName, level: QuotaLevel) -> bool {
+        let mut state = self.0.write();
+        if !state.tenants.contains_key(name) {
+            return false;
+        }
+        let previous = match level {
+            QuotaLevel::Ok => state.levels.remove(name),
+            _ => state.levels.insert(name.clone(), level),
+        };
+        let has_changed = previous.unwrap_or(QuotaLevel::Ok) != level;
+        if has_changed {
+            state.changes.record(name.clone());
+        }
+        has_changed
     }
 
     /// Returns the scheduling weight, which is 1 for an unknown tenant.
@@ -163,6 +229,8 @@ impl TenantDirectory {
         if let Some(tenant) = tenant.or_else(|| state.lists(name).then(|| Tenant::with_weight(1))) {
             state.by_state[tenant.state as usize].insert(name.clone());
             state.tenants.insert(name.clone(), tenant);
+        } else {
+            state.levels.remove(name);
         }
         state.changes.record(name.clone());
     }

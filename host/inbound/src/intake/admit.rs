@@ -140,6 +140,9 @@ impl Intake {
             return Err(Rejection::Stopping);
         }
         let entry = self.routes.find(parts.uri.path());
+        if entry.as_ref().is_some_and(|entry| self.options.tenants.is_disabled(&entry.tenant)) {
+            return Err(Rejection::TenantDisabled);
+        }
         if let Some(entry) = &entry
             && let Some(challenge) = entry
                 .route
@@ -270,6 +273,7 @@ impl Intake {
             EnqueueOutcome::Duplicate { receipt_id, events, counts } => {
                 (receipt_id, events, counts, DedupStatus::Duplicate)
             }
+            EnqueueOutcome::OverQuota => return Err(Rejection::QuotaExceeded),
         };
         self.metrics.record_events(&counts);
         Ok(Outcome::Accepted(Accepted { receipt_id, events, dedup }, entry))

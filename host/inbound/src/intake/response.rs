@@ -120,6 +120,16 @@ rejections! {
         /// The route's signature covers the URL, but `intake.public_url` is not set.
         PublicUrlUnset "public_url_unset"
     }
+    SERVICE_UNAVAILABLE "quota_exceeded"
+    "The tenant has reached its storage quota, so the request was not stored. Retry later, or ask the operator to raise the quota." {
+        /// The tenant has reached its storage quota.
+        QuotaExceeded "quota_exceeded"
+    }
+    SERVICE_UNAVAILABLE "tenant_disabled"
+    "The tenant is disabled, so the request was not stored. Retry once the operator has enabled it." {
+        /// The tenant is disabled.
+        TenantDisabled "tenant_disabled"
+    }
     SERVICE_UNAVAILABLE "unknown"
     "The request may or may not have been stored. Retry it; without a dedup key it may be stored twice." {
         /// The commit is unconfirmed.

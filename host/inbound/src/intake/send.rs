@@ -25,7 +25,6 @@ use super::{IntakeOptions, body};
 /// Admits send requests to the store.
 pub struct SendAdmission {
     options: IntakeOptions,
-    backlog_max: u64,
     budget: Budget,
     store: Store,
 }
@@ -65,9 +64,9 @@ pub enum SendRejection {
 
 impl SendAdmission {
     /// Creates a budget with the limits in `options`.
-    pub fn new(options: IntakeOptions, backlog_max: u64, store: Store) -> Self {
+    pub fn new(options: IntakeOptions, store: Store) -> Self {
         let budget = Budget::new(&options, gauge!(SENDS_IN_FLIGHT), gauge!(SEND_BYTES_IN_FLIGHT));
-        Self { options, backlog_max, budget, store }
+        Self { options, budget, store }
     }
 
     /// Acquires a permit without waiting, and reads the body under it.
@@ -105,13 +104,13 @@ impl SendAdmission {
         timeout_at(deadline, self.budget.wait_for_core(tenant)).await.map_err(|_| SendRejection::TenantBusy)
     }
 
-    /// Stores a request under the backlog limit. Every copy of a message counts against the budget.
+    /// Stores a request. Every copy of a message counts against the budget.
     pub async fn store(&self, request: SendRequest, permit: SendPermit) -> Result<SendOutcome, SendRejection> {
         let SendPermit { mut permit, deadline } = permit;
         permit
             .grow_to(within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?)
             .map_err(overload)?;
-        let (store, request) = (self.store.clone(), SendRequest { backlog_max: Some(self.backlog_max), ..request });
+        let store = self.store.clone();
         let task = env::spawn("send", async move {
             let queued = permit.wait_for_writer(request.rows()).await;
             let result = store.send(request).await;

@@ -10,8 +10,10 @@ use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Journal, JournalUpdate, RecordedInput, Step, StepOutcome};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepError, StepRequest, StepResponse};
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
@@ -123,6 +125,7 @@ pub(super) fn write(
 
 /// A replay that starts with the steps of its locked parent.
 pub(crate) struct Inheritance {
+    pub(crate) tenant: TenantName,
     pub(crate) parent: WorkItemId,
     pub(crate) child: WorkItemId,
     pub(crate) bytes: u64,
@@ -130,6 +133,7 @@ pub(crate) struct Inheritance {
 
 /// Copies the steps of parents to their children, which must already be inserted.
 pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
+    replays.iter().for_each(|replay| tx.usage.add(&replay.tenant, Usage::bytes(replay.bytes)));
     tx.connection.buffer(replays.iter().map(|replay| query!(INHERIT, parent = replay.parent, child = replay.child)));
     tx.connection.buffer(replays.iter().map(|replay| query!(SET_SIZE, id = replay.child, bytes = replay.bytes)));
 }
@@ -144,6 +148,12 @@ pub(crate) async fn abandon(tx: &mut Transaction<'_>, items: Vec<i64>, now: Time
 pub(crate) fn delete(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) {
     tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_STEPS, work_item_id)));
     tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_INPUT, work_item_id)));
+}
+
+/// Returns the size of the state and settings that a flow saw.
+pub(crate) fn input_bytes(input: &RecordedInput) -> usize {
+    let settings = input.settings.iter().flat_map(|settings| settings.iter());
+    settings.map(|(name, value)| name.len() + value.len()).chain(input.state.as_ref().map(Bytes::len)).sum()
 }
 
 /// Settings use the encoding of a header list.

@@ -20,6 +20,7 @@ use forebay_core::model::time::Timestamp;
 
 use self::journal::JournalReads;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
+use self::state::LockedStates;
 use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -89,8 +90,13 @@ pub(crate) struct RunChanges {
     pub(crate) now: Timestamp,
 }
 
-/// Writes the changes of several runs. If two affect the same state or timer, the later one wins.
-pub(crate) async fn write(tx: &mut Transaction<'_>, runs: Vec<RunChanges>) -> Result<(), sqlx::Error> {
+/// Writes the changes of several runs. If two affect the same state or timer, the later one wins. `locked` must
+/// include every state that they change.
+pub(crate) async fn write(
+    tx: &mut Transaction<'_>,
+    runs: Vec<RunChanges>,
+    locked: &LockedStates,
+) -> Result<(), sqlx::Error> {
     let Some(now) = runs.last().map(|run| run.now) else { return Ok(()) };
     let mut inputs = Vec::new();
     let mut journals = Vec::new();
@@ -104,7 +110,7 @@ pub(crate) async fn write(tx: &mut Transaction<'_>, runs: Vec<RunChanges>) -> Re
     }
     timers::write(tx, timers, now).await?;
     journal::write(tx, inputs, journals);
-    state::write(tx, states);
+    locked.write(tx, states);
     Ok(())
 }
 

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, outcome_bytes};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
@@ -28,7 +30,7 @@ pub(crate) struct FinishedStep {
 }
 
 const LOCK_ITEM: &str = "
-    SELECT id, pack, work_type, generation, state, pending_steps
+    SELECT id, tenant, pack, work_type, generation, state, pending_steps
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 const RECORD: &str = "
@@ -55,11 +57,13 @@ pub(crate) async fn finish_steps(tx: &mut Transaction<'_>, steps: Vec<FinishedSt
         *bytes += outcome_bytes(&step.outcome);
     }
     let rows = tx.connection.query(totals.keys().map(|&id| query!(LOCK_ITEM, id))).await?;
-    let items: Vec<(WorkItemId, Scope, WorkState, i64)> = rows.all(columns!(id, scope, state, pending_steps))?;
+    let items: Vec<(WorkItemId, TenantName, Scope, WorkState, i64)> =
+        rows.all(columns!(id, tenant, scope, state, pending_steps))?;
     let mut counted = Vec::new();
     // An item that was dead-lettered while it waited only gets the outcome, for its replay.
-    for (id, scope, _, pending) in items.into_iter().filter(|(_, _, state, _)| *state == WorkState::Waiting) {
+    for (id, tenant, scope, _, pending) in items.into_iter().filter(|(.., state, _)| *state == WorkState::Waiting) {
         let (finished, bytes) = totals[&id];
+        tx.usage.add(&tenant, Usage::bytes(bytes));
         if finished == pending {
             tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
             tx.work_changed = true;

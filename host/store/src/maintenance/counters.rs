@@ -1,4 +1,4 @@
-//! Verifies and repairs the state counters.
+//! Verifies and repairs the counters of states and of usage.
 //!
 //! Every transaction updates the counters along with the rows, so a mismatch indicates a bug or a manual edit.
 
@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::message::MessageState;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
 
 use super::transaction::in_transaction;
 use crate::engine::sequences::Sequences;
 use crate::engine::{Connection, Query, Row, query};
-use crate::transaction::backlog::COUNT_SENT;
-use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction};
+use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
+use crate::work::duplicates::EXACT;
 use crate::{Store, StoreError};
 
 /// Number of consecutive samples that must show a mismatch. A snapshot of a live database can miss one of two
@@ -23,7 +25,7 @@ const SAMPLES: u32 = 3;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stripe that receives corrections. Any stripe works, since only the sum matters.
-const STRIPE: u32 = 0;
+const STRIPE: i64 = 0;
 
 /// Maximum number of incorrect counters that a finding lists.
 const MISMATCHES_LISTED_MAX: usize = 10;
@@ -47,14 +49,13 @@ pub(crate) fn finding(mismatches: &[CounterMismatch]) -> Finding {
     let describe = |CounterMismatch { name, value, rows }: &_| format!("{name} (counter {value}, actual {rows})");
     let listed = abbreviate(mismatches.iter().map(describe), MISMATCHES_LISTED_MAX);
     Finding::warning("counters", format_args!("mismatch in {listed}")).with_remedy(
-        "no data is lost, but statistics and budgets are inaccurate: run `forebay migrate`, and report this bug",
+        "no data is lost, but statistics, budgets and quotas are inaccurate: run `forebay migrate`, and report this bug",
     )
 }
 
 /// Compares each counter with the rows that it counts. Only covers known work types.
 const MISMATCHES: &str = "
-    SELECT 'work_items' AS kind, pack, work_type, generation, state, '' AS tenant,
-        sum(in_counter) AS counted, sum(in_table) AS actual
+    SELECT 'work_items' AS kind, pack, work_type, generation, state, sum(in_counter) AS counted, sum(in_table) AS actual
     FROM (
         SELECT pack, work_type, generation, state, count AS in_counter, 0 AS in_table FROM work_item_counter
         WHERE work_type IN ({any_work_type})
@@ -63,19 +64,46 @@ const MISMATCHES: &str = "
         GROUP BY pack, work_type, generation, state
     ) AS work_items GROUP BY pack, work_type, generation, state HAVING sum(in_counter) <> sum(in_table)
     UNION ALL
-    SELECT 'messages', '', 0, 0, state, '', sum(in_counter), sum(in_table) FROM (
+    SELECT 'messages', '', 0, 0, state, sum(in_counter), sum(in_table) FROM (
         SELECT state, count AS in_counter, 0 AS in_table FROM message_counter
         UNION ALL
         SELECT state, 0, count(*) FROM message GROUP BY state
-    ) AS messages GROUP BY state HAVING sum(in_counter) <> sum(in_table)
-    UNION ALL
-    SELECT 'sent', '', 0, 0, 0, tenant, sum(in_counter), sum(in_table) FROM (
-        SELECT tenant, count AS in_counter, 0 AS in_table FROM send_counter
+    ) AS messages GROUP BY state HAVING sum(in_counter) <> sum(in_table)";
+
+/// Defines the usage of a tenant (QUO-1), and compares it with the counters.
+const USAGE: &str = "
+    SELECT tenant, sum(counted_rows) AS counted_rows, sum(counted_bytes) AS counted_bytes,
+        sum(counted_backlog) AS counted_backlog, sum(stored_rows) AS stored_rows, sum(stored_bytes) AS stored_bytes,
+        sum(backlog) AS backlog
+    FROM (
+        SELECT tenant, stored_rows AS counted_rows, stored_bytes AS counted_bytes, backlog AS counted_backlog,
+            0 AS stored_rows, 0 AS stored_bytes, 0 AS backlog
+        FROM usage_counter
         UNION ALL
-        SELECT '', 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published}
+        SELECT tenant, 0, 0, 0, count(*), sum(body_bytes + header_bytes), 0 FROM event GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, count(*) FROM message WHERE event_id IS NULL AND state < {message_published} GROUP BY tenant
-    ) AS sent GROUP BY tenant HAVING sum(in_counter) <> sum(in_table)";
+        SELECT tenant, 0, 0, 0, count(*), sum(variant.body_bytes), 0
+        FROM event_duplicate AS variant {join} event ON event.ordinal = variant.ordinal
+        WHERE fingerprint <> :exact AND part = 0 GROUP BY tenant
+        UNION ALL
+        SELECT tenant, 0, 0, 0, count(*), sum(journal_bytes + input_bytes), 0 FROM work_item
+        WHERE work_type IN ({any_work_type}) GROUP BY tenant
+        UNION ALL
+        SELECT tenant, 0, 0, 0, count(*), 0, 0 FROM lane GROUP BY tenant
+        UNION ALL
+        SELECT tenant, 0, 0, 0, count(*), sum(bytes),
+            sum(CASE WHEN event_id IS NULL AND state < {message_published} THEN 1 ELSE 0 END)
+        FROM message GROUP BY tenant
+        UNION ALL
+        SELECT tenant, 0, 0, 0, count(*), 0, 0
+        FROM message_attempt AS logged {join} message ON message.ordinal = logged.ordinal GROUP BY tenant
+        UNION ALL
+        SELECT tenant, 0, 0, 0, count(*), sum(length(document)), 0 FROM source_state GROUP BY tenant
+        UNION ALL
+        SELECT payer.name, 0, 0, 0, count(*), sum(bytes), 0
+        FROM audit_entry {join} tenant AS payer ON payer.name = audit_entry.tenant AND payer.created_at = charged_to
+        GROUP BY payer.name
+    ) AS parts GROUP BY tenant";
 
 /// Serializes repairs. Hosts never lock this row.
 const LOCK_REPAIRS: &str =
@@ -138,27 +166,40 @@ async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>,
 }
 
 async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, CounterMismatch)>, sqlx::Error> {
-    connection.query(query!(MISMATCHES)).await?.all(|row| {
-        let counter = Counter::decode(row)?;
-        let mismatch = CounterMismatch { name: counter.name(), value: row.get("counted")?, rows: row.get("actual")? };
-        Ok((counter, mismatch))
-    })
+    let mut counters = connection
+        .query(query!(MISMATCHES))
+        .await?
+        .all(|row| Ok((Counter::decode(row)?, row.get("counted")?, row.get("actual")?)))?;
+    let usage = connection.query(query!(USAGE, exact = EXACT)).await?.all(|row| {
+        let (tenant, actual): (TenantName, Usage) = (row.get("tenant")?, row.read()?);
+        Ok([
+            (Counter::Rows(tenant.clone()), row.get("counted_rows")?, actual.rows),
+            (Counter::Bytes(tenant.clone()), row.get("counted_bytes")?, actual.bytes),
+            (Counter::Backlog(tenant), row.get("counted_backlog")?, actual.backlog),
+        ])
+    })?;
+    counters.extend(usage.into_iter().flatten().filter(|(_, value, rows)| value != rows));
+    let describe = |(counter, value, rows): (Counter, i64, i64)| {
+        let name = counter.name();
+        (counter, CounterMismatch { name, value, rows })
+    };
+    Ok(counters.into_iter().map(describe).collect())
 }
 
 /// Identifies a counter across all its stripes.
 enum Counter {
     WorkItems(Scope, WorkState),
     Messages(MessageState),
-    /// The backlog of a tenant, or the total if the name is empty.
-    Sent(String),
+    Rows(TenantName),
+    Bytes(TenantName),
+    Backlog(TenantName),
 }
 
 impl Counter {
     fn decode(row: &Row) -> Result<Self, sqlx::Error> {
         Ok(match row.get::<String>("kind")?.as_str() {
             "work_items" => Self::WorkItems(row.read()?, row.get("state")?),
-            "messages" => Self::Messages(row.get("state")?),
-            _ => Self::Sent(row.get("tenant")?),
+            _ => Self::Messages(row.get("state")?),
         })
     }
 
@@ -168,8 +209,9 @@ impl Counter {
                 format!("{} runs ({}) of generation {generation} of pack `{pack}`", state.as_str(), work_type.as_str())
             }
             Self::Messages(state) => format!("{} messages", state.as_str()),
-            Self::Sent(tenant) if tenant.is_empty() => "unfinished sent messages".to_owned(),
-            Self::Sent(tenant) => format!("unfinished sent messages of tenant `{tenant}`"),
+            Self::Rows(tenant) => format!("stored rows of tenant `{tenant}`"),
+            Self::Bytes(tenant) => format!("stored bytes of tenant `{tenant}`"),
+            Self::Backlog(tenant) => format!("unfinished sent messages of tenant `{tenant}`"),
         }
     }
 
@@ -180,7 +222,9 @@ impl Counter {
                 query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, stripe = STRIPE, count)
             }
             Self::Messages(state) => query!(COUNT_MESSAGES, state, stripe = STRIPE, count),
-            Self::Sent(tenant) => query!(COUNT_SENT, tenant, stripe = STRIPE, count),
+            Self::Rows(tenant) => usage::add(&tenant, STRIPE, Usage { rows: count, ..Usage::default() }),
+            Self::Bytes(tenant) => usage::add(&tenant, STRIPE, Usage { bytes: count, ..Usage::default() }),
+            Self::Backlog(tenant) => usage::add(&tenant, STRIPE, Usage::backlog(count)),
         }
     }
 }

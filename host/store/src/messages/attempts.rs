@@ -56,12 +56,16 @@ const SELECT: &str = "
     SELECT failed_attempts + 1, admitted_at, status, error, success_duration_ms, success_response
     FROM message WHERE id = :id AND success_duration_ms IS NOT NULL";
 
-/// Logs unsuccessful attempts, each given with its message's ordinal.
-pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<(i64, LoggedAttempt)>) {
-    attempts.sort_unstable_by_key(|(ordinal, attempt)| (*ordinal, attempt.number));
+/// Returns the number of rows in the log of a message that has had `logged` attempts written to it.
+pub(crate) fn rows(logged: u32) -> u64 {
+    logged.min(FIRST_KEPT + LATEST_KEPT).into()
+}
+
+/// Logs unsuccessful attempts, each given with its message's ordinal and the number that were logged before it.
+pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<(i64, u32, LoggedAttempt)>) {
+    attempts.sort_unstable_by_key(|(ordinal, index, _)| (*ordinal, *index));
     connection.buffer(attempts.into_iter().map(
-        |(ordinal, LoggedAttempt { number, started_at, status, error, trace })| {
-            let index = number - 1;
+        |(ordinal, index, LoggedAttempt { number, started_at, status, error, trace })| {
             let slot = index.checked_sub(FIRST_KEPT).map_or(index, |later| FIRST_KEPT + later % LATEST_KEPT);
             let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
             query!(INSERT, ordinal, slot, number, started_at, status, error, duration_ms, response)

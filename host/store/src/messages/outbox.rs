@@ -57,9 +57,7 @@ pub(crate) async fn emit(
             continue;
         }
         tx.count_message(None, MessageState::Scheduled);
-        if emitted.event_id.is_none() {
-            tx.send_backlog.add(&emitted.tenant, 1);
-        }
+        tx.usage.add(&emitted.tenant, emitted.usage());
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
         let mut queued_at = None;

@@ -12,11 +12,12 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::time::Timestamp;
 
 use crate::engine::{ReadBatch, query, row_struct};
-use crate::transaction::backlog::SendBacklog;
 use crate::transaction::emitted::{EmittedMessage, SendKey};
+use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Transaction};
 
 /// A request to [`Store::send`](crate::Store::send).
@@ -26,8 +27,6 @@ pub struct SendRequest {
     pub tenant: TenantName,
     /// Items to send, in order.
     pub items: Vec<SendItem>,
-    /// Limit on the unfinished messages that all tenants have sent. Each gets only a share of it.
-    pub backlog_max: Option<u64>,
     /// The current time.
     pub now: Timestamp,
 }
@@ -51,8 +50,16 @@ pub enum SendOutcome {
         /// Position of the first such item.
         index: usize,
     },
-    /// The request's new messages exceed the tenant's share of the backlog. Nothing was stored.
-    BacklogFull,
+    /// The request has new messages, and the tenant has reached its quota. Nothing was stored.
+    OverQuota,
+}
+
+/// Who sends a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    Tenant,
+    /// No quota applies, because these messages are how the operator learns that one was reached.
+    Host,
 }
 
 impl SendRequest {
@@ -90,16 +97,17 @@ struct UsedKey {
     messages: Vec<SentMessage>,
 }
 
-/// The keys and backlog that a group's requests are checked against, including the effects of its earlier requests.
+/// The keys and usage that a group's requests are checked against, including the effects of its earlier requests.
 struct SendState {
     keys: HashMap<[u8; 32], UsedKey>,
-    backlog: SendBacklog,
+    usage: UsageByTenant,
 }
 
 /// Decides the requests in order. The writer stores their messages, so a later call in `tx` does not see their keys.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     requests: Vec<SendRequest>,
+    sender: Sender,
 ) -> Result<Results<SendOutcome>, sqlx::Error> {
     if requests.is_empty() {
         return Ok(Vec::new());
@@ -107,7 +115,8 @@ pub(crate) async fn apply(
     let mut state = SendState::load(tx, &requests).await?;
     let decide = |request: SendRequest| {
         tx.authority.check_tenant(&request.tenant)?;
-        Ok(state.decide(request, &mut tx.sent_messages))
+        let quota = (sender == Sender::Tenant).then(|| tx.tenants.quota(&request.tenant));
+        Ok(state.decide(request, quota, &mut tx.sent_messages))
     };
     Ok(requests.into_iter().map(decide).collect())
 }
@@ -129,7 +138,7 @@ impl SendState {
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
         let mut reads = ReadBatch::default();
         let rows = reads.add(ids.into_iter().map(|id| query!(SELECT_KEYS, id)));
-        let backlog = SendBacklog::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
+        let usage = UsageByTenant::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
         let tenants =
             tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.tenant));
         let results = reads.fetch(&mut tx.connection).await?;
@@ -143,11 +152,16 @@ impl SendState {
                 .messages
                 .push(SentMessage { id: message_id, destination });
         }
-        Ok(Self { keys, backlog: SendBacklog::receive(&results, backlog)? })
+        Ok(Self { keys, usage: UsageByTenant::receive(&results, usage)? })
     }
 
-    fn decide(&mut self, request: SendRequest, emitted: &mut Vec<EmittedMessage>) -> SendOutcome {
-        let SendRequest { tenant, items, backlog_max, now } = request;
+    fn decide(
+        &mut self,
+        request: SendRequest,
+        quota: Option<StorageQuota>,
+        emitted: &mut Vec<EmittedMessage>,
+    ) -> SendOutcome {
+        let SendRequest { tenant, items, now } = request;
         let mut results = Vec::new();
         let mut new_keys = HashMap::new();
         let mut new_messages = Vec::new();
@@ -179,11 +193,10 @@ impl SendState {
                 now,
             }));
         }
-        let added = new_messages.len() as i64;
-        if added > 0 && backlog_max.is_some_and(|limit| !self.backlog.has_room(&tenant, added, limit)) {
-            return SendOutcome::BacklogFull;
+        if !new_messages.is_empty() && quota.is_some_and(|quota| !quota.admits_send(self.usage.get(&tenant))) {
+            return SendOutcome::OverQuota;
         }
-        self.backlog.add(&tenant, added);
+        new_messages.iter().for_each(|message| self.usage.add(&tenant, message.usage()));
         self.keys.extend(new_keys);
         emitted.append(&mut new_messages);
         SendOutcome::Accepted(results)

@@ -26,6 +26,8 @@ use forebay_core::model::message::{
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::StepTag;
+use forebay_core::model::storage::{QuotaLevel, Usage};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 
 use super::actions;
@@ -54,14 +56,15 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
-        CASE WHEN event_id IS NULL THEN tenant END AS sender
+        logged_attempts, tenant, event_id IS NULL AS is_sent
     FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
 
 const UPDATE: &str = "
     UPDATE message {index:PRIMARY}
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
-        failed_attempts = :failed_attempts, success_duration_ms = :duration_ms, success_response = :response
+        failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        success_response = :response
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -70,8 +73,9 @@ const RESEQUENCE: &str = "
     UPDATE message {index:PRIMARY}
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
-        failed_attempts = :failed_attempts, success_duration_ms = :duration_ms, success_response = :response,
-        seq = coalesce(:seq, seq), lane_seq = :lane_seq, generation = :generation, due_at = :due_at
+        failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        success_response = :response, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
+        generation = :generation, due_at = :due_at
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -90,6 +94,9 @@ struct Entry {
     status: Option<u16>,
     error: Option<String>,
     failed_attempts: u32,
+    logged_attempts: u32,
+    /// The value of `logged_attempts` as loaded.
+    logged_before: u32,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
@@ -102,8 +109,9 @@ struct Entry {
     step: Option<(StepTag, WorkItemId)>,
     /// For a step, the response that this transaction records.
     step_outcome: Option<StepOutcome>,
-    /// The tenant, if the message was sent directly.
-    sender: Option<TenantName>,
+    tenant: TenantName,
+    /// Whether the message was sent directly.
+    is_sent: bool,
     change: Change,
 }
 
@@ -147,6 +155,13 @@ impl Entry {
         }
     }
 
+    /// Returns how this transaction changes the usage of the message's tenant.
+    fn usage_change(&self) -> Usage {
+        let in_backlog = |lifecycle: &Lifecycle| i64::from(self.is_sent && !lifecycle.state.is_terminal());
+        Usage::rows(attempts::rows(self.logged_attempts) - attempts::rows(self.logged_before))
+            + Usage::backlog(in_backlog(&self.lifecycle) - in_backlog(&self.original))
+    }
+
     fn mark_updated(&mut self) {
         if self.change == Change::Unchanged {
             self.change = Change::Updated;
@@ -182,13 +197,16 @@ impl FromRow for Entry {
             status: row.get("status")?,
             error: row.get("error")?,
             failed_attempts: row.get("failed_attempts")?,
+            logged_attempts: row.get("logged_attempts")?,
+            logged_before: row.get("logged_attempts")?,
             success: None,
             lane_seq: row.get("lane_seq")?,
             action_generation: row.get("action_generation")?,
             drained_to: None,
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
             step_outcome: None,
-            sender: row.get("sender")?,
+            tenant: row.get("tenant")?,
+            is_sent: row.get("is_sent")?,
             change: Change::Unchanged,
         })
     }
@@ -213,6 +231,7 @@ macro_rules! update {
             finished_at = $entry.lifecycle.finished_at,
             uncertain_attempts = $entry.lifecycle.uncertain_attempts,
             failed_attempts = $entry.failed_attempts,
+            logged_attempts = $entry.logged_attempts,
             duration_ms,
             response,
             $($name = $value,)*
@@ -223,8 +242,9 @@ macro_rules! update {
 /// Working set of a transaction: the locked messages and their shards.
 pub(crate) struct MessageSet<'s> {
     entries: HashMap<MessageId, Entry>,
-    /// Unsuccessful attempts to log, by message ordinal.
-    failures: Vec<(i64, LoggedAttempt)>,
+    /// Unsuccessful attempts to log, by message ordinal and position in the log.
+    failures: Vec<(i64, u32, LoggedAttempt)>,
+    tenants: TenantDirectory,
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_now: Option<Timestamp>,
@@ -247,7 +267,8 @@ impl<'s> MessageSet<'s> {
             let (results, rows) = shards.load_with(tx, lock).await?;
             entries.extend(results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?);
         }
-        Ok(Self { entries, failures: Vec::new(), shards, database_now: tx.connection.time(), is_shared })
+        let tenants = tx.tenants.clone();
+        Ok(Self { entries, failures: Vec::new(), tenants, shards, database_now: tx.connection.time(), is_shared })
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
@@ -287,6 +308,7 @@ impl<'s> MessageSet<'s> {
 
     pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
+        let tenants = self.tenants.clone();
         let record = |outcome: OutcomeRecord| {
             let Some(entry) = self.get_owned(outcome.id, &lease) else { return false };
             let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
@@ -304,10 +326,14 @@ impl<'s> MessageSet<'s> {
                 entry.step_outcome = outcome.step_outcome;
             } else {
                 entry.failed_attempts += 1;
-                let ordinal = entry.ordinal;
-                let number = entry.failed_attempts;
+                // The log can be a hundred times as large as its message (QUO-4).
+                if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
+                    return true;
+                }
+                let (ordinal, index, number) = (entry.ordinal, entry.logged_attempts, entry.failed_attempts);
+                entry.logged_attempts += 1;
                 let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
-                self.failures.push((ordinal, LoggedAttempt { number, started_at, status, error, trace }));
+                self.failures.push((ordinal, index, LoggedAttempt { number, started_at, status, error, trace }));
             }
             true
         };
@@ -450,11 +476,7 @@ impl<'s> MessageSet<'s> {
                 Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
             tx.count_message(Some(entry.original.state), entry.lifecycle.state);
-            match (&entry.sender, entry.original.state.is_terminal(), entry.lifecycle.state.is_terminal()) {
-                (Some(sender), false, true) => tx.send_backlog.add(sender, -1),
-                (Some(sender), true, false) => tx.send_backlog.add(sender, 1),
-                _ => {}
-            }
+            tx.usage.add(&entry.tenant, entry.usage_change());
             if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
                 && entry.step.is_none()
             {

@@ -9,6 +9,7 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 
 use crate::engine::{Row, Sum, columns, database_now, query};
 use crate::work::claim::lease_expired;
+use crate::work::holds::is_held;
 use crate::{Store, StoreError};
 
 /// Maximum number of rows returned by a peek.
@@ -105,6 +106,9 @@ fn decode(
             ("stale", by_time(0), Some(at), claimable("lease expired"))
         }
         WorkState::Processing => ("leased", by_time(3), Some(at), "claimed and leased by a host".to_owned()),
+        WorkState::Delayed if is_held(at.as_millis()) => {
+            ("held", by_time(4), None, "the tenant is disabled, or far over its storage quota".to_owned())
+        }
         WorkState::Delayed if at <= now => ("due", by_lane, Some(at), claimable("retry delay elapsed")),
         WorkState::Delayed => ("delayed", by_time(2), Some(at), "last attempt failed; waiting to retry".to_owned()),
         WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {

@@ -21,6 +21,7 @@ use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 
@@ -232,11 +233,12 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             let lanes = tx.connection.query(deletions.keys().map(|tenant| query!(LANES, tenant, limit))).await?;
             let lanes: Vec<(TenantName, i64)> = lanes.all(columns!(tenant, id))?;
             let (mut owners, lanes): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
+            owners.iter().for_each(|tenant| tx.usage.add(tenant, -Usage::rows(1)));
             let states = deletions.keys().map(|tenant| query!(STATES, tenant, limit));
             let states: Vec<SourceId> = tx.connection.query_all(states).await?;
             owners.extend(states.iter().map(|id| id.tenant.clone()));
             tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
-            state::write(tx, states.into_iter().map(|id| (id, None)).collect());
+            state::delete(tx, states, |_| true).await?;
             record_progress(tx, &deletions, &[], &[]);
             owners
         }
@@ -285,8 +287,9 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
-    connection.buffer(each().map(|tenant| query!("DELETE FROM send_counter WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM usage_counter WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM work_hold WHERE tenant IN {batch}", tenant)));
     // These keys have the form `TENANT.…` or `TENANT/…`. Both sort between `TENANT.` and `TENANT0`.
     let ranges = || each().map(|tenant| (format!("{tenant}."), format!("{tenant}0")));
     connection.buffer(ranges().map(|(low, high)| {

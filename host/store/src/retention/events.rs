@@ -4,17 +4,29 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::EventId;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::RetentionCutoffs;
+use forebay_core::model::storage::Usage;
 
 use super::items::{self, Item};
 use super::sorted_unique;
 use crate::body::BodyTable;
-use crate::engine::{Connection, Lock, from_row, query};
+use crate::engine::{Connection, Lock, columns, from_row, query};
 use crate::transaction::{Transaction, check_row_count};
+use crate::work::duplicates::EXACT;
 use crate::work::ordinal::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
-const EVENTS: &str =
-    "SELECT ordinal, id, receipt, body_bytes FROM {batch} {join} event ON ordinal = :ordinal FOR UPDATE OF event";
+const EVENTS: &str = "
+    SELECT ordinal, id, receipt, tenant, body_bytes, header_bytes
+    FROM {batch} {join} event ON ordinal = :ordinal FOR UPDATE OF event";
+
+/// Sums up the variants of those Events that have duplicates.
+const VARIANTS: &str = "
+    SELECT :tenant AS tenant,
+        (SELECT count(*) FROM event_duplicate WHERE ordinal = :ordinal AND fingerprint <> :exact AND part = 0) AS variants,
+        (SELECT coalesce(sum(body_bytes), 0) FROM event_duplicate
+        WHERE ordinal = :ordinal AND fingerprint <> :exact AND part = 0) AS bytes
+    FROM {batch} WHERE EXISTS (SELECT 1 FROM event_duplicate WHERE ordinal = :ordinal)";
 
 /// Selects the Events that have messages, reading at most one message each.
 const HAVE_MESSAGES: &str = "SELECT :id AS id FROM {batch} WHERE EXISTS (SELECT 1 FROM message WHERE event_id = :id)";
@@ -30,11 +42,13 @@ struct Candidate {
     ordinal: i64,
     id: EventId,
     receipt: i64,
+    tenant: TenantName,
     body_bytes: u64,
+    header_bytes: u64,
     items: Vec<Item>,
 }
 
-from_row!(Candidate { ordinal, id, receipt, body_bytes, items: Vec::new() });
+from_row!(Candidate { ordinal, id, receipt, tenant, body_bytes, header_bytes, items: Vec::new() });
 
 /// Maps a page of WorkItem ordinals to the ordinals of deletable Events. Returns `None` if there are none.
 pub(super) async fn find_candidates(
@@ -74,6 +88,7 @@ pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Resul
 }
 
 async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, sqlx::Error> {
+    uncount(tx, &candidates).await?;
     let ordinals: Vec<i64> = candidates.iter().map(|event| event.ordinal).collect();
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
@@ -88,6 +103,19 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     check_row_count(events, ordinals.len())?;
     remove_receipts(connection, receipts).await?;
     Ok(DeletedRows { events, runs, messages: 0 })
+}
+
+/// Subtracts locked Events and their variants from the usage of their tenants.
+async fn uncount(tx: &mut Transaction<'_>, events: &[Candidate]) -> Result<(), sqlx::Error> {
+    let sum = |event: &Candidate| query!(VARIANTS, ordinal = event.ordinal, tenant = &event.tenant, exact = EXACT);
+    let sums = tx.connection.query(events.iter().map(sum)).await?;
+    for (tenant, variants, bytes) in sums.all::<(TenantName, u64, u64)>(columns!(tenant, variants, bytes))? {
+        tx.usage.add(&tenant, -(Usage::rows(variants) + Usage::bytes(bytes)));
+    }
+    for event in events {
+        tx.usage.add(&event.tenant, -Usage::row(event.body_bytes + event.header_bytes));
+    }
+    Ok(())
 }
 
 /// Deletes receipts that have no Events left. The locking read serializes this with another host that is deleting a

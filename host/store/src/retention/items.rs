@@ -1,7 +1,9 @@
 //! Retention eligibility and deletion of WorkItems.
 
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
+use forebay_core::model::storage::Usage;
 
 use crate::engine::{Connection, Row, from_row, query};
 use crate::flows::journal;
@@ -9,23 +11,23 @@ use crate::transaction::{Scope, Transaction, check_row_count};
 
 pub(super) const BY_ORDINAL: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action
+        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 /// Selects an Event's replays, and the WorkItems that apply its actions.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action
+        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
 pub(super) const BY_ACTION: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action
+        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
 
 pub(super) const BY_PARENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action
+        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
 
 /// The WorkItem columns that retention needs.
@@ -38,6 +40,9 @@ pub(super) struct Item {
     pub(super) replay_event: Option<i64>,
     /// Ordinal of the action message that this item applies.
     pub(super) action: Option<i64>,
+    tenant: TenantName,
+    /// Size of its journal, input and reads.
+    bytes: u64,
 }
 
 impl Item {
@@ -49,7 +54,7 @@ impl Item {
     }
 }
 
-from_row!(|row| Item { ordinal, id, details: decode_details(row)?, replay_event, action });
+from_row!(|row| Item { ordinal, id, details: decode_details(row)?, replay_event, action, tenant, bytes });
 
 fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, sqlx::Error> {
     // Never delete a WorkItem written by another program.
@@ -73,8 +78,10 @@ pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, 
 /// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
 pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, sqlx::Error> {
     items.sort_unstable_by_key(|item| item.ordinal);
-    for (scope, status) in items.iter().filter_map(|item| item.details.as_ref()) {
+    for item in &items {
+        let Some((scope, status)) = &item.details else { continue };
         tx.uncount_work_item(scope, status.state);
+        tx.usage.add(&item.tenant, -Usage::row(item.bytes));
     }
     journal::delete(tx, items.iter().map(|item| item.id).collect());
     let ordinals = || items.iter().map(|item| item.ordinal);

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
+use forebay_core::model::storage::Usage;
 
 use super::items::{self, Item};
 use super::sorted_unique;
@@ -16,6 +18,7 @@ use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::engine::{Connection, Lock, from_row, query};
 use crate::flows::timers;
+use crate::messages::attempts;
 use crate::messages::sequencer::TRIM;
 use crate::transaction::{Transaction, check_row_count};
 
@@ -23,7 +26,7 @@ use crate::transaction::{Transaction, check_row_count};
 const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "
-    SELECT ordinal, shard, seq, state, finished_at, failed_attempts, bytes,
+    SELECT ordinal, shard, seq, state, finished_at, tenant, logged_attempts, bytes,
         CASE WHEN action IS NOT NULL THEN id END AS action_id
     FROM {batch} {join} message {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF message";
 
@@ -42,7 +45,8 @@ struct Candidate {
     shard: i64,
     seq: i64,
     status: MessageRetentionInfo,
-    failed_attempts: u32,
+    tenant: TenantName,
+    logged_attempts: u32,
     /// The id, if the message is an action.
     action_id: Option<MessageId>,
     /// Size of the body and headers.
@@ -55,7 +59,8 @@ from_row!(|row| Candidate {
     shard,
     seq,
     status: MessageRetentionInfo { state: row.get("state")?, finished_at: row.get("finished_at")? },
-    failed_attempts,
+    tenant,
+    logged_attempts,
     action_id,
     bytes,
     items: Vec::new(),
@@ -119,11 +124,13 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let mut watermarks: BTreeMap<i64, i64> = BTreeMap::new();
     for message in &candidates {
         tx.uncount_message(message.status.state);
+        tx.usage
+            .add(&message.tenant, -(Usage::row(message.bytes) + Usage::rows(attempts::rows(message.logged_attempts))));
         let seq = watermarks.entry(message.shard).or_default();
         *seq = message.seq.max(*seq);
     }
     let ordinals: Vec<i64> = candidates.iter().map(|message| message.ordinal).collect();
-    let with_failures = candidates.iter().filter(|message| message.failed_attempts > 0);
+    let with_failures = candidates.iter().filter(|message| message.logged_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
     let actions = candidates.iter().filter_map(|message| message.action_id);
     tx.connection.buffer(actions.map(|message_id| query!(timers::DELETE_BY_MESSAGE, message_id)));

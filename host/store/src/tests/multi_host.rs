@@ -282,9 +282,7 @@ async fn repair_racing_resent_webhooks_creates_one_item_each() {
         |host: &Fixture, n: u32| host.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("{n}"));
     host.enqueue((0..200).map(|n| event(&host, n)).collect()).await;
     let mut raw = RawConnection::open(&host).await;
-    for table in ["work_item", "lane", "work_item_counter"] {
-        raw.execute(&format!("DELETE FROM {table}")).await;
-    }
+    raw.delete_work_items().await;
     let resent = join_all((0..200).rev().map(|n| {
         let webhook = host.webhook(vec![event(&host, n)]);
         host.store.enqueue(webhook)

@@ -146,9 +146,7 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
     let winner = start_host(LeaseClock::Host).await;
     winner.deliver("d-45", Some("repo-0")).await;
     let mut waiter = RawConnection::open(&winner).await;
-    for table in ["work_item", "lane", "work_item_counter"] {
-        waiter.execute(&format!("DELETE FROM {table}")).await;
-    }
+    waiter.delete_work_items().await;
     // Pin the waiter to a snapshot in which the Event has no WorkItem.
     let mut tx = begin(&mut waiter).await;
     tx.connection.execute_raw("SELECT count(*) FROM work_item").await.unwrap();

@@ -4,10 +4,11 @@
 //! reused after a restart. To bound their number, a host that starts folds all of them into stripe 0.
 
 use crate::engine::{columns, query};
-use forebay_core::model::names::PackName;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::storage::Usage;
 use forebay_platform::env::Env;
 
-use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction};
+use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
 
 /// Maximum number of rows of each table that one start folds. A host leaves far fewer behind.
 const FOLDED_ROWS_MAX: u32 = 1_024;
@@ -18,6 +19,14 @@ const WORK_ITEMS: &str = "
 
 const MESSAGES: &str = "
     SELECT state, stripe, count FROM message_counter WHERE stripe <> 0 ORDER BY state, stripe LIMIT :limit";
+
+const USAGE: &str = "
+    SELECT tenant, stripe, stored_rows, stored_bytes, backlog FROM usage_counter WHERE stripe >= :shared_stripes
+    ORDER BY tenant, stripe LIMIT :limit";
+
+const DELETE_USAGE: &str = "
+    DELETE FROM usage_counter
+    WHERE tenant = :tenant AND stripe = :stripe AND stored_rows = 0 AND stored_bytes = 0 AND backlog = 0";
 
 const DELETE_WORK_ITEMS: &str = "
     DELETE FROM work_item_counter
@@ -36,6 +45,7 @@ pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
     let connection = &mut tx.connection;
     let work_items = connection.query(query!(WORK_ITEMS, limit = FOLDED_ROWS_MAX)).await?;
     let messages = connection.query(query!(MESSAGES, limit = FOLDED_ROWS_MAX)).await?;
+    let stored = connection.query(query!(USAGE, shared_stripes = usage::STRIPES, limit = FOLDED_ROWS_MAX)).await?;
     // The codes stay integers, because newer hosts may use some that this one does not know.
     let work_items: Vec<(PackName, i64, i64, i64, i64, i64)> =
         work_items.all(columns!(pack, work_type, generation, state, stripe, count))?;
@@ -48,6 +58,10 @@ pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
         let add = |stripe: i64, count: i64| query!(COUNT_MESSAGES, state, stripe, count);
         connection.buffer([add(0, count), add(stripe, -count)]);
         connection.buffer(query!(DELETE_MESSAGES, state, stripe));
+    }
+    for (ref tenant, stripe, amount) in stored.all::<(TenantName, i64, Usage)>(columns!(tenant, stripe, usage))? {
+        connection.buffer([usage::add(tenant, 0, amount), usage::add(tenant, stripe, -amount)]);
+        connection.buffer(query!(DELETE_USAGE, tenant, stripe));
     }
     Ok(())
 }

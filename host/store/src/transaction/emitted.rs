@@ -4,6 +4,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
@@ -18,6 +19,13 @@ pub(crate) struct EmittedMessage {
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
     pub(crate) now: Timestamp,
+}
+
+impl EmittedMessage {
+    /// Returns what storing the message adds to its tenant's usage.
+    pub(crate) fn usage(&self) -> Usage {
+        Usage::row(self.message.bytes() as u64) + Usage::backlog(self.event_id.is_none().into())
+    }
 }
 
 /// An idempotency key, and the content that it stands for.

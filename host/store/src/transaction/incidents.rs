@@ -34,6 +34,9 @@ pub enum IncidentKind {
     /// The database has gone back in time.
     #[strum(serialize = "forebay.database.rewound")]
     Rewind,
+    /// A tenant is near its storage quota, or over it.
+    #[strum(serialize = "forebay.tenant.quota")]
+    Quota,
 }
 
 /// Identity of an incident.
@@ -43,7 +46,7 @@ pub struct IncidentKey {
     pub kind: IncidentKind,
     /// The affected tenant. Empty for a shared credential and for the database.
     pub tenant: String,
-    /// Name of the pack, destination or credential, or the identity of the store.
+    /// Name of the pack, destination, credential or quota level, or the identity of the store.
     pub subject: String,
 }
 

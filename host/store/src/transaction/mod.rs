@@ -1,11 +1,11 @@
 //! State of a write transaction: its connection, counter deltas and pending notifications.
 
 pub(crate) mod authority;
-pub(crate) mod backlog;
 pub(crate) mod counter_stripes;
 pub(crate) mod emitted;
 pub(crate) mod feeds;
 pub(crate) mod incidents;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,15 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use self::authority::Authority;
-use self::backlog::SendBacklog;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
+use self::usage::UsageByTenant;
 use crate::engine::sequences::Sequences;
 use crate::engine::{Connection, from_row, query};
 use crate::error::StoreError;
@@ -62,6 +63,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) attempt: u32,
     pub(crate) context: TxContext,
     pub(crate) partitions: Partitions,
+    /// The states and quotas of the tenants, as this host knows them.
+    pub(crate) tenants: TenantDirectory,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
     /// Entries appended to the shards' feeds.
@@ -78,8 +81,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
-    /// Changes to the counts of unfinished sent messages.
-    pub(crate) send_backlog: SendBacklog,
+    /// Changes to what the tenants store.
+    pub(crate) usage: UsageByTenant,
     work_items: BTreeMap<(Scope, WorkState), i64>,
     messages: BTreeMap<MessageState, i64>,
 }
@@ -102,6 +105,7 @@ impl<'c> Transaction<'c> {
             attempt,
             context,
             partitions: Partitions::default(),
+            tenants: TenantDirectory::default(),
             work_changed: false,
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
@@ -110,7 +114,7 @@ impl<'c> Transaction<'c> {
             gates_changed: false,
             resources_changed: false,
             incidents: IncidentDeltas::default(),
-            send_backlog: SendBacklog::default(),
+            usage: UsageByTenant::default(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
         }
@@ -184,7 +188,7 @@ impl<'c> Transaction<'c> {
         }));
         let messages = std::mem::take(&mut self.messages).into_iter().filter(|(_, count)| *count != 0);
         self.connection.buffer(messages.map(|(state, count)| query!(COUNT_MESSAGES, state, stripe, count)));
-        std::mem::take(&mut self.send_backlog).write(&mut self.connection, stripe);
+        std::mem::take(&mut self.usage).write(&mut self.connection, &self.tenants, stripe);
     }
 }
 

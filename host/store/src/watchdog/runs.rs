@@ -13,6 +13,7 @@ use forebay_core::watchdog::CLOCK_TOLERANCE;
 
 use crate::engine::{Query, columns, query, row_struct};
 use crate::transaction::{Scope, Transaction};
+use crate::work::holds::HELD_FROM;
 use crate::{ScheduleId, Store, StoreError};
 
 /// Number of waiting runs that one call checks per generation and queue class.
@@ -21,9 +22,6 @@ const WAITING_ROWS_MAX: usize = 32;
 const SHORTENED_ROWS_MAX: usize = 1_024;
 /// Number of recorded ticks per page.
 const TICKS_MAX: usize = 256;
-
-/// A delay until the year 9892 or later marks a run that waits indefinitely. No clock is wrong by that much.
-const NEVER: i64 = 250_000_000_000_000;
 
 const COUNTS: &str = "
     SELECT pack, work_type, generation, state, sum(count) AS total FROM work_item_counter
@@ -163,7 +161,7 @@ fn ranges(counts: &[RunCount], state: WorkState) -> Vec<(Scope, QueueClass)> {
 /// Returns the queries for the last `limit` rows of each range that wait beyond `after`.
 fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usize) -> Vec<Query> {
     let select = |(Scope { pack, work_type, generation }, class): (Scope, QueueClass)| {
-        query!(LAST, pack = &pack, work_type, generation, class, state, after, never = NEVER, limit)
+        query!(LAST, pack = &pack, work_type, generation, class, state, after, never = HELD_FROM, limit)
     };
     ranges(counts, state).into_iter().map(select).collect()
 }
@@ -193,7 +191,7 @@ impl Store {
         }
         let mut reads = self.read_primary(groups).await?;
         let mut progress = QueueProgress { counts, ends: reads.take()?, stuck: Vec::new() };
-        progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < NEVER);
+        progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < HELD_FROM);
         cursor.0.clear();
         for range in waiting {
             let page: Vec<WaitingRun> = reads.take()?;

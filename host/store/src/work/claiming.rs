@@ -19,6 +19,7 @@ use forebay_core::model::work_item::{Backlog, ClaimedWorkItem, WorkState};
 use super::candidate::{BY_ID, Candidate, Range};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
+use super::holds;
 use super::ordinal::is_replay;
 use crate::compat::ownership;
 use crate::engine::{ReadBatch, columns, query};
@@ -36,7 +37,7 @@ const LOCK_BUDGET: &str = "
 const PROCESSING_ROWS: &str =
     "SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state = {processing}";
 
-const MAKE_READY: &str = "
+pub(super) const MAKE_READY: &str = "
     UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
     FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
 
@@ -76,6 +77,7 @@ pub(crate) async fn claim(
         Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
         None => find_next(tx, &request).await?,
     };
+    let candidates = holds::apply(tx, candidates).await?;
     acquire(tx, grant, candidates).await
 }
 

@@ -3,21 +3,27 @@
 //! Events are immutable, so their duplicates are counted in a separate table. A webhook with a new key never
 //! touches it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use forebay_api::{Body, EventVariant};
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::EventId;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
-use super::enqueue::NewEvent;
+use super::enqueue::{NewEvent, Webhook};
 use crate::body::{EncodedBody, Part};
-use crate::engine::{Connection, from_row, query};
+use crate::engine::{Connection, columns, from_row, query};
+use crate::transaction::Transaction;
 
 /// Fingerprint of exact duplicates.
-const EXACT: [u8; 32] = [0; 32];
+pub(crate) const EXACT: [u8; 32] = [0; 32];
+
+/// The ordinal of an Event, and the fingerprint of some of its duplicates.
+type DuplicateKey = (i64, [u8; 32]);
 
 /// Maximum number of variants that [`variants`] returns.
 const VARIANTS_MAX: u32 = 16;
@@ -28,6 +34,10 @@ const LOCK_EVENTS: &str =
 const UPSERT: &str = "
     INSERT INTO event_duplicate (ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)
     VALUES {batch} ON CONFLICT (ordinal, fingerprint, part) DO UPDATE SET count = event_duplicate.count + excluded.count";
+
+const COUNTS: &str = "
+    SELECT ordinal, fingerprint, count
+    FROM {batch} {join} event_duplicate ON ordinal = :ordinal AND fingerprint = :fingerprint AND part = 0";
 
 const VARIANTS: &str = "
     SELECT variant.received_at, variant.count, variant.event_type, variant.body_bytes,
@@ -46,11 +56,12 @@ pub(super) enum Difference {
     Body,
 }
 
-/// The duplicates in one transaction, by Event ordinal and fingerprint.
+/// The duplicates in one transaction.
 #[derive(Default)]
-pub(super) struct Duplicates(BTreeMap<(i64, [u8; 32]), Duplicate>);
+pub(super) struct Duplicates(BTreeMap<DuplicateKey, Duplicate>);
 
 struct Duplicate {
+    tenant: TenantName,
     count: u64,
     received_at: Timestamp,
     event_type: Option<String>,
@@ -63,23 +74,25 @@ impl Duplicates {
     pub(super) fn add(
         &mut self,
         ordinal: i64,
+        webhook: &Webhook,
         event: &NewEvent,
         body: &EncodedBody,
         difference: Difference,
-        received_at: Timestamp,
     ) {
-        let fingerprint = match difference {
-            Difference::None => EXACT,
-            Difference::Type | Difference::Body => fingerprint(event, event.event_type.as_deref()),
+        let key = match difference {
+            Difference::None => (ordinal, EXACT),
+            Difference::Type | Difference::Body => variant_key(ordinal, event),
         };
+        let (tenant, received_at) = (webhook.tenant.clone(), webhook.received_at);
         let body = (difference == Difference::Body).then(|| body.clone());
         let body_bytes = event.body.len() as u64;
-        let first = Duplicate { count: 0, received_at, event_type: event.event_type.clone(), body_bytes, body };
-        self.0.entry((ordinal, fingerprint)).or_insert(first).count += 1;
+        let first = Duplicate { tenant, count: 0, received_at, event_type: event.event_type.clone(), body_bytes, body };
+        self.0.entry(key).or_insert(first).count += 1;
     }
 
     /// Writes the duplicates. Their Events must already be inserted.
-    pub(super) async fn store(mut self, connection: &mut Connection<'_>) -> Result<(), sqlx::Error> {
+    pub(super) async fn store(mut self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+        let connection = &mut tx.connection;
         if connection.engine().is_server() {
             // Retention may have deleted an Event since the snapshot. Nothing would ever delete its duplicates.
             let lock = self.0.keys().map(|&(ordinal, _)| query!(LOCK_EVENTS, ordinal));
@@ -87,8 +100,11 @@ impl Duplicates {
             live.sort_unstable();
             self.0.retain(|(ordinal, _), _| live.binary_search(ordinal).is_ok());
         }
-        let mut rows = Vec::new();
-        for ((ordinal, fingerprint), Duplicate { count, received_at, event_type, body_bytes, body }) in self.0 {
+        let (mut rows, mut variants) = (Vec::new(), Vec::new());
+        for ((ordinal, fingerprint), Duplicate { tenant, count, received_at, event_type, body_bytes, body }) in self.0 {
+            if fingerprint != EXACT {
+                variants.push(((ordinal, fingerprint), tenant, count, body_bytes));
+            }
             let row = |part: i64, codec: Option<i64>, bytes: Option<Bytes>| {
                 let (count, event_type) = (if part == 0 { count } else { 0 }, event_type.as_deref());
                 query!(UPSERT, ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)
@@ -101,8 +117,30 @@ impl Duplicates {
             }
         }
         connection.buffer(rows);
+        // Another transaction may be storing the same variant, so only the result tells which of them created it.
+        let totals = counts(connection, variants.iter().map(|(key, ..)| *key).collect()).await?;
+        for (key, tenant, count, body_bytes) in variants {
+            if totals.get(&key) == Some(&count) {
+                tx.usage.add(&tenant, Usage::row(body_bytes));
+            }
+        }
         Ok(())
     }
+}
+
+/// Returns the key of `event` as a variant of the Event `ordinal`.
+pub(super) fn variant_key(ordinal: i64, event: &NewEvent) -> DuplicateKey {
+    (ordinal, fingerprint(event, event.event_type.as_deref()))
+}
+
+/// Returns how often each of those duplicates that exist was received.
+pub(super) async fn counts(
+    connection: &mut Connection<'_>,
+    keys: Vec<DuplicateKey>,
+) -> Result<HashMap<DuplicateKey, u64>, sqlx::Error> {
+    let rows = connection.query(keys.into_iter().map(|(ordinal, fingerprint)| query!(COUNTS, ordinal, fingerprint)));
+    let rows: Vec<(i64, [u8; 32], u64)> = rows.await?.all(columns!(ordinal, fingerprint, count))?;
+    Ok(rows.into_iter().map(|(ordinal, fingerprint, count)| ((ordinal, fingerprint), count)).collect())
 }
 
 /// Returns the key for an event whose own key belongs to another Event. It is deterministic, so that retries of the

@@ -7,6 +7,7 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 
@@ -43,7 +44,7 @@ pub struct Webhook {
     pub coalescing: Coalescing,
     /// Policy for an event that has a known key but a different payload.
     pub reused_key: ReusedKey,
-    /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers.
+    /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers, or refused by a quota.
     pub is_tick: bool,
     /// Span that admitted the request.
     pub trace: Option<TraceContext>,
@@ -93,6 +94,8 @@ pub enum EnqueueOutcome {
         /// Duplicates and anomalies among the events.
         counts: EnqueueCounts,
     },
+    /// The tenant has reached its quota, and the webhook has content that is not stored yet. Nothing was stored.
+    OverQuota,
 }
 
 /// Counts of the events in a webhook that were not plain new Events.
@@ -110,6 +113,16 @@ impl Webhook {
     /// Returns the total body size, which counts against the queue's byte limit.
     pub(crate) fn bytes(&self) -> usize {
         self.events.iter().map(|event| event.body.len()).sum()
+    }
+
+    /// Returns the size of the retained headers.
+    pub(super) fn header_bytes(&self) -> usize {
+        self.headers.iter().map(|header| header.name.len() + header.value.len()).sum()
+    }
+
+    /// Returns the usage of one of its Events. Each counts the headers, because any of them may be the last to go.
+    pub(super) fn usage_of(&self, event: &NewEvent) -> Usage {
+        Usage::row((event.body.len() + self.header_bytes()) as u64)
     }
 }
 

@@ -4,7 +4,8 @@
 //! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
 //! items before it have left its lanes.
 //!
-//! A group takes three round trips: lock the items, lock their lanes and read the successors, then write and commit.
+//! A group takes three round trips: lock the items and the states that they change, lock their lanes and read the
+//! successors, then write and commit.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,6 +16,7 @@ use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
@@ -25,15 +27,16 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
-use crate::engine::{Query, columns, query, row_struct};
-use crate::flows::{self, RunChanges};
+use crate::engine::{Query, ReadBatch, ReadHandle, columns, query, row_struct};
+use crate::flows::state::LockedStates;
+use crate::flows::{self, RunChanges, journal};
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::transaction::{Results, Scope, Transaction};
 
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
-        lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces,
+        lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -45,7 +48,8 @@ pub(crate) const FINALIZE: &str = "
         finished_at = :finished_at, ignored = :ignored, note = :note, output_digest = :output_digest,
         failure_class = coalesce(:failure_class, failure_class),
         failure_message = coalesce(:failure_message, failure_message),
-        journal_bytes = coalesce(:journal_bytes, journal_bytes), lease_token = NULL, blockers = 0,
+        journal_bytes = coalesce(:journal_bytes, journal_bytes), input_bytes = input_bytes + :input_bytes,
+        lease_token = NULL, blockers = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
@@ -81,6 +85,7 @@ row_struct! {
         failures: u32,
         queue_class: QueueClass,
         coalesces: Option<String>,
+        journal_bytes: u64,
         /// Whether the item is in a projection lane, as a generation or a replay.
         is_projected: bool,
     }
@@ -103,6 +108,8 @@ struct ItemUpdate {
     output_digest: Option<[u8; 32]>,
     /// The size of the journal, if it changes.
     journal_bytes: Option<u64>,
+    /// The size of the input and reads that this execution records outside the journal.
+    input_bytes: usize,
     reads: RecordedReads,
     changes: Option<RunChanges>,
 }
@@ -127,7 +134,13 @@ pub(crate) async fn finish(
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let rows = load(tx, attempts.iter().flat_map(|attempt| item_ids(&attempt.request)).collect()).await?;
+    let mut reads = ReadBatch::default();
+    let rows = lock(&mut reads, attempts.iter().flat_map(|attempt| item_ids(&attempt.request)).collect());
+    let changes = attempts.iter().flat_map(|attempt| attempt.request.changes());
+    let states = LockedStates::lock(&mut reads, changes.filter_map(|changes| Some(&changes.state.as_ref()?.0)));
+    let locked = reads.fetch(&mut tx.connection).await?;
+    let states = LockedStates::receive(&locked, states)?;
+    let rows: HashMap<_, _> = locked.read::<LockedItem>(rows)?.into_iter().map(|row| (row.id, row)).collect();
     let leaving = attempts.iter().map(|attempt| &attempt.request).filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
@@ -141,7 +154,7 @@ pub(crate) async fn finish(
         let result = if is_busy { attempt.defer() } else { Attempted::Done(plan.add(results.len(), attempt.request)?) };
         results.push(Ok(result));
     }
-    for (finish, item) in write(tx, plan.updates, plan.lanes, plan.handoffs).await? {
+    for (finish, item) in write(tx, plan.updates, plan.lanes, states, plan.handoffs).await? {
         results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
     Ok((results, plan.emitted))
@@ -224,17 +237,19 @@ async fn write(
     tx: &mut Transaction<'_>,
     mut updates: Vec<ItemUpdate>,
     mut lanes: LockedLanes,
+    states: LockedStates,
     handoffs: Vec<Handoff>,
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
+        tx.usage.add(&update.row.tenant, update.usage_change());
         if let (WorkState::Dead, Some(at)) = (update.state, update.finished_at) {
             let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
             tx.incidents.count(key, update.row.id, at);
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
     }
-    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect()).await?;
+    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect(), &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
     tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| records::insert(ordinal, reads)));
@@ -288,6 +303,10 @@ impl ItemUpdate {
             failure: None,
             output_digest: None,
             journal_bytes: disposition.changes().and_then(|changes| Some(changes.journal.as_ref()?.bytes)),
+            input_bytes: disposition
+                .changes()
+                .and_then(|changes| changes.input.as_ref())
+                .map_or(0, journal::input_bytes),
             reads: RecordedReads::NONE,
             changes: None,
             row,
@@ -295,6 +314,7 @@ impl ItemUpdate {
         match disposition {
             Disposition::Done { note, ignored, messages, record, changes } => {
                 update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
+                update.input_bytes += records::bytes(&record.reads);
                 update.reads = record.reads;
                 update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Done;
@@ -333,6 +353,11 @@ impl ItemUpdate {
         (update, Vec::new())
     }
 
+    fn usage_change(&self) -> Usage {
+        let journal_bytes = self.journal_bytes.unwrap_or(self.row.journal_bytes);
+        Usage::bytes(journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes)
+    }
+
     /// Takes the reads recorded by a successful run, if any.
     fn take_reads(&mut self) -> Option<(i64, RecordedReads)> {
         let reads = std::mem::replace(&mut self.reads, RecordedReads::NONE);
@@ -366,6 +391,7 @@ impl ItemUpdate {
             note = self.note,
             output_digest = self.output_digest,
             journal_bytes = self.journal_bytes,
+            input_bytes = self.input_bytes,
             failure_class,
             failure_message
         )
@@ -409,7 +435,7 @@ async fn filter_owned(
 
 /// Removes dead heads from the lanes that they block. Returns whether each item was such a head.
 pub(super) async fn skip_dead(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
-    let row = load(tx, vec![id]).await?.remove(&id);
+    let row: Option<LockedItem> = tx.connection.query_optional(query!(LOAD, id)).await?;
     let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
     leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
     Ok(true)
@@ -421,12 +447,8 @@ pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, 
     promotion::leave(tx, dead_heads).await
 }
 
-async fn load(
-    tx: &mut Transaction<'_>,
-    mut ids: Vec<WorkItemId>,
-) -> Result<HashMap<WorkItemId, LockedItem>, sqlx::Error> {
+fn lock(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {
     ids.sort_unstable();
     ids.dedup();
-    let rows: Vec<LockedItem> = tx.connection.query_all(ids.into_iter().map(|id| query!(LOAD, id))).await?;
-    Ok(rows.into_iter().map(|row| (row.id, row)).collect())
+    reads.add(ids.into_iter().map(|id| query!(LOAD, id)))
 }

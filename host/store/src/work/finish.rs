@@ -127,6 +127,12 @@ impl Finish {
         self.disposition.messages().iter().chain(followers)
     }
 
+    /// Returns the changes that the item and its followers make to state, timers and journals.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &FlowChanges> {
+        let dispositions = self.followers.iter().map(|(_, disposition)| disposition).chain([&self.disposition]);
+        dispositions.filter_map(Disposition::changes)
+    }
+
     /// Returns the number of items and messages.
     pub(crate) fn rows(&self) -> usize {
         1 + self.followers.len() + self.messages().count()
@@ -134,8 +140,6 @@ impl Finish {
 
     /// Returns the total body size of the emitted messages, steps and state.
     pub(crate) fn body_bytes(&self) -> usize {
-        let dispositions = self.followers.iter().map(|(_, disposition)| disposition).chain([&self.disposition]);
-        let changes = dispositions.filter_map(Disposition::changes).map(FlowChanges::bytes);
-        self.messages().map(|message| message.body.len()).chain(changes).sum()
+        self.messages().map(|message| message.body.len()).chain(self.changes().map(FlowChanges::bytes)).sum()
     }
 }

@@ -18,9 +18,9 @@ use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
 
-use super::duplicates::{Difference, derived_key};
+use super::duplicates::{self, Difference, derived_key};
 use super::enqueue::{NewEvent, Webhook};
-use crate::engine::{Lock, Query, ReadBatch, ReadHandle, ReadResults, columns, query, row_struct, sorted};
+use crate::engine::{FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, columns, query, row_struct, sorted};
 use crate::transaction::{Transaction, check_row_count};
 
 const OWNERS: &str = "
@@ -35,7 +35,7 @@ const OWNERS: &str = "
 
 const INSERT: &str = "
     INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies,
-        payload_digest, body_bytes)
+        payload_digest, body_bytes, header_bytes)
     VALUES {batch} ON CONFLICT (tenant, route, dedup_key) DO NOTHING";
 
 const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
@@ -93,7 +93,8 @@ impl<'a> Arrival<'a> {
             event_type = event.event_type.as_deref(),
             anomalies = self.anomalies.0,
             payload_digest = event.payload_digest,
-            body_bytes = event.body.len()
+            body_bytes = event.body.len(),
+            header_bytes = self.webhook.header_bytes()
         )
     }
 }
@@ -132,13 +133,13 @@ impl Owner {
 
     /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
     /// generation derived both.
-    fn matches(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> bool {
+    fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
         self.pack == webhook.pack
             && (self.payload_digest == event.payload_digest || webhook.reused_key == ReusedKey::Variant)
             && (self.generation != webhook.generation || self.source_key == event.source_key)
     }
 
-    pub(super) fn difference(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> Difference {
+    pub(super) fn difference(&self, webhook: &Webhook, event: &NewEvent) -> Difference {
         if self.payload_digest != event.payload_digest {
             Difference::Body
         } else if self.generation == webhook.generation && self.event_type != event.event_type {
@@ -162,6 +163,35 @@ impl Owners {
         Ok(Self(results.read_with(lookup, columns!(key, owner))?.into_iter().collect()))
     }
 
+    /// Returns, for each of `webhooks`, whether all of its events are stored already, as Events or as variants. Their keys
+    /// must have been looked up. Queries only if a known key has other content.
+    pub(super) async fn are_stored(
+        &self,
+        tx: &mut Transaction<'_>,
+        webhooks: &[&Webhook],
+    ) -> Result<Vec<bool>, sqlx::Error> {
+        let (mut are_stored, mut derived, mut variants) = (vec![true; webhooks.len()], Vec::new(), Vec::new());
+        for (index, webhook) in webhooks.iter().enumerate() {
+            for event in &webhook.events {
+                let key = EventKey::new(webhook, event);
+                match self.0.get(&key) {
+                    None => are_stored[index] = false,
+                    Some(owner) if !owner.matches(webhook, event) => {
+                        derived.push((index, EventKey { dedup_key: derived_key(event), ..key }));
+                    }
+                    Some(owner) if owner.difference(webhook, event) == Difference::None => {}
+                    Some(owner) => variants.push((index, duplicates::variant_key(owner.ordinal, event))),
+                }
+            }
+        }
+        let owners = tx.connection.query(derived.iter().map(|(_, key)| key.clone().owner(Lock::None))).await?;
+        let owned: HashSet<EventKey> = HashSet::from_iter(owners.all(EventKey::from_row)?);
+        derived.iter().for_each(|(index, key)| are_stored[*index] &= owned.contains(key));
+        let counts = duplicates::counts(&mut tx.connection, variants.iter().map(|(_, key)| *key).collect()).await?;
+        variants.iter().for_each(|(index, key)| are_stored[*index] &= counts.contains_key(key));
+        Ok(are_stored)
+    }
+
     /// Finds or inserts the owner of every arrival. `reads` is sent ahead of the inserts, in the same round trip.
     pub(super) async fn resolve(
         &mut self,
@@ -172,7 +202,7 @@ impl Owners {
         let results = self.insert_unowned(tx, arrivals, reads).await?;
         let mut derived = Vec::new();
         for arrival in arrivals.iter_mut() {
-            if arrival.inserted.is_none() && !self.get(arrival).matches(arrival) {
+            if arrival.inserted.is_none() && !self.get(arrival).matches(arrival.webhook, arrival.event) {
                 arrival.key.dedup_key = derived_key(arrival.event);
                 arrival.anomalies = arrival.anomalies.iter().chain([Anomaly::DedupKeyReused]).collect();
                 derived.push(arrival.key.clone().owner(Lock::None));

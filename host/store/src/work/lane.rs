@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 pub(crate) use forebay_core::model::lane::LaneIds;
 use forebay_core::model::lane::{Blockers, Lane, LaneKind};
 use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 
 use super::contention::OnBusy;
@@ -191,8 +192,11 @@ impl Lanes {
         Ok(LanePosition { lanes, ordinal, blockers })
     }
 
-    /// Writes back the modified lanes.
+    /// Writes back the modified lanes, and counts the ones that this transaction created.
     pub(crate) fn save(self, tx: &mut Transaction<'_>) {
+        for (key, _) in self.allocated.iter().filter(|(key, id)| self.id(key) == Some(**id)) {
+            tx.usage.add(&key.tenant, Usage::rows(1));
+        }
         save_lanes(tx, self.locked.into_values());
     }
 }

@@ -2,19 +2,20 @@
 //!
 //! A group of webhooks takes three round trips:
 //!
-//! 1. Read the owners of the dedup keys, and lock the lanes that are not busy (see `contention`).
+//! 1. Read the owners of the dedup keys and the usage, and lock the lanes that are not busy (see `contention`).
 //! 2. Create the missing lanes, and insert the Events whose keys are free (see `keys`).
 //! 3. Write everything else and commit.
 //!
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
@@ -29,6 +30,7 @@ use super::supersede::coalesces;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
 use crate::engine::{Query, ReadBatch, query};
+use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Scope, Transaction};
 
 const INSERT_RECEIPT: &str = "
@@ -110,11 +112,16 @@ pub(crate) async fn apply(
     let lane_keys: Vec<Vec<LaneKey>> = webhooks.iter().copied().map(lane_keys).collect();
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
-    let (mut owners, mut lanes, offers) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
+    let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
+    let refused = over_quota(tx, &webhooks, &owners, usage).await?;
 
     let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (webhook, keys) in webhooks.into_iter().zip(lane_keys) {
         let authorized = tx.authority.check(&webhook.tenant, &webhook.pack, webhook.generation);
+        if refused.contains(&results.len()) {
+            results.push(authorized.map(|()| Some(EnqueueOutcome::OverQuota)));
+            continue;
+        }
         let is_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
         if authorized.is_ok() && !is_busy {
             let receipt = tx.sequences.receipt();
@@ -132,22 +139,51 @@ pub(crate) async fn apply(
 
     let mut plan = Plan { offers, ..Plan::default() };
     for (index, range) in admitted {
-        results[index] = Ok(Some(plan.add(group[index], &arrivals[range], &mut owners)));
+        results[index] = Ok(Some(plan.add(tx, group[index], &arrivals[range], &mut owners)));
     }
     plan.store(tx, lanes).await?;
     Ok(results)
 }
 
-/// Reads the tenants, the owners of the dedup keys, the lanes and the packs' modes.
+/// Returns the positions of the webhooks that their tenants' quotas refuse. A duplicate is never among them (QUO-3).
+async fn over_quota(
+    tx: &mut Transaction<'_>,
+    webhooks: &[&Webhook],
+    owners: &Owners,
+    mut usage: UsageByTenant,
+) -> Result<HashSet<usize>, sqlx::Error> {
+    let (mut positions, mut late) = (Vec::new(), Vec::new());
+    for (position, &webhook) in webhooks.iter().enumerate() {
+        let (tenant, quota) = (&webhook.tenant, tx.tenants.quota(&webhook.tenant));
+        if webhook.is_tick || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
+            // Assumes that each event is new, and gets a WorkItem.
+            webhook.events.iter().for_each(|event| usage.add(tenant, webhook.usage_of(event) + Usage::rows(1)));
+        } else {
+            positions.push(position);
+            late.push(webhook);
+        }
+    }
+    let are_stored = owners.are_stored(tx, &late).await?;
+    Ok(positions
+        .into_iter()
+        .zip(are_stored)
+        .filter(|(_, is_stored)| !is_stored)
+        .map(|(position, _)| position)
+        .collect())
+}
+
+/// Reads the tenants, the owners of the dedup keys, the lanes, the packs' modes, and the usage of tenants with a quota.
 async fn look_up(
     tx: &mut Transaction<'_>,
     webhooks: &[&Webhook],
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
-) -> Result<(Owners, Lanes, Offers), sqlx::Error> {
+) -> Result<(Owners, Lanes, Offers, UsageByTenant), sqlx::Error> {
     let (mut reads, mut lanes) = (ReadBatch::default(), Lanes::default());
     let tenants =
         tx.authority.look_up(tx.connection.engine(), &mut reads, webhooks.iter().map(|webhook| &webhook.tenant));
+    let limited = webhooks.iter().map(|webhook| &webhook.tenant);
+    let usage = UsageByTenant::look_up(&mut reads, limited.filter(|name| tx.tenants.quota(name) != StorageQuota::NONE));
     let modes = Offers::look_up(&mut reads, webhooks);
     let lane_lookup = lanes.look_up(tx, &mut reads, lane_keys, on_busy);
     let mut keys = Vec::new();
@@ -158,12 +194,19 @@ async fn look_up(
     let results = reads.fetch(&mut tx.connection).await?;
     tx.authority.receive(&results, tenants)?;
     lanes.receive(&results, lane_lookup)?;
-    Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?))
+    let usage = UsageByTenant::receive(&results, usage)?;
+    Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?, usage))
 }
 
 impl<'a> Plan<'a> {
     /// Adds the rows for a webhook whose arrivals are resolved.
-    fn add(&mut self, encoded: &'a EncodedWebhook, arrivals: &[Arrival<'_>], owners: &mut Owners) -> EnqueueOutcome {
+    fn add(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        encoded: &'a EncodedWebhook,
+        arrivals: &[Arrival<'_>],
+        owners: &mut Owners,
+    ) -> EnqueueOutcome {
         let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
         let mode = self.offers.mode(&encoded.webhook);
         for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {
@@ -171,15 +214,16 @@ impl<'a> Plan<'a> {
             events.push(owner.id);
             if arrival.inserted.is_some() {
                 arrival.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
+                tx.usage.add(&encoded.webhook.tenant, encoded.webhook.usage_of(arrival.event));
                 self.bodies.push((owner.ordinal, body.clone()));
                 self.offers.add(owner.ordinal, arrival.webhook, arrival.event);
             } else {
-                let difference = owner.difference(arrival);
+                let difference = owner.difference(arrival.webhook, arrival.event);
                 match difference {
                     Difference::None => counts.duplicates += 1,
                     Difference::Type | Difference::Body => counts.variants += 1,
                 }
-                self.duplicates.add(owner.ordinal, arrival.event, body, difference, encoded.webhook.received_at);
+                self.duplicates.add(owner.ordinal, arrival.webhook, arrival.event, body, difference);
             }
             if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
                 self.work_items.push(PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy()));
@@ -210,7 +254,7 @@ impl<'a> Plan<'a> {
         }));
         BodyTable::Events.insert(&mut tx.connection, self.bodies);
         self.offers.store(&mut tx.connection);
-        self.duplicates.store(&mut tx.connection).await?;
+        self.duplicates.store(tx).await?;
         store_work_items(tx, lanes, self.work_items).await
     }
 }
@@ -228,6 +272,7 @@ pub(crate) async fn store_work_items(
         let position = lanes.append(tx, item.lanes(), item.ordinal, item.created_at)?;
         let state = position.blockers.state();
         tx.count_work_items(&item.scope, None, state, 1);
+        tx.usage.add(&item.tenant, Usage::rows(1));
         tx.work_changed |= state == WorkState::Ready;
         if item.projection_key().is_some() && state == WorkState::Blocked {
             queued.extend(position.lanes.source.map(|lane_id| (lane_id, item.created_at)));

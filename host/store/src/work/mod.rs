@@ -15,6 +15,7 @@ pub(super) mod claim;
 pub(super) mod claiming;
 pub(super) mod fairness;
 pub(super) mod followers;
+pub(super) mod holds;
 pub(super) mod shares;
 
 pub(super) mod finalize;

@@ -14,6 +14,12 @@ const NO_RECORD: u32 = u32::MAX;
 
 const INSERT: &str = "INSERT INTO work_item_read (ordinal, total, bytes, records) VALUES {batch}";
 
+/// Returns the size of the keys and records that are stored.
+pub(super) fn bytes(reads: &RecordedReads) -> usize {
+    let RecordedReads::Retained(entries) = reads else { return 0 };
+    entries.iter().map(|entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len)).sum()
+}
+
 /// Returns the query that stores the reads of the WorkItem `ordinal`.
 pub(super) fn insert(ordinal: i64, reads: RecordedReads) -> Query {
     let (total, bytes, records) = match reads {

@@ -14,6 +14,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
@@ -24,6 +25,7 @@ use super::ordinal::item_ordinal;
 use super::projection::{Projection, ProjectionRole};
 use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::flows::journal::{self, Inheritance};
+use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -40,6 +42,8 @@ pub enum ReplayOutcome {
     Fenced(Timestamp),
     /// The requested generation does not exist, or none was requested and the pack is inactive.
     NoGeneration,
+    /// The tenant has reached its quota.
+    OverQuota,
     /// The WorkItem does not exist.
     NotFound,
 }
@@ -131,6 +135,8 @@ struct LockedRows {
     children: HashMap<WorkItemId, WorkItemId>,
     /// The generation to run, by pack and requested generation.
     generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
+    /// The usage of the parents' tenants, including the replays that were accepted so far.
+    usage: UsageByTenant,
 }
 
 /// Changes to write for a batch of replay requests.
@@ -180,9 +186,12 @@ impl LockedRows {
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
         let results = reads.fetch(connection).await?;
+        let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
+        let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
         Ok(Self {
+            usage: UsageByTenant::load(connection, tenants.into_iter()).await?,
             events: HashMap::from_iter(results.read_with(events, columns!(id, event))?),
-            parents: HashMap::from_iter(results.read_with(locked, columns!(id, parent))?),
+            parents,
             children: HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?),
             generations: HashMap::new(),
         })
@@ -216,6 +225,10 @@ impl LockedRows {
         let Some(generation) = self.generations.get(&(parent.scope.pack.clone(), request.generation)) else {
             return ReplayOutcome::NoGeneration;
         };
+        if !tx.tenants.quota(&parent.tenant).admits(self.usage.get(&parent.tenant)) {
+            return ReplayOutcome::OverQuota;
+        }
+        self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
         self.children.insert(request.parent, request.child);
         plan.add(tx, parent, event, request, *generation);
         ReplayOutcome::Replayed(request.child)
@@ -234,6 +247,7 @@ impl Plan {
         self.reserved.push((parent.ordinal, request.now));
         if parent.state == WorkState::Dead && parent.journal_bytes > 0 && !request.from_start {
             self.inherited.push(Inheritance {
+                tenant: parent.tenant.clone(),
                 parent: request.parent,
                 child: request.child,
                 bytes: parent.journal_bytes,

@@ -198,6 +198,7 @@ impl Task {
         let TaskDeps { shard_count, lease_clock, .. } = self.deps;
         let stripe = self.stripe;
         let partitions = self.deps.partitions.borrow().clone();
+        let tenants = self.deps.tenants.borrow().clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
         if let Some(durability) = &self.durability {
@@ -220,6 +221,7 @@ impl Task {
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
         tx.partitions = partitions;
+        tx.tenants = tenants;
         let result = pending.group.apply(&mut tx, retry).await;
         let needs_witness = tx.needs_witness();
         let mut changes = Changes {

@@ -21,6 +21,7 @@ pub(super) mod wal_checkpoint;
 
 use std::sync::Arc;
 
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use futures_util::FutureExt as _;
 use strum::VariantArray as _;
@@ -63,6 +64,7 @@ pub(super) struct Writer {
     bytes_max: u32,
     pub(super) notifiers: Notifiers,
     pub(super) partitions: watch::Sender<Partitions>,
+    pub(super) tenants: watch::Sender<TenantDirectory>,
     pub(super) health: Health,
     pub(super) wal_alarm: wal_checkpoint::Alarm,
     /// SQLite only.
@@ -154,6 +156,7 @@ impl Writer {
             notifiers: Notifiers::new(deps.shards),
             health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),
+            tenants: watch::Sender::default(),
             wal_alarm: wal_checkpoint::Alarm::default(),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
@@ -170,6 +173,7 @@ impl Writer {
             timeouts: options.timeouts,
             shard_count: deps.shards,
             partitions: self.partitions.subscribe(),
+            tenants: self.tenants.subscribe(),
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
             wal_alarm: self.wal_alarm.clone(),

@@ -10,7 +10,7 @@ use super::class::WriteClass;
 use super::operation::{self, Command, Operation, Output};
 use crate::error::StoreError;
 use crate::messages::outbox;
-use crate::messages::send::{self, SendOutcome, SendRequest};
+use crate::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::messages::sequencer::{self, Sequence};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::messages::{Admission, AdmissionRequest, OutcomeRecord};
@@ -248,7 +248,7 @@ impl Batches {
         self.apply_to_messages(tx, &mut shards, retry).await?;
         self.heartbeats.results = hosts::apply(tx, self.heartbeats.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
-        self.sends.results = send::apply(tx, self.sends.requests(retry)).await?;
+        self.sends.results = send::apply(tx, self.sends.requests(retry), Sender::Tenant).await?;
         let sent = std::mem::take(&mut tx.sent_messages);
         outbox::emit(tx, &mut shards, sent).await?;
         self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;

@@ -14,6 +14,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env, spawn_thread};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -54,6 +55,7 @@ pub(crate) struct TaskDeps {
     pub(crate) timeouts: TransactionTimeouts,
     pub(crate) shard_count: u16,
     pub(crate) partitions: watch::Receiver<Partitions>,
+    pub(crate) tenants: watch::Receiver<TenantDirectory>,
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,

@@ -206,7 +206,9 @@ impl Credentials {
             Session { failures, .. } => Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX)),
         };
         let is_allowed = active.document.can_refresh() && self.resources.unchanged_for(entry) >= wait;
-        if !is_allowed || active.is_refreshing.swap(true, Ordering::Relaxed) {
+        let is_disabled =
+            entry.resource.key.tenant.as_ref().is_some_and(|name| self.resources.tenants().is_disabled(name));
+        if !is_allowed || is_disabled || active.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
         let (this, entry, active) = (Arc::clone(self), Arc::clone(entry), Arc::clone(active));

@@ -8,7 +8,7 @@ import { can } from "../session.js";
 import { actionButton, stateMessage } from "./common.js";
 
 /** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"PATCH", "/api/v1/tenants/{tenant}">} */
-const settingFields = ({ weight, packs }) => [
+const settingFields = ({ weight, packs, storage }) => [
   {
     name: "weight",
     label: "Weight",
@@ -23,6 +23,20 @@ const settingFields = ({ weight, packs }) => [
     type: "list",
     value: packs,
     hint: "Separated by commas. Leave empty for all packs. A tenant created at runtime gets only listed forwards.",
+  },
+  {
+    name: "quota_mib",
+    label: "Storage quota in MiB",
+    type: "number",
+    value: storage?.bytes_max ? storage.bytes_max / 2 ** 20 : null,
+    hint: "Bodies, headers, journals and state, before compression. Leave empty for the default.",
+  },
+  {
+    name: "quota_rows",
+    label: "Storage quota in rows",
+    type: "number",
+    value: storage?.rows_max,
+    hint: "Events, runs, messages and other records. Leave empty for the default.",
   },
 ];
 
@@ -46,7 +60,7 @@ export function createTenant() {
   });
 }
 
-/** Returns the button that changes a tenant's weight and packs. @param {Schema<"Tenant">} tenant */
+/** Returns the button that changes a tenant's weight, packs and quota. @param {Schema<"Tenant">} tenant */
 export function editTenant(tenant) {
   const fields = settingFields(tenant);
   return actionButton("Edit…", "primary", {
@@ -61,14 +75,23 @@ export function editTenant(tenant) {
   });
 }
 
-/** Returns the button that suspends an active tenant or resumes a suspended one. @param {Schema<"Tenant">} tenant */
+/** Returns the button that suspends an active tenant or resumes any other. @param {Schema<"Tenant">} tenant */
 export function toggleSuspension({ name, state }) {
   if (state === "deleting") return null;
-  const next = state === "active" ? "suspended" : "active";
-  const [text, effect] =
-    next === "suspended"
-      ? ["Suspend", "Webhooks are still accepted. Messages, steps, timers and schedules are held."]
-      : ["Resume", "Everything that was held is sent."];
+  if (state !== "active") return setState(name, "active", "Resume", "Everything that was held is run and sent.");
+  const effect = "Webhooks are still accepted. Messages, steps, timers and schedules are held.";
+  return setState(name, "suspended", "Suspend", effect);
+}
+
+/** Returns the button that disables a tenant. @param {Schema<"Tenant">} tenant */
+export function disableTenant({ name, state }) {
+  if (state === "disabled") return null;
+  const effect = "Its webhooks, sends and tokens are refused, and all of its work is held. Nothing is deleted.";
+  return setState(name, "disabled", "Disable", effect);
+}
+
+/** @type {(name: string, next: Schema<"TenantState">, text: string, effect: string) => Node | null} */
+function setState(name, next, text, effect) {
   return actionButton(`${text}…`, "primary", {
     operation: "set_tenant",
     title: `${text} ${name}`,

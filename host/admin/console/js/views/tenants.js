@@ -4,6 +4,7 @@ import { createDestination } from "../actions/destinations.js";
 import {
   createTenant,
   deleteTenant,
+  disableTenant,
   editPackSettings,
   editTenant,
   removeSecret,
@@ -12,7 +13,7 @@ import {
 } from "../actions/tenants.js";
 import { badge, clip, heading, link, notice, panel, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
-import { count } from "../format.js";
+import { bytes, count } from "../format.js";
 import { emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 import { canOpen, sectionOf } from "../navigation.js";
 import { can, ownTenant } from "../session.js";
@@ -21,18 +22,38 @@ import { routeTable } from "./routes.js";
 
 /** @type {Filters<"/api/v1/tenants">} */
 const FILTERS = [
-  { name: "state", label: "State", options: ["active", "suspended", "deleting"] },
+  { name: "state", label: "State", options: ["active", "suspended", "disabled", "deleting"] },
   { name: "prefix", label: "Name starts with" },
 ];
 
 /** @param {Schema<"Tenant">} tenant */
 const packList = ({ packs }) => (packs === null ? "all" : packs.join(", ") || "none");
 
+/** Formats an amount, with its limit if it has one. */
+const outOf = (format, used, max) => (max === null ? format(used) : `${format(used)} of ${format(max)}`);
+
+/** @param {Schema<"Tenant">} tenant */
+const storedBytes = ({ storage }) => outOf(bytes, storage.bytes, storage.bytes_max);
+
+/** @param {Schema<"Tenant">} tenant */
+const storedRows = ({ storage }) => outOf(count, storage.rows, storage.rows_max);
+
+/** What happens at each level of the storage quota. */
+const QUOTA_NOTICES = {
+  near: "This tenant is near its storage quota, at which new webhooks, sends and replays are refused.",
+  reached: "This tenant has reached its storage quota. New webhooks, sends and replays are refused.",
+  overrun: "This tenant stores twice its quota or more. New input is refused, and timers and schedules wait.",
+  runaway: "This tenant stores twenty times its quota or more. New input is refused, and all runs wait.",
+};
+
 /** @type {Columns<"Tenant">} */
 const COLUMNS = [
   ["Tenant", ({ name }) => link(name, `/tenants/${name}`), "clip primary"],
   ["State", ({ state }) => badge(state), "fit"],
   ["Packs", (item) => clip(packList(item)), "clip"],
+  ["Stored", storedBytes, "number"],
+  ["Rows", storedRows, "number"],
+  ["Quota", ({ storage }) => (storage.level === "ok" ? null : badge(storage.level)), "fit"],
   ["Weight", ({ weight }) => weight, "number"],
   ["Defined in", ({ configured }) => (configured ? "Configuration file" : "API"), "fit"],
   rowActions((item) => [toggleSuspension(item)]),
@@ -69,13 +90,21 @@ export async function tenant({ id: tenant, path, query, get }) {
     fetchPage(get, "/api/v1/tenants/{tenant}/secrets", { tenant, after: query.get("after") }),
     activePacks(get, item),
   ]);
+  const { level } = item.storage;
+  const stored = `Stored: ${storedBytes(item)} · Rows: ${storedRows(item)}`;
   const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
   return [
     heading(tenant, {
       state: badge(item.state),
-      description: `Weight ${item.weight} · Packs: ${packList(item)}`,
-      actions: [toggleSuspension(item), ...(item.configured ? [] : [editTenant(item), deleteTenant(item)])],
+      description: `Weight ${item.weight} · Packs: ${packList(item)} · ${stored}`,
+      actions: [
+        toggleSuspension(item),
+        disableTenant(item),
+        editTenant(item),
+        item.configured ? null : deleteTenant(item),
+      ],
     }),
+    level === "ok" ? null : notice(level === "near" ? "warn" : "bad", QUOTA_NOTICES[level]),
     h(
       "nav",
       { class: "tabs", "aria-label": "Related" },

@@ -42,6 +42,13 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
         Rejection::SecretInvalid => {
             format!("The secret `{secret}` or the handshake token is missing or malformed. Run `forebay doctor`.")
         }
+        Rejection::QuotaExceeded => format!(
+            "The tenant has reached its storage quota. See `forebay tenant show {tenant}`. An operator can raise the \
+             quota with `forebay tenant set`."
+        ),
+        Rejection::TenantDisabled => {
+            format!("The tenant is disabled. To enable it, run `forebay tenant set {tenant} --state active`.")
+        }
         Rejection::NoRoute => format!(
             "The path must be exactly /in/{tenant}/{}. Check its prefix, its case and any extra slashes.",
             route.path

@@ -38,10 +38,10 @@ async fn audit_entries_are_updated_listed_and_purged() {
         status: None,
     });
     for entry in &entries {
-        store.save_audit(entry.clone()).await.unwrap();
+        store.save_audit(entry.clone(), None).await.unwrap();
     }
     entries[1].status = Some(200);
-    store.save_audit(entries[1].clone()).await.unwrap();
+    store.save_audit(entries[1].clone(), None).await.unwrap();
 
     let list = async |filter, after| store.list_audit(&filter, PageRequest { after, limit: 2 }).await.unwrap();
     let all = AuditFilter::default;

@@ -20,9 +20,7 @@ async fn add_uncovered_events(fixture: &Fixture, rows: usize) -> Vec<EventId> {
     let ids = events.iter().map(|event| event.id).collect();
     fixture.enqueue(events).await;
     let mut raw = RawConnection::open(fixture).await;
-    for table in ["work_item", "lane", "work_item_counter"] {
-        raw.execute(&format!("DELETE FROM {table}")).await;
-    }
+    raw.delete_work_items().await;
     raw.close().await;
     ids
 }
@@ -86,9 +84,7 @@ async fn repair_applies_route_rules() {
         fixture.store.enqueue(webhook).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
-    for table in ["work_item", "lane", "work_item_counter"] {
-        raw.execute(&format!("DELETE FROM {table}")).await;
-    }
+    raw.delete_work_items().await;
     let rules = |manifest: &str| {
         assert_eq!(manifest, "[pack]", "expected the generation's manifest");
         let bulk = |coalescing| RouteRules { coalescing, queue_class: QueueClass::Bulk };

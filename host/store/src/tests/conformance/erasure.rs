@@ -29,8 +29,9 @@ async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
     );
     let tables: Vec<String> = raw.connection().query_all(Query::unchecked(list_tables)).await.unwrap();
     for table in tables.into_iter().filter(|table| HOST_TABLES.split(' ').all(|host| host != table)) {
-        let filter = if table == "send_counter" { "WHERE tenant <> ''" } else { "" };
-        let count = raw.count(&format!("SELECT count(*) FROM {table} {filter}")).await;
+        // The number of a counter's stripes depends on which connections wrote it.
+        let rows = if table == "usage_counter" { "DISTINCT tenant" } else { "*" };
+        let count = raw.count(&format!("SELECT count({rows}) FROM {table}")).await;
         counts.insert(table, count);
     }
     counts
@@ -38,7 +39,7 @@ async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
 
 fn send_request(fixture: &Fixture, tenant: &TenantName, messages: Vec<NewMessage>) -> SendRequest {
     let items = vec![SendItem { key: Some(SendKey::new(tenant, "key", [0; 32])), messages }];
-    SendRequest { tenant: tenant.clone(), items, backlog_max: None, now: fixture.now() }
+    SendRequest { tenant: tenant.clone(), items, now: fixture.now() }
 }
 
 /// Makes the writes that a host can still attempt long after a deletion.
@@ -123,6 +124,7 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
+        "work_hold (tenant, work_type, claims) SELECT tenant, 1, 1",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
          in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",

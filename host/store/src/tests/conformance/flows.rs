@@ -78,7 +78,7 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     WaitingFlow { item, successor, steps, lease }
 }
 
-async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
+pub(super) async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
     admit(fixture, lease, id, 1).await;
     let outcome = OutcomeRecord {
         id,

@@ -21,7 +21,7 @@ async fn pending(fixture: &Fixture, expected: &[i64]) -> PendingIncidents {
 async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
     let (message, now) = (fixture.message("ops", START), fixture.now());
     let (id, items) = (message.id, vec![SendItem { key: None, messages: vec![message] }]);
-    let request = SendRequest { tenant: tenant(), items, backlog_max: None, now };
+    let request = SendRequest { tenant: tenant(), items, now };
     let is_reported = fixture.store.report_incidents(pending, request, INTERVAL).await.unwrap();
     assert_eq!(fixture.store.message(id).await.unwrap().is_some(), is_reported);
     is_reported

@@ -13,7 +13,9 @@ async fn enqueue(fixture: &Fixture, events: Vec<NewEvent>) -> EnqueueOutcome {
 }
 
 fn event_ids(outcome: EnqueueOutcome) -> Vec<EventId> {
-    let (EnqueueOutcome::Stored { events, .. } | EnqueueOutcome::Duplicate { events, .. }) = outcome;
+    let (EnqueueOutcome::Stored { events, .. } | EnqueueOutcome::Duplicate { events, .. }) = outcome else {
+        panic!("{outcome:?}")
+    };
     events
 }
 
@@ -188,6 +190,7 @@ async fn concurrent_duplicates_store_one_event() {
         match call.await.unwrap() {
             EnqueueOutcome::Stored { events, .. } => stored.push(events),
             EnqueueOutcome::Duplicate { events, .. } => duplicates.push(events),
+            EnqueueOutcome::OverQuota => panic!("the tenant has no quota"),
         }
     }
     assert_eq!(stored.len(), 1);

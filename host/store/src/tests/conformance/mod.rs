@@ -31,6 +31,7 @@ mod materializing;
 mod peeking;
 mod projections;
 mod publishing;
+mod quotas;
 mod readiness;
 mod replaying;
 mod resizing;

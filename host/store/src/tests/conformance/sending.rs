@@ -3,6 +3,7 @@
 use forebay_api::SendResult;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;
+use forebay_core::model::storage::BACKLOG_MAX;
 use futures_util::future::join_all;
 
 use super::publishing::{admit, outcome};
@@ -13,7 +14,7 @@ async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SendResult
     let (tenant, now) = (tenant(), fixture.now());
     let messages = destinations.iter().map(|destination| fixture.message(destination, now)).collect();
     let items = vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages }];
-    match fixture.store.send(SendRequest { tenant, items, backlog_max: None, now }).await.unwrap() {
+    match fixture.store.send(SendRequest { tenant, items, now }).await.unwrap() {
         SendOutcome::Accepted(mut items) => items.remove(0),
         other => panic!("{other:?}"),
     }
@@ -57,21 +58,20 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
     let lease = store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, now).await.unwrap().unwrap();
     let is_accepted = async |count: usize| {
         let items = vec![SendItem { key: None, messages: (0..count).map(|_| fixture.message("a", now)).collect() }];
-        let request = SendRequest { tenant: tenant(), items, backlog_max: Some(4), now };
-        store.send(request).await.unwrap() != SendOutcome::BacklogFull
+        let request = SendRequest { tenant: tenant(), items, now };
+        store.send(request).await.unwrap() != SendOutcome::OverQuota
     };
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 99, 0, 0, {BACKLOG_MAX} - 3)")).await;
     let id = send(&fixture, "key", &["a"]).await.messages[0].id;
     fixture.emit((0..4).map(|_| fixture.message("a", now)).collect()).await;
-    assert_eq!([is_accepted(3).await, is_accepted(2).await, is_accepted(1).await], [false, true, false]);
+    assert_eq!([is_accepted(2).await, is_accepted(1).await], [true, false]);
     admit(&fixture, lease, id, 1).await;
     store.record_outcomes(lease, vec![outcome(id, 1, 1, AfterAttempt::Dead)], now).await.unwrap();
     assert!(is_accepted(1).await);
     store.redrive(vec![id], now).await.unwrap();
-    fixture.assert_counters_match().await;
 
-    let mut raw = RawConnection::open(&fixture).await;
-    raw.execute("DELETE FROM send_counter").await;
     let repaired = crate::maintenance::counters::recount(&mut raw.connection()).await.unwrap();
-    assert_eq!(repaired.iter().map(|counter| counter.rows).collect::<Vec<_>>(), [4, 4]);
+    assert_eq!(repaired.iter().map(|counter| counter.rows).collect::<Vec<_>>(), [4]);
     fixture.assert_counters_match().await;
 }

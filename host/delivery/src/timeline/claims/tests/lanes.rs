@@ -195,7 +195,10 @@ fn suspension_visits_only_the_lanes_of_its_tenant() {
     let (mut harness, tenants, mut changes) = (Harness::new(), TenantDirectory::default(), PendingChanges::default());
     harness.schedule = Schedule::new(tenants.clone());
     harness.apply(&Vec::from_iter((1..=100).map(tenant_row)));
-    tenants.set(&tenant_row(8).tenant, Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None }));
+    tenants.set(
+        &tenant_row(8).tenant,
+        Some(Tenant { id: 1, state: TenantState::Suspended, weight: 1, packs: None, quota: Default::default() }),
+    );
     harness.schedule.set_gates(&mut changes, Arc::default());
     let mut batch = harness.index.begin();
     assert_eq!(harness.schedule.apply_changes(&mut batch, &mut changes, &harness.destinations, 1_000, NOW), 2);

@@ -1,0 +1,282 @@
+//! Usage counters, refusals over the quota, and held runs.
+
+use forebay_api::AuditEntry;
+use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::ids::AuditId;
+use forebay_core::model::journal::RecordedInput;
+use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::pack::ReusedKey;
+use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
+use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_core::model::storage::{QuotaLevel, StorageQuota, Usage};
+use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
+use futures_util::future::join_all;
+
+use super::flows::{next_step, respond};
+use super::publishing::{acquire, admit, outcome, record};
+use super::retention::run_retention;
+use super::*;
+
+/// Size of the header of a test webhook.
+const HEADER_BYTES: i64 = 18;
+/// Size of a test message.
+const MESSAGE_BYTES: i64 = 16;
+
+/// Makes the store see `acme` as a tenant that was created at runtime.
+fn set_tenant(fixture: &Fixture, state: TenantState, quota: StorageQuota) -> TenantDirectory {
+    let tenants = TenantDirectory::new([]);
+    tenants.set(&tenant(), Some(Tenant { id: 1, state, weight: 1, packs: None, quota }));
+    fixture.store.set_tenants(tenants.clone());
+    tenants
+}
+
+fn set_row_quota(fixture: &Fixture, rows: u64) -> TenantDirectory {
+    set_tenant(fixture, TenantState::Active, StorageQuota { rows: Some(rows), bytes: None })
+}
+
+/// Returns the usage of `acme`, after checking it against a recount.
+async fn usage(fixture: &Fixture) -> Usage {
+    fixture.assert_counters_match().await;
+    fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant())
+}
+
+async fn enqueue(fixture: &Fixture, key: &str, body: &str, reused_key: ReusedKey) -> EnqueueOutcome {
+    let webhook = Webhook { reused_key, ..fixture.webhook(vec![fixture.event(key, Some("s"), body)]) };
+    fixture.store.enqueue(webhook).await.unwrap()
+}
+
+async fn send(fixture: &Fixture, key: &str) -> Option<MessageId> {
+    let (tenant, now) = (tenant(), fixture.now());
+    let key = Some(SendKey::new(&tenant, key, [0; 32]));
+    let items = vec![SendItem { key, messages: vec![fixture.message("sink", now)] }];
+    match fixture.store.send(SendRequest { tenant, items, now }).await.unwrap() {
+        SendOutcome::Accepted(items) => Some(items[0].messages[0].id),
+        outcome => {
+            assert_eq!(outcome, SendOutcome::OverQuota);
+            None
+        }
+    }
+}
+
+fn audit_entry(fixture: &Fixture) -> AuditEntry {
+    AuditEntry {
+        id: AuditId::new(fixture.now(), fixture.entropy()),
+        at: fixture.now(),
+        actor: "acme/token".to_owned(),
+        address: String::new(),
+        operation: String::new(),
+        path: "/".to_owned(),
+        tenant: Some(tenant()),
+        details: serde_json::Map::new(),
+        status: None,
+    }
+}
+
+fn source() -> SourceId {
+    SourceId { tenant: tenant(), pack: pack(), key: "s".to_owned() }
+}
+
+fn set_state(value: &'static str) -> FlowChanges {
+    let state = SourceState { value: value.into(), updated_at: START, expire_at: Some(START + DAY) };
+    FlowChanges { state: Some((source(), Some(state))), ..FlowChanges::default() }
+}
+
+fn done_with(changes: FlowChanges, reads: Vec<Reading>) -> Disposition {
+    let record = RunRecord { output_digest: [1; 32], reads: RecordedReads::Retained(reads) };
+    Disposition::Done { note: None, ignored: false, messages: Vec::new(), record, changes: changes.boxed() }
+}
+
+// QUO-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn usage_follows_every_kind_of_write() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let (store, lease) = (&fixture.store, acquire(&fixture, 0).await);
+    let mut expected = Usage::default();
+    let mut assert_change = async |what: &str, rows, bytes, backlog| {
+        expected += Usage { rows, bytes, backlog };
+        assert_eq!(usage(&fixture).await, expected, "after {what}");
+    };
+
+    enqueue(&fixture, "a", "body", ReusedKey::Variant).await;
+    assert_change("an event, its run and its lane", 3, 4 + HEADER_BYTES, 0).await;
+    enqueue(&fixture, "a", "body", ReusedKey::Variant).await;
+    assert_change("a duplicate", 0, 0, 0).await;
+    join_all([0; 4].map(|_| enqueue(&fixture, "a", "variant", ReusedKey::Variant))).await;
+    enqueue(&fixture, "a", "variant", ReusedKey::Variant).await;
+    assert_change("a variant, received five times", 1, 7, 0).await;
+
+    let item = fixture.claim(1).await.remove(0);
+    let (wait, step) = next_step(&fixture, &item).await;
+    fixture.finish(&item, wait).await;
+    assert_change("a step", 1, ("PUT/a?brequest".len() + "request".len()) as i64, 0).await;
+    respond(&fixture, lease, step).await;
+    assert_change("its response", 0, "response".len() as i64, 0).await;
+    fixture.finish_next(Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
+    fixture.replay_first(item.id).await;
+    assert_change("a replay that inherits the journal", 1, "PUT/a?brequestresponse".len() as i64, 0).await;
+
+    let settings = Some(Arc::new([("a".to_owned(), "b".to_owned())].into()));
+    let input = Some(RecordedInput { started_at: START, state: Some("old".into()), settings });
+    let read = Reading { reader: "r".parse().unwrap(), key: "k".to_owned(), value: Some("record".into()) };
+    let replay = fixture.finish_next(done_with(FlowChanges { input, ..set_state("state") }, vec![read])).await;
+    assert_change("state, an input and a read", 1, 5 + 5 + 7, 0).await;
+    fixture.replay_first(replay.id).await;
+    let replay = fixture.finish_next(done_with(set_state("1"), Vec::new())).await;
+    assert_change("a replay that shrinks the state", 1, -4, 0).await;
+    store.delete_state(source()).await.unwrap();
+    assert_change("deleting the state", -1, -1, 0).await;
+    fixture.replay_first(replay.id).await;
+    fixture.finish_next(done_with(set_state("22"), Vec::new())).await;
+    assert_change("a replay that sets it again", 2, 2, 0).await;
+
+    let id = send(&fixture, "key").await.unwrap();
+    assert_change("a send", 1, MESSAGE_BYTES, 1).await;
+    admit(&fixture, lease, id, 1).await;
+    record(&fixture, lease, id, 1, AfterAttempt::Dead).await;
+    assert_change("its death, with a logged attempt", 1, 0, -1).await;
+    store.redrive(vec![id], START).await.unwrap();
+    assert_change("a redrive", 0, 0, 1).await;
+    store.cancel(id, START).await.unwrap();
+    assert_change("a cancellation", 0, 0, -1).await;
+
+    let entry = audit_entry(&fixture);
+    store.save_audit(entry.clone(), Some(tenant())).await.unwrap();
+    store.save_audit(AuditEntry { path: "/path".to_owned(), ..entry }, Some(tenant())).await.unwrap();
+    store.save_audit(audit_entry(&fixture), None).await.unwrap();
+    assert_change("its own audited request, and an operator's", 1, "/path{}".len() as i64, 0).await;
+
+    // Retention keeps the newest event, message and replay.
+    let other = fixture.enqueue_for("other", QueueClass::Default, 1).await[0];
+    fixture.finish_next(done(vec![fixture.message("sink", START)])).await;
+    fixture.replay_first(other).await;
+    store.sequence_all().await;
+    fixture.advance(100 * DAY);
+    run_retention(&fixture, &RetentionPeriods::from_days(7, 7, Some(7))).await;
+    store.purge_states(fixture.now()).await.unwrap();
+    store.purge_audit(DAY, fixture.now()).await.unwrap();
+    assert_eq!(usage(&fixture).await, Usage::rows(1), "only the lane remains");
+
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("DELETE FROM usage_counter").await;
+    assert_eq!(counters::recount(&mut raw.connection()).await.unwrap().len(), 3);
+    assert_eq!(usage(&fixture.into_reopened().await).await, Usage::rows(1));
+}
+
+// QUO-1, TEN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn new_tenant_does_not_pay_for_the_audit_entries_of_an_erased_one() {
+    let fixture = start().await;
+    fixture.store.save_audit(audit_entry(&fixture), Some(tenant())).await.unwrap();
+    for op in [ResourceOp::Set("{}".to_owned()), ResourceOp::Remove] {
+        fixture.change_tenant(op).await;
+    }
+    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    fixture.advance(2 * DAY);
+    fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
+    assert_eq!(usage(&fixture).await, Usage::default());
+    assert_eq!(fixture.store.purge_audit(DAY, fixture.now()).await.unwrap(), 1);
+    assert_eq!(usage(&fixture).await, Usage::default());
+}
+
+// QUO-2, QUO-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn quota_refuses_only_what_is_new() {
+    let fixture = start().await;
+    let stored = [("body", ReusedKey::NewEvent), ("derived", ReusedKey::NewEvent), ("variant", ReusedKey::Variant)];
+    for (body, reused_key) in stored {
+        enqueue(&fixture, "a", body, reused_key).await;
+    }
+    let (sent, finished) = (send(&fixture, "old").await, fixture.finish_next(done(vec![])).await);
+    let before = usage(&fixture).await;
+    let by_bytes = StorageQuota { rows: None, bytes: Some(before.bytes.cast_unsigned()) };
+    for quota in [by_bytes, StorageQuota { rows: Some(before.rows.cast_unsigned()), bytes: None }] {
+        set_tenant(&fixture, TenantState::Active, quota);
+        for (key, reused_key) in [("b", ReusedKey::NewEvent), ("a", ReusedKey::NewEvent), ("a", ReusedKey::Variant)] {
+            assert_eq!(enqueue(&fixture, key, "new", reused_key).await, EnqueueOutcome::OverQuota);
+        }
+        for (body, reused_key) in stored {
+            assert!(matches!(enqueue(&fixture, "a", body, reused_key).await, EnqueueOutcome::Duplicate { .. }));
+        }
+        assert_eq!([send(&fixture, "old").await, send(&fixture, "new").await], [sent, None]);
+        assert_eq!(fixture.replay(finished.id).await, ReplayOutcome::OverQuota);
+        assert_eq!(usage(&fixture).await, before);
+    }
+    fixture.finish_next(done(vec![fixture.message("sink", START)])).await;
+    assert_eq!(usage(&fixture).await.rows, before.rows + 1, "accepted work still stores its messages");
+    fixture.enqueue_for("other", QueueClass::Default, 1).await;
+    assert_eq!(fixture.claim(9).await.len(), 1);
+
+    set_row_quota(&fixture, before.rows.cast_unsigned() + 6);
+    let keys: Vec<String> = (0..50).map(|key| key.to_string()).collect();
+    let accepted = join_all(keys.iter().map(|key| send(&fixture, key))).await;
+    assert_eq!(accepted.iter().flatten().count(), 5, "requests in one transaction count against each other");
+    set_row_quota(&fixture, before.rows.cast_unsigned() + 16);
+    let outcomes = join_all(keys.iter().map(|key| enqueue(&fixture, key, "", ReusedKey::NewEvent))).await;
+    assert_eq!(outcomes.iter().filter(|outcome| **outcome != EnqueueOutcome::OverQuota).count(), 5);
+}
+
+// TEN-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
+    let fixture = start().await;
+    let (_, abandoned) = fixture.deliver("head", Some("s")).await;
+    let (_, successor) = fixture.deliver("successor", Some("s")).await;
+    let lost = fixture.claim(1).await.remove(0);
+    fixture.advance(2 * LEASE);
+    let backlog = fixture.enqueue_for("acme", QueueClass::Default, 300).await;
+    let other = fixture.enqueue_for("other", QueueClass::Default, 1).await;
+    set_tenant(&fixture, TenantState::Disabled, StorageQuota::NONE);
+    let mut claimed = Vec::new();
+    for _ in 0..3 {
+        claimed.extend(ids(&fixture.claim(1).await));
+    }
+    assert_eq!(claimed, other);
+    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
+    let queue = fixture.store.peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
+    assert_eq!(queue.items.iter().filter(|item| item.status == "held").count(), 301);
+    assert_eq!(fixture.store.holds().await.unwrap(), [(tenant(), WorkType::ConnectorEvent)]);
+
+    set_tenant(&fixture, TenantState::Active, StorageQuota::NONE);
+    let release = async || fixture.store.release_held(tenant(), WorkType::ConnectorEvent).await.unwrap();
+    assert_eq!([release().await, release().await, release().await], [true, false, false]);
+    assert_eq!(fixture.store.holds().await.unwrap(), []);
+    assert_eq!(fixture.finish_next(done(vec![])).await.id, abandoned);
+    let claimed = [fixture.claim(128).await, fixture.claim(128).await, fixture.claim(128).await].concat();
+    assert_eq!(ids(&claimed), [vec![successor], backlog].concat());
+    assert!(claimed.iter().all(|item| (item.attempt, item.failures) == (1, 0)));
+    fixture.assert_counters_match().await;
+}
+
+// QUO-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn timers_and_attempt_logs_stop_growing_before_runs_do() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let lease = acquire(&fixture, 0).await;
+    let ids = fixture.emit(vec![fixture.action("timer", START), fixture.message("sink", START)]).await;
+    admit(&fixture, lease, ids[0], 1).await;
+    record(&fixture, lease, ids[0], 1, AfterAttempt::HandedOff).await;
+    fixture.enqueue_for("acme", QueueClass::Default, 2).await;
+    let tenants = set_row_quota(&fixture, 1);
+    let claim = async |rows| {
+        let request = ClaimRequest { work_types: WorkType::ALL.to_vec(), ..fixture.claim_request(rows) };
+        fixture.store.claim(request).await.unwrap().into_iter().map(|item| item.work_type).collect::<Vec<_>>()
+    };
+    tenants.set_level(&tenant(), QuotaLevel::Overrun);
+    assert_eq!(claim(2).await, [WorkType::ConnectorEvent]);
+    let before = usage(&fixture).await;
+    for generation in 1..=3 {
+        admit(&fixture, lease, ids[1], generation).await;
+        let dead = vec![outcome(ids[1], generation, 1, AfterAttempt::Dead)];
+        assert_eq!(fixture.store.record_outcomes(lease, dead, START).await.unwrap(), [true]);
+        fixture.store.redrive(vec![ids[1]], START).await.unwrap();
+    }
+    assert_eq!(usage(&fixture).await, before + Usage::rows(1), "only the first attempt is logged");
+    tenants.set_level(&tenant(), QuotaLevel::Runaway);
+    assert_eq!(claim(9).await, []);
+    assert_eq!(fixture.store.holds().await.unwrap().len(), 2);
+}

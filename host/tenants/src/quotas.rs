@@ -1,0 +1,127 @@
+//! The task that measures the tenants' quota levels, and releases held runs. Every host runs it.
+//!
+//! The store refuses input by itself, from the usage that each transaction reads. The levels that are measured here
+//! decide everything else: warnings, and what waits once a tenant is far over its quota (QUO-4).
+//!
+//! Invariant: the cost of a poll does not grow with the number of tenants. It is zero if none has a quota.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::health::{Finding, abbreviate};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::{QuotaLevel, StorageQuota};
+use forebay_core::model::tenant::TenantState;
+use forebay_platform::env;
+use forebay_store::StoreError;
+use metrics::gauge;
+use tokio_util::sync::CancellationToken;
+
+use crate::resources::ResourceCache;
+
+pub(crate) const LEVELS: &str = "forebay_tenant_quotas";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Tenants that a poll takes from each of three lists: all, those that are not at [`QuotaLevel::Ok`], and those that
+/// have just changed.
+const PAGE_TENANTS: usize = 256;
+/// Maximum number of tenants that a finding lists.
+const LISTED_MAX: usize = 10;
+
+/// Where the next poll continues in each list.
+#[derive(Default)]
+struct Cursors {
+    all: Option<TenantName>,
+    flagged: Option<TenantName>,
+    revision: u64,
+}
+
+impl ResourceCache {
+    /// Keeps the tenants' levels current, and releases the runs whose hold has ended, until `stop` is cancelled.
+    pub async fn run_quotas(self: Arc<Self>, stop: CancellationToken) {
+        let measure = async {
+            let mut cursors = Cursors::default();
+            loop {
+                if let Err(error) = self.measure(self.next_page(&mut cursors)).await {
+                    tracing::warn!(%error, "failed to read the tenants' usage; will retry");
+                }
+                let levels = self.tenants().levels();
+                for level in QuotaLevel::ALL.into_iter().filter(|level| *level != QuotaLevel::Ok) {
+                    let count = levels.iter().filter(|(_, other)| *other == level).count();
+                    gauge!(LEVELS, "level" => level.as_str()).set(count as f64);
+                }
+                env::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let release = async {
+            loop {
+                match self.release_held().await {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(error) => tracing::warn!(%error, "failed to release held runs; will retry"),
+                }
+                env::sleep(POLL_INTERVAL).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(measure, release) }).await;
+    }
+
+    /// Returns a warning if any tenant is near its quota or over it.
+    pub fn check_quotas(&self) -> Option<Finding> {
+        let mut levels = self.tenants().levels();
+        levels.sort_by_key(|(_, level)| std::cmp::Reverse(*level));
+        let problem = match levels.first()?.1 {
+            QuotaLevel::Near => "tenants are near their storage quota",
+            _ => "tenants that have reached their storage quota get no new webhooks, sends or replays stored",
+        };
+        let listed = abbreviate(levels.iter().map(|(tenant, level)| format!("`{tenant}` ({level})")), LISTED_MAX);
+        let remedy = "see `forebay tenant show NAME`, and raise the quota with `forebay tenant set`";
+        Some(Finding::warning("quotas", format!("{problem}: {listed}")).with_remedy(remedy))
+    }
+
+    fn next_page(&self, cursors: &mut Cursors) -> Vec<TenantName> {
+        let tenants = self.tenants();
+        let all = tenants.page(None, cursors.all.as_ref().map_or(Bound::Unbounded, Bound::Excluded), PAGE_TENANTS);
+        let flagged = tenants.levels().into_iter().map(|(name, _)| name);
+        let flagged: Vec<_> = flagged.filter(|name| Some(name) > cursors.flagged.as_ref()).take(PAGE_TENANTS).collect();
+        let changed = tenants.catch_up(&mut cursors.revision).unwrap_or_default();
+        cursors.all = all.get(PAGE_TENANTS - 1).cloned();
+        cursors.flagged = flagged.get(PAGE_TENANTS - 1).cloned();
+        all.into_iter().chain(flagged).chain(changed.into_iter().take(PAGE_TENANTS)).collect()
+    }
+
+    async fn measure(&self, names: Vec<TenantName>) -> Result<(), StoreError> {
+        let tenants = self.tenants();
+        let limited: Vec<_> = names.iter().filter(|name| tenants.quota(name) != StorageQuota::NONE).cloned().collect();
+        let usage = self.store.usage(&limited).await?;
+        for tenant in names {
+            let level = tenants.quota(&tenant).level(usage.get(&tenant));
+            if tenants.set_level(&tenant, level) {
+                match level {
+                    QuotaLevel::Ok => tracing::info!(%tenant, "the tenant is within its storage quota again"),
+                    _ => tracing::warn!(%tenant, %level, "the tenant is near its storage quota, or over it"),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases a page of runs of each hold that has ended. Returns `true` if more may remain.
+    async fn release_held(&self) -> Result<bool, StoreError> {
+        let (tenants, mut has_more) = (self.tenants(), false);
+        for (tenant, work_type) in self.store.holds().await? {
+            let is_deleted = tenants.get(&tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
+            if is_deleted || tenants.holds_runs(&tenant, work_type) {
+                continue;
+            }
+            // The host that held the runs may know more than this one.
+            self.sync().await?;
+            self.measure(vec![tenant.clone()]).await?;
+            if !tenants.holds_runs(&tenant, work_type) {
+                has_more |= self.store.release_held(tenant, work_type).await?;
+            }
+        }
+        Ok(has_more)
+    }
+}
