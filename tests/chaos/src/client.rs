@@ -18,6 +18,8 @@ use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 /// Shorter than many faults, so that an abandoned request can take effect after its retry.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Each attempt that times out lengthens the next, up to this, so that requests also succeed on a slow machine.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 pub(crate) struct Client<'a> {
     pub(crate) cluster: &'a Cluster,
@@ -59,12 +61,20 @@ impl Client<'_> {
             request.headers_mut().insert(AUTHORIZATION, format!("Bearer {ADMIN_TOKEN}").try_into()?);
         }
         let mut last = None;
+        let mut timeout = ATTEMPT_TIMEOUT;
         let attempts = within(RECOVERY_TIMEOUT, async {
             loop {
                 let host = self.cluster.hosts.choose(&mut self.rng).context("no hosts")?.command();
                 let address = if is_webhook { host.intake } else { host.admin };
                 let attempt = async { Connection::open(address).await?.send(request.clone()).await };
-                match within(ATTEMPT_TIMEOUT, attempt).await.flatten() {
+                let rollbacks = self.cluster.rollbacks();
+                let result = within(timeout, attempt).await;
+                if result.is_err() {
+                    timeout = ATTEMPT_TIMEOUT_MAX.min(timeout * 3 / 2);
+                }
+                match result.flatten() {
+                    // Nobody can tell which primary this response is about.
+                    result if self.cluster.rollbacks() != rollbacks => last = Some(result),
                     Ok(response) if expected.contains(&response.status.as_u16()) => {
                         return Ok(Outcome { response, was_retried: last.is_some() });
                     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
@@ -102,6 +103,11 @@ impl Cluster {
         let start = |index| Host::start(options, &settings, &urls(index), &dir.join(format!("host-{index}.log")));
         let hosts = (0..count).map(start).collect::<Result<_, _>>()?;
         Ok(Self { hosts, database, replicas: nodes.map(Replicas::new) })
+    }
+
+    /// Returns the number of failovers that have lost commits.
+    pub(crate) fn rollbacks(&self) -> usize {
+        self.replicas.as_ref().map_or(0, |replicas| replicas.rollbacks.load(Ordering::Relaxed))
     }
 
     /// Returns whether `/readyz` succeeds on every host.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -10,7 +11,6 @@ use forebay_testkit::database::Product;
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use parking_lot::Mutex;
 
-use crate::client::ATTEMPT_TIMEOUT;
 use crate::faults::{Evidence, counted};
 use crate::history::{Entry, FaultKind, Loss, OperationId, Record};
 use crate::run::Run;
@@ -18,8 +18,8 @@ use crate::within;
 
 /// Time that a fault waits for the commits which it is meant to hit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
-/// After this long without traffic, nothing that a dead primary confirmed is still on its way to a client or receiver.
-const SILENCE: Duration = ATTEMPT_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// After this long without traffic, nothing that a dead primary admitted is still on its way to the receiver.
+const SILENCE: Duration = Duration::from_secs(3);
 /// The value of `message.state`.
 const CANCELLED: &str = "5";
 
@@ -29,6 +29,7 @@ pub(crate) struct Replicas {
     detached: Mutex<Option<usize>>,
     /// The ID of the event or message of each acknowledged operation.
     pub(crate) rows: Mutex<HashMap<OperationId, String>>,
+    pub(crate) rollbacks: AtomicUsize,
 }
 
 /// An event or message on the standby. An event has neither property.
@@ -40,7 +41,12 @@ struct Row {
 
 impl Replicas {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self { cluster: Arc::new(Mutex::new(cluster)), detached: Mutex::default(), rows: Mutex::default() }
+        Self {
+            cluster: Arc::new(Mutex::new(cluster)),
+            detached: Mutex::default(),
+            rows: Mutex::default(),
+            rollbacks: 0.into(),
+        }
     }
 
     /// Makes the cluster whole for the next fault.
@@ -112,6 +118,7 @@ impl Replicas {
         let loss = self.compare(&history.records()[start..], &standby);
         let evidence = counted(loss.operations.len() as u64, "acknowledged operations are not on the new primary");
         history.record(Entry::RolledBack(loss));
+        self.rollbacks.fetch_add(1, Ordering::Relaxed);
         drop(undisturbed);
         self.promote().await?;
         Ok(evidence)

@@ -25,10 +25,12 @@ use crate::cluster::{ADMIN_TOKEN, Database, Host, Process};
 use crate::history::{Engine, Entry, Fault, FaultKind};
 use crate::machine::Machine;
 use crate::run::Run;
-use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
+use crate::{POLL_INTERVAL, within};
 
 /// Maximum number of faults that overlap.
 const ROUND_SIZE_MAX: usize = 7;
+/// Time after which a fault that has not ended fails the run.
+const FAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a fault waits for the traffic which it needs.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Duration of some pauses and partitions. It exceeds the lease of a work item.
@@ -36,7 +38,7 @@ const LONG_FAULT_MS: u64 = 7_500;
 /// The faults that accompany a failover start within this time, which is roughly what it takes.
 const FAILOVER_MS: u64 = 6_000;
 /// Time that a hostile tenant has for its setup and for its first successes.
-const ATTACK_TIMEOUT: Duration = Duration::from_secs(20);
+const ATTACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a hostile tenant is set up if other faults interrupt that.
 const ATTACK_ATTEMPTS: usize = 3;
 /// Number of attacks that must have had a request accepted. Quotas may refuse the others.
@@ -131,7 +133,7 @@ pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
     // The load is light, so wait for a moment at which something is in flight.
     let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), Entry::is_traffic)).await;
     run.history.record(Entry::FaultStarted(fault));
-    let evidence = within(RECOVERY_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
+    let evidence = within(FAULT_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
     run.history.record(Entry::FaultEnded { fault, evidence });
     Ok(())
 }

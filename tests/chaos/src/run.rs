@@ -86,7 +86,7 @@ impl Run {
             self.recover().await?;
             self.history.record(Entry::Finished {});
         }
-        let (logged, rollbacks) = (self.cluster.logged_rewinds()?, self.check(Checker::rollbacks));
+        let (logged, rollbacks) = (self.cluster.logged_rewinds()?, self.cluster.rollbacks());
         ensure!(logged >= rollbacks, "the hosts logged only {logged} of {rollbacks} rewinds");
         Ok(())
     }

@@ -150,11 +150,6 @@ impl Checker {
         !self.is_behind(since) && self.rewind_reports.len() >= self.rollbacks
     }
 
-    /// Returns the number of failovers that lost commits.
-    pub(crate) fn rollbacks(&self) -> usize {
-        self.rollbacks
-    }
-
     /// Returns the number of effects of a stream that must still take place.
     pub(crate) fn backlog(&self, stream: &str) -> usize {
         self.progress.outstanding.keys().filter(|(id, _)| id.stream == stream).count()
