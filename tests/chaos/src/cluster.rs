@@ -62,7 +62,7 @@ pub(crate) struct Host {
 
 pub(crate) struct Process {
     pub(crate) child: HostProcess,
-    /// It was started during a fault and is not serving yet, so it may exit with an error.
+    /// It was started during a fault, or together with all the others, and is not serving yet, so it may exit with an error.
     pub(crate) may_fail_to_start: bool,
 }
 
@@ -190,7 +190,7 @@ impl Host {
         let machine = Machine::new(&deployment.host.data)?;
         deployment.host.env = machine.env();
         deployment.host.log = log.to_owned();
-        let process = Mutex::new(Process { child: deployment.host.spawn()?, may_fail_to_start: false });
+        let process = Mutex::new(Process { child: deployment.host.spawn()?, may_fail_to_start: true });
         Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment })
     }
 

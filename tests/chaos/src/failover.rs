@@ -12,7 +12,7 @@ use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use parking_lot::Mutex;
 
 use crate::faults::{Evidence, counted};
-use crate::history::{Entry, FaultKind, Loss, OperationId, Record};
+use crate::history::{Entry, FaultKind, Loss, OperationId, Receipt, Record};
 use crate::run::Run;
 use crate::within;
 
@@ -147,6 +147,11 @@ impl Replicas {
     fn compare(&self, records: &[Record], standby: &HashMap<String, Row>) -> Loss {
         let rows = self.rows.lock();
         let row = |id| rows.get(id).and_then(|row| standby.get(row));
+        let has_message = |receipt: &Receipt| match receipt.key.find("msg_") {
+            Some(start) => standby.contains_key(&receipt.key[start..]),
+            // The key is the one that the client chose.
+            None => rows.get(&receipt.effect.id).is_some_and(|row| standby.contains_key(row)),
+        };
         let mut loss = Loss::default();
         for record in records {
             match &record.entry {
@@ -157,7 +162,7 @@ impl Replicas {
                 Entry::Postponed { id, due } if row(id).is_none_or(|row| row.due < *due) => {
                     loss.changes.insert(id.clone());
                 }
-                Entry::Received(receipt) if !standby.contains_key(&receipt.key) => {
+                Entry::Received(receipt) if !has_message(receipt) => {
                     loss.keys.insert(receipt.key.clone());
                 }
                 _ => {}
