@@ -54,11 +54,11 @@ section! {
     pub struct QuotaConfig {
         /// Uncompressed size of the tenant's bodies, headers, journals and state, until retention deletes them.
         #[schemars(range(min = 1, max = QUOTA_MIB_MAX))]
-        pub stored_mib: u64 = 1_024,
+        pub stored_mib: u64 = 10_240,
         /// Number of the tenant's events, variants, runs, lanes, messages, logged attempts, source states and audit
         /// entries.
         #[schemars(range(min = 1, max = QUOTA_ROWS_MAX))]
-        pub stored_rows: u64 = 1_000_000,
+        pub stored_rows: u64 = 10_000_000,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Shares a pool of executors or permits between tenants, in proportion to their weights.
+//! Shares a pool of executors between tenants, in proportion to their weights.
 //!
 //! The cost of an item is the time for which it occupies the pool, so slow items do not increase a tenant's share.
 //! That time is known only afterwards: selecting an item costs one millisecond, and [`FairShare::charge`] adds the

@@ -1,6 +1,6 @@
 //! Fair scheduling and admission control, as pure state machines.
 //!
-//! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors and readers.
+//! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
 //! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
 //! - [`Layout`] assigns executors to queue classes.

@@ -9,7 +9,7 @@ fn ids(url: &str) -> anyhow::Result<String> {
     Ok(query(url, "SELECT id FROM t ORDER BY id")?.join(" "))
 }
 
-/// Moves the primary twice, and checks which commits each move keeps.
+/// Moves the primary of an asynchronous pair twice, and checks which commits each move keeps.
 fn moves_primary(topology: Topology) -> anyhow::Result<()> {
     let Some(mut cluster) = Cluster::start_or_skip(topology)? else { return Ok(()) };
     let url = cluster.url();
@@ -19,15 +19,11 @@ fn moves_primary(topology: Topology) -> anyhow::Result<()> {
     cluster.switch_over()?;
     assert!(insert(&cluster.node_url(0), 2).is_err(), "the old primary accepts writes");
     insert(&url, 3)?;
-    if matches!(topology, Topology::Postgres(_) | Topology::MariaDb(_)) {
-        cluster.rejoin(0)?;
-    }
+    cluster.rejoin(0)?;
 
     insert(&url, 4)?;
-    if format!("{topology:?}").contains("Asynchronous") {
-        cluster.cut_replication()?;
-        insert(&url, 5)?;
-    }
+    cluster.cut_replication()?;
+    insert(&url, 5)?;
     cluster.fail_over()?;
     insert(&url, 6)?;
     cluster.rejoin(1)?;
@@ -44,33 +40,6 @@ fn postgres_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
 #[test]
 fn mariadb_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
     moves_primary(Topology::MariaDb(Replication::Asynchronous))
-}
-
-#[test]
-#[ignore = "slow, and the tests of the host use the same operations"]
-fn synchronous_topologies_lose_nothing() -> anyhow::Result<()> {
-    moves_primary(Topology::Postgres(Replication::Synchronous))?;
-    moves_primary(Topology::MariaDb(Replication::Synchronous))
-}
-
-#[test]
-#[ignore = "slow, and the tests of the host use the same operations"]
-fn patroni_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
-    moves_primary(Topology::Patroni(Replication::Asynchronous))?;
-    moves_primary(Topology::Patroni(Replication::Synchronous))
-}
-
-#[test]
-#[ignore = "slow, and the tests of the host use the same operations"]
-fn galera_loses_nothing() -> anyhow::Result<()> {
-    moves_primary(Topology::Galera)
-}
-
-#[test]
-#[ignore = "slow, and the tests of the host use the same operations"]
-fn group_replication_loses_nothing() -> anyhow::Result<()> {
-    moves_primary(Topology::GroupReplication)?;
-    moves_primary(Topology::MultiPrimaryGroupReplication)
 }
 
 #[test]
