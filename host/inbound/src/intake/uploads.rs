@@ -53,12 +53,14 @@ impl Pool {
         reservation.eviction
     }
 
-    /// Returns the oldest incomplete upload whose tenant holds at least `bytes_min` in other uploads.
+    /// Returns the oldest incomplete upload of a tenant that holds at least `bytes_min` besides one of its uploads.
     fn oldest(&self, bytes_min: usize) -> Option<u64> {
         let is_candidate = |Reservation { tenant, bytes, eviction }: &Reservation| {
             eviction.is_some() && self.bytes_by_tenant.get(tenant).map_or(0, |held| held - bytes) >= bytes_min
         };
-        self.reservations.iter().find(|(_, reservation)| is_candidate(reservation)).map(|(id, _)| *id)
+        let tenant = &self.reservations.values().find(|reservation| is_candidate(reservation))?.tenant;
+        let mut incomplete = self.reservations.iter().filter(|(_, reservation)| reservation.eviction.is_some());
+        incomplete.find(|(_, reservation)| reservation.tenant == *tenant).map(|(id, _)| *id)
     }
 }
 
