@@ -245,9 +245,9 @@ impl Publisher {
     /// Returns the current resource usage.
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();
-        let (shared, owned) = self.engine.routes.counts();
+        // Tenants can fill their pool with connections to former URLs, however few destinations they have now.
         let channels_max =
-            channels_max(self.in_flight_max, shared) + channels_max(0, owned).min(self.tenant_connections_max);
+            channels_max(self.in_flight_max, self.engine.routes.shared_count()) + self.tenant_connections_max;
         let channels = self.http.channels().open() + self.tenant_http.channels().open();
         PublishLoad { channels, channels_max, outcomes_waiting }
     }

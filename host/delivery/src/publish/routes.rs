@@ -64,10 +64,8 @@ impl Routes {
         self.table.read().get(destination).cloned()
     }
 
-    /// Returns the numbers of shared destinations and of tenants' own.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        let destinations = self.applied.lock();
-        let shared = destinations.shared().count();
-        (shared, destinations.len() - shared)
+    /// Returns the number of shared destinations.
+    pub(super) fn shared_count(&self) -> usize {
+        self.applied.lock().shared().count()
     }
 }

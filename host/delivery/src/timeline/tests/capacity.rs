@@ -136,7 +136,8 @@ async fn open_connections_are_counted() {
     let harness = Harness::new().await;
     let host = harness.start().await;
     let load = host.publisher.load();
-    assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 64), "limit should include idle connections");
+    // The limit includes idle connections: those of three shared destinations, and the whole pool of tenants (SHR-5).
+    assert_eq!((load.channels, load.channels_max), (0, 1_024 + 3 * 64 + 256));
     harness.emit((0..3).map(|_| harness.message("hold", harness.now())).collect()).await;
     harness.receiver.wait_for_hanging(3).await;
     assert_eq!(host.publisher.load().channels, 3);
