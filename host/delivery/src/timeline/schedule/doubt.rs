@@ -43,9 +43,17 @@ impl Schedule {
         }
         let has_room = |schedule: &Self, pick| schedule.endpoints.endpoint(endpoint).room(pick, now) > 0;
         let head_pick = if !head.retried && head.eligible_at >= since { Pick::Arrival } else { Pick::Oldest };
-        let position = Position { at: head.eligible_at, order: head.seq, id: head.id };
         let oldest_deferred = self.deferred.get(&endpoint).and_then(|lanes| lanes.first());
-        let is_next = !head.is_serial() || oldest_deferred.is_none_or(|(oldest, _)| position <= *oldest);
+        let is_next = !head.is_serial() || oldest_deferred.is_none_or(|(oldest, _)| due_position(&head) <= *oldest);
+        // A lane whose retry comes due rejoins the round robin at its front, ahead of lanes with older messages.
+        if head.is_serial()
+            && head.retried
+            && !prefers_newest
+            && let Search::Found(untried) = self.untried(batch, head.lane, since, now)?
+            && untried.eligible_at < head.eligible_at
+        {
+            return Ok(self.defer(&head));
+        }
         let can_send_head = has_room(self, head_pick) && (is_next || head_pick == Pick::Arrival);
         if !can_send_head || (head_pick == Pick::Oldest && prefers_newest) {
             match self.untried(batch, head.lane, since, now)? {
@@ -62,12 +70,18 @@ impl Schedule {
         if can_send_head {
             return Ok(Choice::Send(head, head_pick));
         }
+        Ok(self.defer(&head))
+    }
+
+    /// Takes the lane of `head` out of the round robin.
+    fn defer(&mut self, head: &Entry) -> Choice {
         self.deactivate(head.lane);
         if head.is_serial() {
             self.lanes[head.lane].deferred_head = Some(head.id);
-            self.deferred.entry(endpoint).or_default().insert((position, head.lane));
+            let endpoint = self.lane_endpoint(head.lane);
+            self.deferred.entry(endpoint).or_default().insert((due_position(head), head.lane));
         }
-        Ok(Choice::Wait)
+        Choice::Wait
     }
 
     /// Searches the recent lanes of `current`'s endpoint, latest first, and then `current` itself.
@@ -116,4 +130,9 @@ impl Schedule {
         });
         resumed.into_iter().for_each(|number| self.activate(number, now));
     }
+}
+
+/// Orders the heads of different lanes by due time.
+fn due_position(head: &Entry) -> Position {
+    Position { at: head.eligible_at, order: head.seq, id: head.id }
 }
