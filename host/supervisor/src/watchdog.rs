@@ -269,7 +269,9 @@ impl Watchdog {
         if queues.ends.iter().any(is_too_long)
             && let runs @ 1.. = self.store.shorten_run_waits(retry_max, lease, now).await?
         {
-            self.report_clock(format!("a clock was ahead, or a limit was lowered: shortened the waits of {runs} runs"));
+            self.report_clock(format!(
+                "a clock was ahead, or a limit was lowered: shortened {runs} retry delays or leases of runs"
+            ));
         }
         Ok(())
     }

@@ -213,6 +213,9 @@ impl Check<'_> {
         let mut repair = self.check_feed(watch, audit.as_ref());
         if let Some(audit) = &audit {
             self.update_suspects(watch, audit, rows).await?;
+        } else if let Some(suspects) = watch.suspects.as_mut().filter(|_| self.status.is_repairing()) {
+            // A repair waits for the attempts in flight, and the suspects stay overdue in the meantime.
+            suspects.age += ROUND_INTERVAL;
         }
         watch.previous = audit;
         if let Some(Suspects { messages, age, .. }) = &watch.suspects {

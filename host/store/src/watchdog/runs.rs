@@ -152,10 +152,11 @@ impl QueueProgress {
     }
 }
 
-/// Returns the parts of the queue that may have rows in `state`.
-fn ranges(counts: &[RunCount], state: WorkState) -> Vec<(Scope, QueueClass)> {
-    let scopes = counts.iter().filter(|count| count.state == state).map(|count| &count.scope);
-    scopes.flat_map(|scope| QueueClass::ALL.map(|class| (scope.clone(), class))).collect()
+/// Returns the parts of the queue that have unfinished runs. Their counters are not trusted to say in which state.
+fn ranges(counts: &[RunCount]) -> Vec<(Scope, QueueClass)> {
+    let mut scopes = Vec::from_iter(counts.iter().filter(|count| !count.state.is_terminal()).map(|count| &count.scope));
+    scopes.dedup();
+    scopes.into_iter().flat_map(|scope| QueueClass::ALL.map(|class| (scope.clone(), class))).collect()
 }
 
 /// Returns the queries for the last `limit` rows of each range that wait beyond `after`.
@@ -163,7 +164,7 @@ fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usi
     let select = |(Scope { pack, work_type, generation }, class): (Scope, QueueClass)| {
         query!(LAST, pack = &pack, work_type, generation, class, state, after, never = HELD_FROM, limit)
     };
-    ranges(counts, state).into_iter().map(select).collect()
+    ranges(counts).into_iter().map(select).collect()
 }
 
 impl Store {
@@ -172,15 +173,15 @@ impl Store {
         let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
         let mut ends = Vec::new();
         for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
-            for (Scope { pack, work_type, generation }, class) in ranges(&counts, state) {
+            for (Scope { pack, work_type, generation }, class) in ranges(&counts) {
                 ends.push(query!(FIRST, pack = &pack, work_type, generation, class, state));
             }
             if state != WorkState::Ready {
                 ends.extend(last_rows(&counts, state, Timestamp::default(), 1));
             }
         }
-        let waiting = ranges(&counts, WorkState::Waiting);
-        if ends.is_empty() && waiting.is_empty() {
+        let waiting = ranges(&counts);
+        if waiting.is_empty() {
             return Ok(QueueProgress::default());
         }
         let mut groups = vec![ends];
