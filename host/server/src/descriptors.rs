@@ -75,7 +75,7 @@ fn check(config: &Config, limit: Option<u64>) -> Finding {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DescriptorBudget {
     limit: Option<u64>,
-    /// Descriptors needed for everything except destination connections.
+    /// Descriptors needed for everything except destination connections, and for the overdraft of those.
     baseline: usize,
     in_flight_max: usize,
 }
@@ -87,8 +87,10 @@ impl DescriptorBudget {
     }
 
     fn with_limit(config: &Config, limit: Option<u64>) -> Self {
-        let needed = ConnectionLimits::within(config, limit).required(config);
-        let baseline = needed.saturating_sub(reserved_channels(config));
+        let limits = ConnectionLimits::within(config, limit);
+        // The share rule overdraws permits and authenticated connections: about twice over for 18 hostile tenants.
+        let overdraft = config.publish.in_flight_max + 2 * limits.admin;
+        let baseline = limits.required(config).saturating_sub(reserved_channels(config)) + overdraft;
         Self { limit, baseline, in_flight_max: config.publish.in_flight_max }
     }
 
