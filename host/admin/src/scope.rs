@@ -74,7 +74,7 @@ impl Caller {
         if let Some(role) = role.filter(|role| !self.has_role(*role)) {
             return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`", self.name)));
         }
-        if scope == Scope::Host { self.require_host("use operations that concern the whole host") } else { Ok(()) }
+        if scope == Scope::Host { self.require_host("use this operation: ask an operator") } else { Ok(()) }
     }
 
     /// Returns the tenant to act on, which defaults to the caller's. Fails if the caller may not access it.

@@ -122,11 +122,13 @@ async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
 }
 
 async fn snapshot(root: &Client) -> Vec<Value> {
-    let mut snapshot = vec![
-        root.get("lanes").await["gates"].take(),
-        root.get("tenants").await,
-        root.get("tenants/demo/secrets").await,
-    ];
+    let mut tenants = root.get("tenants").await;
+    // The audit entry of a refused request counts against its caller's tenant.
+    for tenant in tenants["items"].as_array_mut().unwrap() {
+        tenant["storage"]["rows"].take();
+        tenant["storage"]["bytes"].take();
+    }
+    let mut snapshot = vec![root.get("lanes").await["gates"].take(), tenants, root.get("tenants/demo/secrets").await];
     for list in ["events", "messages", "credentials", "tokens", "destinations"] {
         snapshot.push(root.get(&format!("{list}?tenant={VICTIM}")).await);
     }
