@@ -153,11 +153,12 @@ chaos: chaos-driver ## Run hosts under random faults and check the history (FAUL
 	cargo build --locked --release --workspace --bin forebay
 	$(CHAOS) --binary $(CARGO_TARGET_DIR)/release/forebay $(if $(FAULTS),--faults $(FAULTS)) $(if $(ENGINES),--engines $(ENGINES))
 
-# Two runs, because two cores cannot keep up with unoptimized hosts on all engines at once.
+# Several runs, because two cores cannot keep up with unoptimized hosts on all engines at once.
 .PHONY: chaos-short
 chaos-short: chaos-driver ## Inject each kind of fault at least once, into the debug build
-	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines sqlite,mariadb,galera
-	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines patroni,mariadb-replication
+	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines sqlite,mariadb
+	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines patroni,galera
+	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines mariadb-replication
 
 .PHONY: chaos-bugs
 chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it
