@@ -6,8 +6,8 @@
 //! long its destinations take to respond.
 //!
 //! - A request that is within its destination's guarantee never waits.
-//! - Other requests wait only while their own tenant is at a limit. Each tenant has its own queue, which [`Drr`] serves
-//!   over shards and then streams. A large message at its front is not overtaken.
+//! - Other requests queue if any are waiting, but stay there only while their own tenant is at a limit. Each tenant has
+//!   its own queue, which [`Drr`] serves over shards and then streams. A large message at its front is not overtaken.
 //! - Released capacity goes first to the waiting tenant that holds least for its weight.
 //!
 //! A denied stream queues a batch of requests, sized like its next message and corrected on use. This lets one
@@ -198,7 +198,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
     /// [`poll`](Self::poll) until the stream is ready, and [`cancel`](Self::cancel) once it has nothing to send.
     pub fn try_acquire(&mut self, id: StreamId, bytes: u32, backlog: usize) -> bool {
         let tenant = self.streams[id.0].part.holder;
-        let required = if self.queues[tenant].is_idle() { Standing::Shared } else { Standing::Guaranteed };
+        // Otherwise a tenant that has never had to wait would keep taking released permits ahead of those that do.
+        let required = if self.waiters.is_empty() { Standing::Shared } else { Standing::Guaranteed };
         if self.redeem_grant(id, bytes) || self.standing(id, bytes) >= required {
             self.take(id, bytes);
             self.streams[id.0].permits += 1;

@@ -129,7 +129,7 @@ fn shard_service_stays_within_drr_bound() {
 fn attack(host: &mut Host, tenants: usize, destinations: usize, bytes: u32) {
     for (tenant, destination) in (0..tenants).flat_map(|tenant| (0..destinations).map(move |n| (tenant, n))) {
         let id = host.weighted((0, 1), (&format!("t{tenant}"), 1), &format!("t{tenant}.slow-{destination}"));
-        while host.allocator.try_acquire(id, bytes, 1) {}
+        while host.acquire(id, bytes, 1) {}
     }
 }
 
@@ -143,7 +143,7 @@ fn slow_destinations_leave_another_tenant_half_of_its_fair_share() {
         host.allocator.set_shard_limit(0, 1_024);
         attack(&mut host, tenants, destinations, bytes);
         let quiet = host.weighted((0, 1), ("quiet", 1), "quiet.hooks");
-        let permits = (0..).take_while(|_| host.allocator.try_acquire(quiet, 32 << 10, 1)).count();
+        let permits = (0..).take_while(|_| host.acquire(quiet, 32 << 10, 1)).count();
         assert!(permits >= 256 / (tenants + 1), "{permits} beside {tenants} tenants that send {bytes} bytes");
         // The bound for 51 holders is 4.26 times the capacity.
         assert!(host.allocator.in_flight() <= 2_181 && host.allocator.bytes.holders().total() <= 1_090 << 20);

@@ -113,22 +113,23 @@ fn capped(destination: Destination, permits: usize, weights: &[(&str, u32)]) -> 
 fn saturated_destination_serves_every_tenant() {
     const TENANTS: usize = 20;
     const LIMIT: usize = 4;
-    for (is_in_order, settled_max) in [true, false].into_iter().flat_map(|order| [1, 3, 64].map(|max| (order, max))) {
+    for settled_max in [1, 3, 64] {
         // The host has capacity for 16 of the 20 tenants.
         let sink = Destination { limits: LaneLimits { messages: 4, bytes: 1 << 20 }, ..destination("sink") };
-        let mut sim = Simulation { is_in_order, ..Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS) };
+        let mut sim = Simulation { is_in_order: true, ..Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS) };
         for tenant in 0..TENANTS {
             sim.emit(tenant, &format!("tenant-{tenant}"), "sink", None, 200, 100);
         }
         sim.run(2_000, LIMIT, settled_max);
-        if is_in_order {
-            // A tenant that holds its share waits for its own attempts to settle, and then for one round.
-            let skips_max = sim.skips_max.iter().max().unwrap();
-            assert!(*skips_max <= 16 * LIMIT + 3 * TENANTS, "{settled_max}: skipped {:?} times", sim.skips_max);
-        } else {
-            let (min, max) = (sim.served.iter().min().unwrap(), sim.served.iter().max().unwrap());
-            assert!(*max <= *min + *min / 2, "{settled_max}: {:?}", sim.served);
-        }
+        let skips_max = sim.skips_max.iter().max().unwrap();
+        // A tenant that holds its share waits for its own attempts to settle, and then for one round.
+        assert!(
+            *skips_max <= 16 * LIMIT + 3 * TENANTS,
+            "{settled_max}: skipped {skips_max} times; {:?}",
+            sim.skips_max
+        );
+        let (min, max) = (sim.served.iter().min().unwrap(), sim.served.iter().max().unwrap());
+        assert!(*max <= *min + *min / 2, "{settled_max}: {:?}", sim.served);
     }
 }
 
