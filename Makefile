@@ -153,12 +153,11 @@ chaos: chaos-driver ## Run hosts under random faults and check the history (FAUL
 	cargo build --locked --release --workspace --bin forebay
 	$(CHAOS) --binary $(CARGO_TARGET_DIR)/release/forebay $(if $(FAULTS),--faults $(FAULTS)) $(if $(ENGINES),--engines $(ENGINES))
 
-# Several runs, because two cores cannot keep up with unoptimized hosts on all engines at once.
+# One engine at a time, because two cores cannot keep up with more unoptimized hosts.
 .PHONY: chaos-short
 chaos-short: chaos-driver ## Inject each kind of fault at least once, into the debug build
-	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines sqlite,mariadb
-	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines patroni,galera
-	$(CHAOS) --binary $(FOREBAY) --faults 1 --engines mariadb-replication
+	for engine in sqlite mariadb patroni mariadb-replication galera; do \
+	  $(CHAOS) --binary $(FOREBAY) --faults 1 --engines $$engine; done
 
 .PHONY: chaos-bugs
 chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it

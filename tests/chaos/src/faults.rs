@@ -43,6 +43,8 @@ const ATTACK_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTACK_ATTEMPTS: usize = 3;
 /// Number of attacks that must have had a request accepted. Quotas may refuse the others.
 const ATTACKS_MIN: usize = 4;
+/// A hostile tenant takes the processors from the other engines' runs, so only one deck in this many has it.
+const DECKS_PER_ATTACK: u32 = 8;
 /// Start of the names of hostile tenants.
 pub(crate) const HOSTILE_PREFIX: &str = "hostile-";
 
@@ -58,7 +60,7 @@ pub(crate) struct Plan {
     rng: StdRng,
 }
 
-/// Kinds are drawn from a shuffled deck, so all occur equally often.
+/// Kinds are drawn from a shuffled deck, so all but hostile tenants occur equally often.
 struct Deck {
     kinds: Vec<FaultKind>,
     remaining: Vec<FaultKind>,
@@ -74,6 +76,9 @@ impl Deck {
     fn draw(&mut self, count: usize, rng: &mut StdRng) -> Vec<FaultKind> {
         if self.remaining.is_empty() {
             self.remaining.clone_from(&self.kinds);
+            if self.drawn > 0 && !rng.random_ratio(1, DECKS_PER_ATTACK) {
+                self.remaining.retain(|kind| *kind != FaultKind::HostileTenant);
+            }
             self.remaining.shuffle(rng);
         }
         let kinds = self.remaining.split_off(self.remaining.len().saturating_sub(count));
@@ -154,7 +159,11 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,
         FaultKind::DatabaseFullDisk => fill_database_disk(database()?, duration).await,
         FaultKind::DatabaseClockStep => step_clock(&database()?.machine, fault.step_ms, duration).await,
-        FaultKind::HostileTenant => attack(run, host, duration).await,
+        FaultKind::HostileTenant => tokio::select! {
+            evidence = attack(run, host, duration) => evidence,
+            // The host is started again only when the round has ended.
+            result = failed_start(host) => result.map(|()| None),
+        },
         FaultKind::Switchover => replicas()?.switch_over().await,
         FaultKind::SynchronousFailover => replicas()?.fail_over_synchronously(duration).await,
         FaultKind::AsynchronousFailover => replicas()?.fail_over_asynchronously(run, duration).await,
@@ -243,6 +252,14 @@ async fn fail_receiver(run: &Run, duration: Duration) -> Evidence {
         run.history.records()[start..].iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
     run.receiver.is_down.store(false, Ordering::Relaxed);
     counted(failed as u64, "requests failed")
+}
+
+/// Waits until another fault has kept the host from starting.
+async fn failed_start(host: &Host) -> anyhow::Result<()> {
+    while host.process.lock().await.is_running()? {
+        env::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Lets a new tenant apply every attack to one host, and deletes it.

@@ -52,7 +52,7 @@ struct RunOptions {
     /// Directory for histories and logs
     #[arg(long)]
     output: PathBuf,
-    /// Databases to test concurrently
+    /// Databases to test: first the single ones concurrently, then the replicated ones
     #[arg(long, value_delimiter = ',', default_value = "sqlite,postgres,mariadb,patroni,mariadb-replication,galera")]
     engines: Vec<Engine>,
     /// Minimum number of confirmed faults, divided among the engines. Each kind occurs at least once
@@ -86,7 +86,7 @@ async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
     let options = &options;
     let seed = options.seed.unwrap_or_else(|| history::now().cast_unsigned());
     println!("seed {seed}, output in {}", options.output.display());
-    let runs = options.engines.iter().map(async |&engine| {
+    let run = async |engine: Engine| {
         let dir = std::path::absolute(&options.output)?.join(format!("{engine:?}-{seed}").to_lowercase());
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
@@ -94,8 +94,14 @@ async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
         std::fs::create_dir_all(&dir)?;
         run::run(options, engine, seed, &dir).await?;
         check_file(&dir.join(run::HISTORY_FILE))
-    });
-    Ok(try_join_all(runs).await?.into_iter().all(|passed| passed))
+    };
+    // Two cores cannot keep up with both groups at once.
+    let (single, replicated): (Vec<Engine>, _) = options.engines.iter().partition(|engine| engine.topology().is_none());
+    let mut results = Vec::new();
+    for group in [single, replicated] {
+        results.extend(try_join_all(group.into_iter().map(&run)).await?);
+    }
+    Ok(results.into_iter().all(|passed| passed))
 }
 
 /// Prints the report for a history file. Returns whether it passed.

@@ -49,8 +49,8 @@ pub(crate) async fn run(options: &RunOptions, engine: Engine, seed: u64, dir: &P
     let mut rng = || StdRng::from_rng(&mut seeds);
     let pack = std::fs::read(&options.pack).with_context(|| format!("reading {}", options.pack.display()))?;
     let history = Arc::new(History::create(&dir.join(HISTORY_FILE))?);
-    // A round with a failover takes longer.
-    let share = |engine: &Engine| if engine.topology().is_some() { 1 } else { 2 };
+    // A round with a failover takes much longer, because it waits for a full recovery.
+    let share = |engine: &Engine| if engine.topology().is_some() { 1 } else { 10 };
     let faults = (options.faults * share(&engine)).div_ceil(options.engines.iter().map(share).sum());
     history.record(Entry::Started { engine, seed, faults });
     let receiver = RecordingReceiver::start(Arc::clone(&history), rng()).await?;
